@@ -9,7 +9,7 @@ import sqlalchemy as sql
 from sqlalchemy.dialects import mysql
 
 from fdn.errors import BadRequest, ConfigError
-from fdn.services.outbox.table import TABLE, OutboxTable, new_row
+from fdn.services.outbox.table import TABLE, OutboxTable, address_of, new_row
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session, scoped_session
@@ -102,7 +102,8 @@ class TaskOutbox:
             own_name = f"{own_name}.{schema}"
             table = f"{engine.dialect.identifier_preparer.quote_schema(schema)}.{TABLE}"
         execute = functools.partial(_execute, engine)
-        app.outboxes.append(OutboxTable(name or own_name, execute, engine.dialect.name, table))
+        address = address_of(engine.url.host, engine.url.port, own_name)
+        app.outboxes.append(OutboxTable(name or own_name, execute, engine.dialect.name, table, address))
 
     def _bind_arguments(self, session: "Session", insert: sql.Insert) -> dict[str, Any]:
         """Return what selects a session's engine. `binds={Base: engine}` names none for a table without a class."""

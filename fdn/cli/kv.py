@@ -14,7 +14,7 @@ from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, Output, Printer, note, printable, write_raw
 from fdn.coordination.key_value.paging import Pager, is_oversized
-from fdn.coordination.key_value.rows import ttl_seconds
+from fdn.coordination.key_value.rows import ttl_seconds, warn_of_ignored_fields
 from fdn.errors import BadRequest, Conflict, Error, NotFound, Unreachable
 
 __all__ = ("command",)
@@ -230,6 +230,7 @@ def txn(invocation: Invocation, /, transaction: str) -> None:
 
 def _txn(invocation: Invocation, wanted: Mapping[str, Any]) -> dict[str, Any]:
     with connected(invocation) as client:
+        warn_of_ignored_fields(wanted.values(), lambda: client._warnings)
         done: dict[str, Any] = ask(client, "fdn.kv.txn", {**wanted, "timeout_s": invocation.timeout_s * _SHARE})
     return done
 

@@ -11,8 +11,8 @@ from fdn.cli.claim_commands import run_held, runs, time_limit
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
-from fdn.cli.output import Column
-from fdn.coordination.job_queue.failed_items import TRIES, failed_queue
+from fdn.cli.output import Column, note
+from fdn.coordination.job_queue.failed_items import TRIES, describe_second_move, failed_queue
 from fdn.errors import Denied
 
 if TYPE_CHECKING:
@@ -133,6 +133,8 @@ def retry(invocation: Invocation, /, name: str) -> None:
                 done = True
             finally:
                 item.release(done=done)
+            if item.attempt > 1:
+                note(f"note: {describe_second_move(name, item.value)}")
             moved += 1
     invocation.emit({"name": name, "items": moved})
 

@@ -1,6 +1,5 @@
 """The base of both clients: the protocol core, its verbs, and the facts about the connected node."""
 
-import functools
 import os
 import time
 from collections.abc import Callable, Iterable
@@ -74,13 +73,11 @@ class Driver:
         )
         if may_be_default and cluster != DEFAULT_CLUSTER:  # a program's own `fdn.Node()` reads no variable
             self._core.connection.other_cluster = str(DEFAULT_CLUSTER)
-        self._verbs = Verbs(self._core, self._clock, chance, timeout)
+        self._verbs = Verbs(self._core, self._clock, chance, timeout, self._is_strict, self._warnings_off)
 
-    @functools.cached_property
+    @property
     def _warnings(self) -> "WarningLog":
-        from fdn.warnings.log import WarningLog  # here, because `logging` would slow the start of a script
-
-        return WarningLog(is_strict=self._is_strict, off=self._warnings_off)
+        return self._verbs.warnings
 
     def _wall(self) -> float:
         """Return the seconds since 1970; for an in-memory cluster, by that cluster's clock."""

@@ -17,6 +17,7 @@ from fdn.coordination.key_value.rows import (
     guard_of,
     operation_maps,
     ttl_seconds,
+    warn_of_ignored_fields,
 )
 from fdn.coordination.requests.session import SessionRequests
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, VersionMismatch
@@ -231,7 +232,7 @@ class ClientKv(Handle):
         if self._updates is None:
             from fdn.coordination.key_value.updates import Updates
 
-            self._updates = Updates(self._clock, self._blocks)
+            self._updates = Updates(self._clock, self._blocks, self._verbs.warnings)
         updating = self._updates.run(
             key,
             kind,
@@ -239,7 +240,8 @@ class ClientKv(Handle):
             default,
             self._verbs.timeout_s if timeout is None else to_seconds("timeout", timeout),
             lambda left_s: resolved(self.get(key, timeout=left_s)),
-            lambda data, at: resolved(self.cas(key, data, revision=at, ttl=ttl, guard=guard, timeout=timeout)),
+            lambda *steps: resolved(self.txn(*steps, ttl=ttl, guard=guard, timeout=timeout)),
+            has_ttl=ttl is not None,
         )
         return self._adapt(updating)
 
@@ -401,6 +403,7 @@ class ClientKv(Handle):
             "then": operation_maps(then),
             "otherwise": operation_maps(otherwise),
         }
+        warn_of_ignored_fields(wanted.values(), lambda: self._verbs.warnings)
         if (ttl_s := ttl_seconds(ttl)) is not None:
             wanted["ttl_s"] = ttl_s
         if guard is not None:

@@ -8,7 +8,7 @@ the middle is closed, and cleans up behind itself.
 import contextlib
 import functools
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from fdn.client.codec import Meta, encode, headers_of, valid_target
 from fdn.client.connection import CHANNELS, ClientLink, Phase
@@ -30,6 +30,9 @@ from fdn.errors import (
 from fdn.messages.published import Published
 from fdn.messages.subjects import Patterns, valid_event_id, valid_pattern, valid_queue, valid_subject
 from fdn.values.durations import NO_LIMIT_S, Duration, to_seconds
+
+if TYPE_CHECKING:
+    from fdn.warnings.log import WarningLog
 
 __all__ = ("END", "FOREVER", "Steps", "Verbs", "node_timeout_s", "resolved")
 
@@ -62,7 +65,17 @@ class Verbs:
         timeout_s: For verbs that are given no timeout.
     """
 
-    def __init__(self, core: Core, clock: Callable[[], float], chance: Callable[[], float], timeout_s: float) -> None:
+    def __init__(
+        self,
+        core: Core,
+        clock: Callable[[], float],
+        chance: Callable[[], float],
+        timeout_s: float,
+        is_strict: bool = False,
+        warnings_off: Sequence[str] = (),
+    ) -> None:
+        self._is_strict = is_strict
+        self._warnings_off = warnings_off
         self.core = core
         self.timeout_s = timeout_s
         self._clock = clock
@@ -73,6 +86,13 @@ class Verbs:
         self._is_stored: Callable[[str], bool] = lambda subject: False  # whether a durable stream has it
         self._stored_patterns: set[str] = set()
         self._stored_as_of = 0  # a value of `core.stream_changes`
+
+    @functools.cached_property
+    def warnings(self) -> "WarningLog":
+        """The client's warnings."""
+        from fdn.warnings.log import WarningLog  # here, because `logging` would slow the start of a script
+
+        return WarningLog(is_strict=self._is_strict, off=self._warnings_off)
 
     def connect(self) -> Steps[None]:
         """Return when a node has let us in."""
@@ -317,6 +337,10 @@ class Verbs:
             yield from self._hand_over(pending, body, headers, wishes, True)
         if id is None or published is None:
             return None
+        if any(published[2:3]):  # the receipt's third element tells that another subject has used the id
+            from fdn.warnings.state import report_reused_id
+
+            report_reused_id(self.warnings, subject)
         return Published(published[0], published[1] if id else False)
 
     def _store(
@@ -424,7 +448,7 @@ class Verbs:
                     self._send_event(pending, body, headers, wishes, redelivers)
                 receipt = yield from self.answer(pending)
                 # The stream may have the id from this very call, through the lost node.
-                return (receipt[0], None) if sent and receipt and receipt[1] else receipt
+                return (receipt[0], None, *receipt[2:]) if sent and receipt and receipt[1] else receipt
             except Error as error:
                 if sent:
                     may_have_run(error)

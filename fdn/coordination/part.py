@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from fdn.coordination.key_value.rows import warn_of_ignored_fields
 from fdn.coordination.raft_group.member import ConsensusMember
 from fdn.coordination.raft_group.vote_hand_over import hand_over_vote, safety_of_stop
 from fdn.keys.sealed import check_transaction, mask_rows
@@ -72,6 +73,7 @@ class ConsensusPart(Part):
     async def answer(self, name: str, payload: Any) -> Any:
         if name == "fdn.kv.txn":
             check_transaction(payload)
+            warn_of_ignored_fields(payload.values() if isinstance(payload, dict) else (), lambda: self.kernel.warnings)
         answer = await self._member.answer(name, payload)
         if name.startswith("fdn.kv."):
             mask_rows(answer)

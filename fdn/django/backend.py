@@ -110,7 +110,10 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
         try:
             info = self._client.tasks.get(str(result_id))
         except (fdn.NotFound, fdn.BadRequest):
-            raise errors.TaskResultDoesNotExist(result_id) from None
+            missing = errors.TaskResultDoesNotExist(result_id)
+            if self.outbox:
+                missing.add_note("with OUTBOX, a call has no result if unique or debounce has merged it into another")
+            raise missing from None
         task = self._task_of(info.name, info.id, info.priority, info.start_at)
         times = {"enqueued_at": info.submitted_at, "started_at": info.started_at, "finished_at": info.finished_at}
         result = new_result(task, info.id, _STATUSES.get(info.state, "READY"), info.args, info.kwargs, **times)

@@ -20,13 +20,14 @@ from fdn.runtime.links.sessions import Session
 from fdn.scopes.context import Scope, scope_var
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("ClientRuns", "WaitingEvent")
+__all__ = ("ID_REUSED_ACK", "ClientRuns", "WaitingEvent")
 
 _EVENTS_MAX: Final = 512
 _BYTES_MAX: Final = 128 * 1024  # a run ends with the event that passes this size
 _DEADLINE_SPREAD: Final = 1.02  # a run has the timeout of its first event; later events may have asked for this more
 _ACK, _DEDUP_ID = int(Kind.ACK), int(MetaKey.DEDUP_ID)  # members of an enum are slow to look up
 _STORED, _DUPLICATE = encode((0, False)), encode((0, True))  # bodies of an ACK: the receivers, and whether it was known
+ID_REUSED_ACK: Final = encode((0, True, True))  # another subject has used the id
 WaitingEvent = tuple[Envelope, Ticket, float]  # with the loop time of its arrival
 
 
@@ -114,6 +115,13 @@ class ClientRuns:
             wanted = set(filter(self._is_wanted, {envelope.to for envelope, _, _ in run}))  # since the run began
             for position, (envelope, _, _) in enumerate(run):
                 receipt = _DUPLICATE if position in duplicates else _STORED
+                if ~position in duplicates and (sink := self._events.gate.sink) is not None:
+                    receipt = ID_REUSED_ACK
+                    try:
+                        sink.on_reused_id(envelope.to)
+                    except Error as error:
+                        self._fail(session, envelope, error, scope, began)
+                        continue
                 if receipt is _STORED and envelope.to in wanted:
                     options = options_from_wire(envelope.meta) or NO_OPTIONS
                     try:

@@ -18,7 +18,7 @@ import msgspec
 from fdn.calls.client_probe import ClientProbe
 from fdn.errors import BadRequest, Error, Overloaded, to_wire
 from fdn.events.client_receipts import ClientReceipts
-from fdn.events.client_runs import ClientRuns, WaitingEvent
+from fdn.events.client_runs import ID_REUSED_ACK, ClientRuns, WaitingEvent
 from fdn.events.delivery.classes import Promise
 from fdn.events.delivery.courier import Courier
 from fdn.events.delivery.frames import HANDLED, read_message_id
@@ -27,7 +27,7 @@ from fdn.events.service import Events
 from fdn.events.subscriptions import Subscription, meta_to_forward
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
-from fdn.messages.published import Published
+from fdn.messages.published import ID_REUSED, Published
 from fdn.messages.subjects import valid_event_id
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
@@ -363,7 +363,7 @@ class EventGateway:
 
 def _acknowledgement(number: int, result: int) -> Envelope:
     body = encode((int(result), result.duplicate)) if isinstance(result, Published) else None
-    return Envelope(Kind.ACK, "", number, 0, None, body)
+    return Envelope(Kind.ACK, "", number, 0, None, ID_REUSED_ACK if result is ID_REUSED else body)
 
 
 def _id_of(envelope: Envelope) -> str | None:

@@ -17,7 +17,7 @@ from fdn.events.trees import EventTrees
 from fdn.handlers.handler_tasks import loop_pass
 from fdn.messages.meters import Recorder
 from fdn.messages.payloads import arrive, encode
-from fdn.messages.published import Published
+from fdn.messages.published import ID_REUSED, Published
 from fdn.messages.receipt import Receipt
 from fdn.messages.settled import Settled, settled
 from fdn.messages.subjects import valid_subject
@@ -164,9 +164,14 @@ class Publisher:
         if route.is_stored or asked.id is not None:
             gate = self._gate
             if gate.sink is not None and (stream := gate.sure_stream(subject)):  # saves a coroutine
-                is_new: bool | None = await gate.sink.store(stream, subject, body, asked.key, asked.id or "")
+                is_new: bool | Published | None = await gate.sink.store(
+                    stream, subject, body, asked.key, asked.id or ""
+                )
             else:
                 is_new = await gate.store(subject, body, asked.key, asked.id)
+            if is_new is ID_REUSED and gate.sink is not None:
+                gate.sink.on_reused_id(subject)
+                return ID_REUSED
             if is_new is False:
                 return Published(0, duplicate=True)
             route = self._stored_routes.get(subject) or self.route(subject)

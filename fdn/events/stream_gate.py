@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from fdn.errors import DeadlineExceeded, Error, NotFound, Unreachable
 from fdn.events.unplaced_events import UnplacedEvents
+from fdn.messages.published import Published
 from fdn.messages.subjects import Patterns
 from fdn.runtime.links.greeting import Greeter
 from fdn.runtime.loops.loop_call import run_there
@@ -47,11 +48,18 @@ class EventSink(Protocol):
     def subjects(self) -> list[str]:
         """Return the patterns of all streams."""
 
-    def store(self, stream: str, subject: str, body: Any, key: str | bytes | None, id: str) -> Awaitable[bool]:
-        """Store an event on a majority of the copies. The result is False for a duplicate."""
+    def store(
+        self, stream: str, subject: str, body: Any, key: str | bytes | None, id: str
+    ) -> Awaitable[bool | Published]:
+        """Store an event on a majority of the copies. The result is False for a duplicate, or `ID_REUSED`."""
+
+    def on_reused_id(self, subject: str) -> None:
+        """Warn of an event whose id another subject has used. Raises `Conflict` under `strict`."""
 
     def store_run(self, stream: str, events: Sequence[RunEvent], deadline_at: float) -> Awaitable[Collection[int]]:
         """Store events in one step. The result holds the positions of the duplicates.
+
+        The result also holds `~position` for each duplicate whose id another subject has used.
 
         Raises:
             Error: One of the events is refused at once. None of them is stored.
@@ -257,11 +265,11 @@ class StreamGate:
         declared = (pattern for stream in self._settings.streams.values() for pattern in stream.subjects)
         return [] if self.sink is None else list(dict.fromkeys((*self.sink.subjects(), *declared)))
 
-    async def store(self, subject: str, body: Any, key: str | bytes | None, id: str | None) -> bool | None:
+    async def store(self, subject: str, body: Any, key: str | bytes | None, id: str | None) -> bool | Published | None:
         """Store an event if a stream has its subject. An `id` other than None demands a stream; it may be empty.
 
         Returns:
-            Whether the event is new, or None without a stream. Subscribers must not get a duplicate.
+            Whether the event is new, `ID_REUSED`, or None without a stream. Subscribers must not get a duplicate.
 
         Raises:
             NotFound: No stream has the subject, although `id` or a declaration demands one.
@@ -308,7 +316,7 @@ class StreamGate:
             f"no stream stores {subject!r}, and {demand} needs one", hint="create it with `fdn stream create`"
         )
 
-    def _store_late(self, subject: str, body: Any, key: str | bytes | None) -> Awaitable[bool] | None:
+    def _store_late(self, subject: str, body: Any, key: str | bytes | None) -> Awaitable[Any] | None:
         if self.sink is None or not (stream := self.sink.stream_of(subject)):
             return None
         return self.sink.store(stream, subject, body, key, "")

@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+from fdn.coordination.key_value.rows import EXPIRIES
 from fdn.keys.rules import beginning
 from fdn.parts import ADMIN, PARTS, Permission, Requests, typed_request
 
@@ -85,7 +86,10 @@ def _filled(template: str, fields: Mapping[Any, Any]) -> str:
 def _of_transaction(fields: Mapping[Any, Any]) -> Iterator[tuple[str, str]]:
     for condition in _maps(fields, "when"):
         yield "read", _keys(condition)  # whether it holds tells what is there
+    expiries = {EXPIRIES + _keys(it) for it in _maps(fields, "when")}
     for operation in (*_maps(fields, "then"), *_maps(fields, "otherwise")):
+        if operation.get("op") == "get" and not operation.get("prefix") and _keys(operation) in expiries:
+            continue  # the condition has demanded the right to read the expiry's key
         yield "read" if operation.get("op") == "get" else "write", _keys(operation)
         if operation.get("op") != "get":
             for name in owners_of(str(operation.get("key", "")), bool(operation.get("prefix"))):

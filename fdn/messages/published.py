@@ -1,8 +1,8 @@
 """The result of `publish` with `id=` or `durable=True`."""
 
-from typing import Self
+from typing import Final, Self
 
-__all__ = ("Published",)
+__all__ = ("ID_REUSED", "Published")
 
 
 class Published(int):
@@ -25,3 +25,7 @@ class Published(int):
 
     def __str__(self) -> str:
         return str(int(self))
+
+
+# The receipt for an event that is dropped because another subject has used its id. Compare it with `is`.
+ID_REUSED: Final = Published(0, duplicate=True)

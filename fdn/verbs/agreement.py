@@ -27,7 +27,7 @@ class AgreementVerbs(SharedVerbs, Assembly):
         """The cluster's linearizable key-value store."""
         from fdn.coordination.key_value.kv import Kv
 
-        return Kv(self._bridge, self._check_running, self.settings.calls.timeout_s)
+        return Kv(self._bridge, self._check_running, self.settings.calls.timeout_s, self._warnings)
 
     def lock(
         self, name: str, *, ttl: Duration | None = None, delay: Duration = 0.0, timeout: Duration | None = None

@@ -2,17 +2,22 @@
 
 from typing import Final
 
+from fdn.errors import Conflict
 from fdn.warnings.kinds import WarningKind
+from fdn.warnings.log import WarningLog
 
 __all__ = (
     "DEAD_LETTER_WITHOUT_PAYLOAD",
     "EVENT_ID_REUSED",
     "GROUP_SKIPS_EVENTS",
+    "JOBLIB_IGNORES_THREADS",
     "LOOP_ACKNOWLEDGES",
     "MAP_IGNORES_OPTIONS",
     "OUTBOX_NAME_SHARED",
     "STREAM_OPTION_REPLACED",
+    "TXN_IGNORES_FIELD",
     "UPDATE_DROPS_EXPIRY",
+    "report_reused_id",
 )
 
 LOOP_ACKNOWLEDGES: Final = WarningKind(
@@ -53,6 +58,19 @@ UPDATE_DROPS_EXPIRY: Final = WarningKind(
     harm="`kv.update` without `ttl` makes an expiring key permanent.",
     remedy="pass ttl=, or ttl=math.inf for a permanent key",
 )
+TXN_IGNORES_FIELD: Final = WarningKind(
+    id="txn_ignores_field",
+    harm="A map in a transaction has a field without effect. For example, a deletion ignores `limit`, "
+    "and a condition with `value` and `modified` compares only the value.",
+    remedy="remove the field, and write one condition for each property",
+    is_refused=True,
+)
+JOBLIB_IGNORES_THREADS: Final = WarningKind(
+    id="joblib_ignores_threads",
+    harm="joblib's `inner_max_num_threads` is above 1, and does not reach the workers.",
+    remedy="set OMP_NUM_THREADS for the nodes instead",
+    is_refused=True,
+)
 MAP_IGNORES_OPTIONS: Final = WarningKind(
     id="map_ignores_options",
     harm="`map`, an executor or joblib runs a task's function without storing a task. "
@@ -66,3 +84,9 @@ OUTBOX_NAME_SHARED: Final = WarningKind(
     "Different databases then share their receipts, so a crash can store a row's task twice.",
     remedy="pass name= to relay: one name for each database",
 )
+
+
+def report_reused_id(warnings: WarningLog, subject: str) -> None:
+    """Report `EVENT_ID_REUSED` on a node or client. `strict` raises `Conflict`, since the event has had no effect."""
+    detail = "the stream drops the event as a duplicate, because another subject has used its id"
+    warnings.warn_or_refuse(EVENT_ID_REUSED, f"publish to {subject}", detail, Conflict)

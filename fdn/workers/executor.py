@@ -11,7 +11,9 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from fdn.errors import Cancelled, Error
+from fdn.workers.limits import PoolLimits, cores
 from fdn.workers.spreading import FunctionRoute, ItemFailure, RegisteredFunction, registered
+from fdn.workers.task_options import ignored_options, warn_of_options
 
 if TYPE_CHECKING:
     from fdn.node import Node
@@ -59,8 +61,6 @@ class NodeExecutor(concurrent.futures.Executor):
     @property
     def _max_workers(self) -> int:
         """The number of workers, estimated for a cluster. Dask reads this name."""
-        from fdn.workers.limits import cores
-
         return self._pool.size if self._pool else cores() * len(self._node.reachable())
 
     def submit(self, fn: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> concurrent.futures.Future[_T]:
@@ -71,6 +71,7 @@ class NodeExecutor(concurrent.futures.Executor):
             RuntimeError: The executor was shut down, or its node has stopped.
         """
         if self._pool is not None:
+            self._check_local(fn)
             return self._schedule(functools.partial(self._run_here, (fn, args, kwargs)))
         function = registered(fn)
 
@@ -104,6 +105,14 @@ class NodeExecutor(concurrent.futures.Executor):
             if not future.cancel() and task is not None:
                 with contextlib.suppress(RuntimeError):  # the loop is closed
                     self._loop.call_soon_threadsafe(task.cancel)
+
+    def _check_local(self, function: Callable[..., Any]) -> None:
+        """Warn of the options that the local pool ignores, if the function is a task."""
+        if isinstance(function, functools.partial):
+            function = function.func
+        if (task := getattr(function, "__fdn_task__", None)) is not None:
+            ignored = ignored_options(task, PoolLimits(processes=self._max_workers))
+            warn_of_options(self._node._warnings, task.name, ignored)
 
     def _has_called_back(self) -> bool:
         return self._callback_thread is None and all(future.cancelled() for future in self._tasks)

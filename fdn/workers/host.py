@@ -14,6 +14,7 @@ from fdn.workers.handlers import PooledTarget
 from fdn.workers.limits import PoolLimits, cores
 from fdn.workers.map_service import MappedFunction
 from fdn.workers.pool import WorkerPool
+from fdn.workers.task_options import ignored_options
 
 __all__ = ("PoolHost",)
 
@@ -127,4 +128,5 @@ class PoolHost:
             "",
             f"fdn.task.{task.name}",
             supplied,
+            ignored_options(task, limits),
         )

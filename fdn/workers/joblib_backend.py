@@ -7,6 +7,7 @@ from typing import Any
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
 
 from fdn.transports.offload import EXECUTOR
+from fdn.warnings.state import JOBLIB_IGNORES_THREADS
 from fdn.workers.executor import NodeExecutor
 
 __all__ = ("JoblibBackend",)
@@ -33,14 +34,22 @@ class JoblibBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
         return max(2, self._executor._max_workers + 1 + (n_jobs or -1))  # with 1, joblib would bypass the backend
 
     def start_call(self) -> None:
-        """Refuse to block the node's loop."""
+        """Refuse to block the node's loop, and warn of an option without effect."""
         self._executor._check_thread()
+        if (self.inner_max_num_threads or 1) > 1:
+            detail = "the workers ignore inner_max_num_threads="
+            self._executor._node._warnings.warn_or_refuse(JOBLIB_IGNORES_THREADS, "joblib.Parallel", detail)
 
     def submit(self, func: Any, callback: Callable[[Any], None] | None = None) -> concurrent.futures.Future[Any]:
         """Schedule a batch. An error goes into the future, because joblib also submits from its callbacks."""
         executor = self._executor
         try:
-            future = executor.submit_batch(func.items) if executor._pool is None else executor.submit(func)
+            if executor._pool is None:
+                future = executor.submit_batch(func.items)
+            else:
+                for function, _, _ in func.items:
+                    executor._check_local(function)
+                future = executor.submit(func)
         except Exception as error:
             future = concurrent.futures.Future()
             future.set_exception(error)

@@ -8,7 +8,7 @@ import collections
 import functools
 import inspect
 import typing
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -48,9 +48,18 @@ class MappedFunction:
         method: The function's name in `target`.
         subject: The subject of the permission `call`.
         supplied: The values of the parameters that no caller gives, by annotation.
+        ignored: The options of the function's task that a map does not apply.
     """
 
-    def __init__(self, target: PooledTarget, method: str, subject: str, supplied: Mapping[Any, object]) -> None:
+    def __init__(
+        self,
+        target: PooledTarget,
+        method: str,
+        subject: str,
+        supplied: Mapping[Any, object],
+        ignored: Sequence[str] = (),
+    ) -> None:
+        self.ignored = ignored
         self.target, self.method, self.subject = target, method, subject
         function = target.functions[method]
         hints = annotations.hints_of(function) if inspect.isroutine(function) else {}
@@ -160,4 +169,5 @@ class MapService:
             error["node"] = error.get("node") or context.node_id
             if "traceback" in error:  # it quotes source lines
                 error["traceback"] = redacted(error["traceback"])
-        return {"results": results, "errors": errors, "seconds": seconds, "slots": pool.size if pool else cores()}
+        slots = pool.size if pool else cores()
+        return {"results": results, "errors": errors, "seconds": seconds, "slots": slots, "ignored": function.ignored}

@@ -29,6 +29,7 @@ from fdn.errors import (
 )
 from fdn.messages.payloads import decode, decoder_for, encode
 from fdn.values import annotations
+from fdn.workers.task_options import warn_of_options
 
 if TYPE_CHECKING:
     from fdn.node import Node
@@ -247,6 +248,7 @@ class FunctionRoute:
             access = None if is_service else self._node._access  # the registry has checked a service's permission
             if access and (denied := access.permissions.objection(node, "serve", f"fdn.task.{self._name}")):
                 raise denied
+            warn_of_options(self._node._warnings, self._name, reply.get("ignored", ()))
             self._slots[node] = max(1, int(reply["slots"]))
         except NotFound:
             self._ask_at[node] = self._loop.time() + _ASK_AGAIN_S

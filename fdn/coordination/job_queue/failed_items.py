@@ -8,7 +8,15 @@ from typing import Final
 
 from fdn.errors import BadRequest, Error
 
-__all__ = ("CHECK_S", "CONFIRMS_ITEMS", "TRIES", "describe_set_aside", "failed_queue", "valid_tries")
+__all__ = (
+    "CHECK_S",
+    "CONFIRMS_ITEMS",
+    "TRIES",
+    "describe_second_move",
+    "describe_set_aside",
+    "failed_queue",
+    "valid_tries",
+)
 
 
 class _DefaultTries(int):
@@ -34,6 +42,11 @@ def valid_tries(tries: int) -> int:
     if type(tries) not in (int, _DefaultTries) or tries < 0:
         raise BadRequest(f"tries={tries!r}", hint="expected a whole number; 0 means no limit")
     return tries
+
+
+def describe_second_move(name: str, value: bytes) -> str:
+    """The log line for a failed item that an earlier taker has held, and may have copied."""
+    return f"queue {name!r}: a failed item of {len(value)} bytes may be doubled, because its last taker did not finish"
 
 
 def describe_set_aside(

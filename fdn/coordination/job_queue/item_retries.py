@@ -17,7 +17,7 @@ import msgspec
 
 from fdn.consensus.claims import ClaimKind, Enter, Leave, Push
 from fdn.consensus.machine import ABSENT, Compare, Delete, Failure, Get, Operation, Operator, Property, Put, Txn
-from fdn.coordination.job_queue.failed_items import CHECK_S, failed_queue
+from fdn.coordination.job_queue.failed_items import CHECK_S, describe_second_move, failed_queue
 from fdn.coordination.requests.messages import Answer, LineFor, LineIs, QuestionKind
 from fdn.coordination.requests.requester import Requester, error_of, settle
 from fdn.errors import Error
@@ -113,6 +113,8 @@ class ItemRetries:
         for _ in range(sum(line.items for line in found.lines)):
             if (claim := await self._do(Enter(ClaimKind.QUEUE, failed, waits=False), _SETTLE_S)) is None:
                 break
+            if claim.item.attempt > 1:
+                _log.warning("%s", describe_second_move(name, claim.item.value), extra={"queue": name})
             is_copied = False
             try:
                 mark = await self._ask(QuestionKind.READ, Get(_mark(name, claim.item.value)), CHECK_S)

@@ -1,12 +1,17 @@
 """Durable job queues, which outlive their producers and consumers."""
 
-import contextlib
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import cast
 
 from fdn.consensus.claims import ClaimKind, Enter, Push
-from fdn.coordination.job_queue.failed_items import TRIES, describe_set_aside, failed_queue, valid_tries
+from fdn.coordination.job_queue.failed_items import (
+    TRIES,
+    describe_second_move,
+    describe_set_aside,
+    failed_queue,
+    valid_tries,
+)
 from fdn.coordination.locks.claimable import Claimable
 from fdn.coordination.locks.claims import ClaimService, Hold, outlasts
 from fdn.coordination.locks.lease import LeaseState
@@ -113,10 +118,10 @@ class Queue(Claimable):
         failed = isinstance(error, Exception) and not isinstance(error, NoQuorum)
         try:
             if failed and 0 < self._tries <= hold.attempt and hold.state is LeaseState.SAFE:
-                with contextlib.suppress(Error):  # the next taker sets the item aside
-                    await self._set_aside(
-                        hold, f"failed in try {hold.attempt} with {printable(cast(Exception, error))!r}"
-                    )
+                await self._set_aside(hold, f"failed in try {hold.attempt} with {printable(cast(Exception, error))!r}")
+        except Error as outage:
+            text = "queue %r: the next taker sets a failed item aside, perhaps for the second time: %s"
+            _log.warning(text, hold.name, outage, extra={"queue": hold.name})
         finally:
             await super().end(hold, error)
 
@@ -138,6 +143,10 @@ class Queue(Claimable):
         while moved < waiting and (hold := await failed.try_acquire()) is not None:
             async with hold:
                 await self.put(hold.value)
+            if hold.attempt > 1:
+                _log.warning(
+                    "%s", describe_second_move(self._wanted.name, hold.value), extra={"queue": self._wanted.name}
+                )
             moved += 1
         return moved
 

@@ -29,7 +29,15 @@ from fdn.coordination.key_value.kv_requests import transaction_of
 from fdn.coordination.key_value.own_keys import covers_own_keys, spare_own_keys
 from fdn.coordination.key_value.paging import Pager, is_oversized
 from fdn.coordination.key_value.resting import Rest, RestingWatches
-from fdn.coordination.key_value.rows import Storable, cas_condition, guard_of, is_shown, stored, ttl_seconds
+from fdn.coordination.key_value.rows import (
+    Storable,
+    cas_condition,
+    guard_of,
+    is_shown,
+    stored,
+    ttl_seconds,
+    warn_of_ignored_fields,
+)
 from fdn.coordination.key_value.updates import Updates
 from fdn.coordination.requests.bridge import Bridge
 from fdn.coordination.requests.messages import Changes, QuestionKind, WatchFor
@@ -40,6 +48,7 @@ from fdn.messages.row_codec import row_decoder
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.raw_values import valid_text
 from fdn.values.tables import TableTuple
+from fdn.warnings.log import WarningLog
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -79,7 +88,10 @@ class Kv(Handle):
     fact if an outage has outlasted the node's session.
     """
 
-    def __init__(self, bridge: Bridge, check: Callable[[], None], timeout_s: float) -> None:
+    def __init__(
+        self, bridge: Bridge, check: Callable[[], None], timeout_s: float, warnings: WarningLog | None = None
+    ) -> None:
+        self._warnings = warnings or WarningLog()
         self._bridge = bridge
         self._check = check
         self._timeout_s = timeout_s
@@ -284,7 +296,8 @@ class Kv(Handle):
             kind: The type of the value, such as `int`, `list[str]`, a dataclass, a Struct or a pydantic model.
             function: Returns the new value. It may change its argument, which is a fresh copy.
             default: The argument of `function` for a missing key.
-            ttl: Delete the key after this duration, unless it is written again. None makes the key permanent.
+            ttl: Delete the key after this duration, unless it is written again. `math.inf` makes the key permanent.
+                So does None, which warns if the key has had an expiry.
             guard: A held lock or other hold, for fencing. The store refuses the write if the hold has ended by then.
             timeout: No attempt begins after this time. None uses `calls.timeout_s`.
 
@@ -301,7 +314,8 @@ class Kv(Handle):
             default,
             self._timeout(timeout),
             lambda left_s: self.get(key, timeout=left_s),
-            lambda data, revision: self.cas(key, data, revision=revision, ttl=ttl, guard=guard, timeout=timeout),
+            functools.partial(self.txn, ttl=ttl, guard=guard, timeout=timeout),
+            has_ttl=ttl is not None,
         )
 
     async def delete(
@@ -384,6 +398,7 @@ class Kv(Handle):
             Conflict: `guard` was lost.
             BadRequest: A key or value has a wrong type, or is too large.
         """
+        warn_of_ignored_fields((when, then, otherwise), lambda: self._warnings)
         return await self._do(transaction_of(when, then, otherwise, _guards(guard)), timeout, ttl)
 
     async def watch(self, key: str = "", *, prefix: bool = True, since: int = 0) -> AsyncGenerator[KeyChange, None]:
@@ -492,7 +507,7 @@ class Kv(Handle):
 
     @functools.cached_property
     def _updates(self) -> Updates:
-        return Updates(asyncio.get_running_loop().time)
+        return Updates(asyncio.get_running_loop().time, warnings=self._warnings)
 
     async def _do(self, operation: Txn, timeout: Duration | None, ttl: Duration | None = None) -> TxnResult:
         self._check()

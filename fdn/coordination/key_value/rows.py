@@ -3,12 +3,15 @@
 A stored value is bytes. Text is stored as UTF-8, and a typed value as JSON, which any language can read.
 """
 
-from collections.abc import Iterable, Mapping
-from typing import Any, ClassVar, Final, Protocol, TypeAlias
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypeAlias
 
 from fdn.errors import BadRequest
 from fdn.values.durations import NO_LIMIT_S, Duration, refuse_months, to_seconds
 from fdn.values.raw_values import bytes_of, valid_text
+
+if TYPE_CHECKING:
+    from fdn.warnings.log import WarningLog
 
 __all__ = (
     "EXPIRIES",
@@ -20,12 +23,19 @@ __all__ = (
     "operation_maps",
     "stored",
     "ttl_seconds",
+    "warn_of_ignored_fields",
 )
 
 EXPIRIES: Final = "fdn.ttl/"  # followed by a key: the row that says when this key expires
 _TYPED: Final = ("__struct_fields__", "__dataclass_fields__", "model_dump_json")
 _PROPERTIES: Final = ("value", "created", "modified", "version")  # by the numbers of `fdn.Property`
 _OPERATORS: Final = ("equal", "unequal", "less", "greater")  # by the numbers of `fdn.Operator`
+_COMPARED: Final = ("value", "modified", "version", "created")  # a condition compares the first of these that it has
+_IGNORED: Final = {
+    "put": ("prefix", "start", "limit"),
+    "add": ("value", "ephemeral", "prefix", "start", "limit"),
+    "delete": ("value", "start", "limit"),
+}
 
 
 class _Struct(Protocol):
@@ -99,6 +109,26 @@ def condition_maps(given: Iterable[Any]) -> list[dict[str, Any]]:
 def operation_maps(given: Iterable[Any]) -> list[dict[str, Any]]:
     """Return `fdn.Put`, `fdn.Delete`, `fdn.Get`, `fdn.Add` and maps as the maps of `fdn.kv.txn`."""
     return [_checked(it if isinstance(it, Mapping) else _operation(it)) for it in _steps("then or otherwise", given)]
+
+
+def warn_of_ignored_fields(branches: Iterable[Any], warnings: "Callable[[], WarningLog]") -> None:
+    """Warn of conditions and operations that are maps, and have fields without effect. `strict` raises `BadRequest`.
+
+    Args:
+        branches: The lists `when`, `then` and `otherwise`. Other values are skipped.
+        warnings: Returns the log, which a client loads only when it must.
+    """
+    steps = (step for branch in branches if isinstance(branch, list | tuple) for step in branch)
+    for step in (it for it in steps if isinstance(it, dict)):
+        if "op" in step:
+            ignored = [it for it in _IGNORED.get(str(step["op"]), ()) if step.get(it)]
+        else:
+            ignored = [it for it in _COMPARED if step.get(it) is not None][1:]
+        if ignored:
+            from fdn.warnings.state import TXN_IGNORES_FIELD
+
+            place = f"{ignored[0]} in a transaction's {step.get('op', 'condition')}"
+            warnings().warn_or_refuse(TXN_IGNORES_FIELD, place, f"the store ignores {', '.join(ignored)}")
 
 
 def _steps(name: str, given: Any) -> Iterable[Any]:

@@ -14,9 +14,12 @@ import threading
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple, Protocol
 
-from fdn.errors import BadRequest, Conflict, DeadlineExceeded
+from fdn.coordination.key_value.rows import EXPIRIES, cas_condition
+from fdn.errors import BadRequest, DeadlineExceeded, Denied
 from fdn.messages.row_codec import encode_row, row_decoder
 from fdn.values.raw_values import valid_text
+from fdn.warnings.log import WarningLog
+from fdn.warnings.state import UPDATE_DROPS_EXPIRY
 
 __all__ = ("Updates",)
 
@@ -28,6 +31,7 @@ _TURNS_MAX: Final = 16  # writes of one process between two gaps, while its call
 _BACKOFF_TRIPS: Final = 6
 _TRIP_S_LEAST: Final = 0.0005
 _TRIP_S_MAX: Final = 0.1
+_KEY_BYTES_MAX: Final = 1024  # `MachineLimits.key_bytes_max`
 
 
 class _Row(Protocol):
@@ -58,7 +62,9 @@ class Updates:
         blocks: Whether the callers are threads, whose coroutines run without an event loop.
     """
 
-    def __init__(self, clock: Callable[[], float], blocks: bool = False) -> None:
+    def __init__(self, clock: Callable[[], float], blocks: bool = False, warnings: WarningLog | None = None) -> None:
+        self._warnings = warnings or WarningLog()
+        self._may_read_expiries = True
         self._clock = clock
         self._blocks = blocks
         self._chance = (random.Random() if blocks else random.Random(clock())).random  # repeats in virtual time
@@ -75,7 +81,8 @@ class Updates:
         default: Any,
         timeout_s: float,
         read: Callable[[float], Awaitable[_Row | None]],
-        write: Callable[[bytes, int], Awaitable[int]],
+        transact: Callable[..., Awaitable[Any]],
+        has_ttl: bool,
     ) -> Any:
         """Update one key, and return the new value.
 
@@ -86,7 +93,8 @@ class Updates:
             default: Stands for the value of a missing key.
             timeout_s: No attempt begins later. An attempt gets its full time, so that its outcome is known.
             read: Returns the row, within the given seconds.
-            write: Stores bytes if the row has the given revision, as `Kv.cas` does.
+            transact: Takes the conditions and the two branches of a transaction, as `Kv.txn` does.
+            has_ttl: Whether the caller has stated the key's lifetime.
         """
         valid_text("the key", key)
         if not callable(function):
@@ -105,24 +113,29 @@ class Updates:
                 current = initial if row is None else row.value
                 data = encode_row(await self._new(function, None if current is None else decode(key, current)), kind)
                 sent_at = self._clock()
-                try:
-                    revision = await write(data, 0 if row is None else row.modified)
-                except Conflict as conflict:
-                    if "row" not in conflict.facts:  # the guard or the session is lost
-                        raise
-                    row, conflicts = conflict.facts["row"], conflicts + 1
+                former = 0 if row is None else row.modified
+                result = await self._write(transact, key, data, former, has_ttl)
+                if not result.succeeded:
+                    row = next(iter(result.rows[0]), None)
+                    conflicts += 1
                     if conflicts % 2 == 0:  # every second attempt starts at once, from the row in the refusal
                         trips = self._chance() * _BACKOFF_TRIPS
                         await self._wait(self._event(), trips * self._trip_s(sent_at))
                         row = None
                 else:
+                    if any(expiry.modified == former for rows in result.rows[1:] for expiry in rows):
+                        self._warnings.warn(
+                            UPDATE_DROPS_EXPIRY, _place_of(function), "an expiring key has become permanent"
+                        )
                     has_rivals = conflicts or (last.modified and row is not None and row.modified != last.modified)
                     gap = (
                         min(2 * last.gap_trips + _GAP_TRIPS_LEAST, _GAP_TRIPS_MAX)
                         if has_rivals
                         else last.gap_trips // 2
                     )
-                    self._last = _Written(key, data, revision, sent_at, self._trip_s(sent_at), gap, last.turns + 1)
+                    self._last = _Written(
+                        key, data, result.revision, sent_at, self._trip_s(sent_at), gap, last.turns + 1
+                    )
                     self._written[key] = self._last
                     return decode(key, data)
         finally:
@@ -133,6 +146,22 @@ class Updates:
             maybe_carried_out=False,
             conflicts=conflicts,
         )
+
+    async def _write(
+        self, transact: Callable[..., Awaitable[Any]], key: str, data: bytes, revision: int, has_ttl: bool
+    ) -> Any:
+        """Compare and set. If the write may end an expiry, the same transaction reads that expiry's row."""
+        when = [cas_condition(key, revision, None)]
+        put = {"op": "put", "key": key, "value": data}
+        otherwise = [{"op": "get", "key": key}]
+        if has_ttl or not revision or not self._may_read_expiries or len((EXPIRIES + key).encode()) > _KEY_BYTES_MAX:
+            return await transact(when, [put], otherwise)
+        try:
+            return await transact(when, [put, {"op": "get", "key": EXPIRIES + key}], otherwise)
+        except Denied:  # an older node demands a permission of its own for the expiry's row
+            result = await transact(when, [put], otherwise)
+            self._may_read_expiries = False
+            return result
 
     async def _after_gap(self, key: str) -> _Written:
         """Leave a gap for other processes if one is due, and return this handle's recent write of the key."""
@@ -186,3 +215,9 @@ class Updates:
             else:
                 del self._queues[key]
                 self._written.pop(key, None)
+
+
+def _place_of(function: Callable[..., Any]) -> str:
+    """Name an update by its function, because keys often hold ids or tokens."""
+    code = getattr(inspect.unwrap(function), "__code__", None)
+    return "kv.update" if code is None else f"kv.update with {code.co_name} at {code.co_filename}:{code.co_firstlineno}"

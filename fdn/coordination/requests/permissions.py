@@ -61,8 +61,11 @@ def _of_operation(operation: Operation) -> Iterator[tuple[str, str]]:
         case Txn():
             for condition in operation.when:
                 yield "read", condition.key
+            expiries = {EXPIRIES + it.key for it in operation.when}
             for each in (*operation.then, *operation.otherwise):
                 match each:
+                    case Get() if each.key in expiries and not each.prefix:
+                        pass  # the condition has demanded the right to read the expiry's key
                     case Get() | Delete():
                         yield "read" if isinstance(each, Get) else "write", _keys(each.key, each.prefix)
                     case Put() | Add():

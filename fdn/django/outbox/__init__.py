@@ -11,7 +11,7 @@ from django.apps import apps as installed  # `apps` is a module of this package
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from fdn.services.outbox.table import OutboxTable, new_row
+from fdn.services.outbox.table import OutboxTable, address_of, new_row
 
 if TYPE_CHECKING:
     from fdn.app import App
@@ -48,8 +48,11 @@ def relay(app: "App", using: str = DEFAULT_DB_ALIAS, *, name: str = "") -> None:
         ConfigError: A node already runs with the app.
     """
     app._check_unused("the relay of an outbox")
-    name = name or str(connections.settings[using]["NAME"])
-    app.outboxes.append(OutboxTable(name, functools.partial(_execute, using), connections[using].vendor))
+    database = connections.settings[using]
+    own_name = str(database["NAME"])
+    address = address_of(database["HOST"], database["PORT"], own_name)
+    execute = functools.partial(_execute, using)
+    app.outboxes.append(OutboxTable(name or own_name, execute, connections[using].vendor, address=address))
 
 
 def rows(using: str = DEFAULT_DB_ALIAS) -> Any:

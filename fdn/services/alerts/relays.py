@@ -12,6 +12,7 @@ import msgspec
 
 from fdn.coordination.key_value.desired import DesiredRows, StoredRow
 from fdn.problems import Problem
+from fdn.warnings.state import OUTBOX_NAME_SHARED
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -31,18 +32,28 @@ class _RelayRun(msgspec.Struct):
     generation: int
     name: str
     outboxes: list[str]
+    addresses: list[tuple[str, str]] = []  # an outbox and its database; an older node drops them when it writes
 
 
-async def stay_recorded(kernel: "Kernel", outboxes: Collection[str]) -> None:
+async def stay_recorded(kernel: "Kernel", addresses: Collection[tuple[str, str]]) -> None:
     """Keep this node's relays in the record, also through a restore. Runs on the control plane until cancelled."""
     identity, rows = kernel.identity, DesiredRows(kernel.consensus.ask_store)
+    outboxes = sorted({outbox for outbox, _ in addresses})
     is_new = True  # only a new relay removes others, so that two nodes which miss each other do not write for ever
 
     async def enter(row: StoredRow) -> None:
         nonlocal is_new
         generation, _ = kernel.control.last_view.members[identity.node].incarnation
-        mine = _RelayRun(node=identity.node, generation=generation, name=identity.name, outboxes=sorted(outboxes))
+        mine = _RelayRun(
+            node=identity.node,
+            generation=generation,
+            name=identity.name,
+            outboxes=outboxes,
+            addresses=sorted(addresses),
+        )
         if mine not in (runs := _decode(row.value)):
+            runs = [run for run in runs if (run.node, run.generation) != (mine.node, generation)]
+            _warn_of_namesakes(kernel, mine, [mine, *(run for run in runs if _is_running(kernel, run))])
             for run in runs:
                 if is_new and not _is_running(kernel, run):
                     run.outboxes = [it for it in run.outboxes if it not in outboxes]
@@ -90,6 +101,14 @@ def outboxes_without_relay(kernel: "Kernel") -> Iterator[Problem]:
             look=f"fdn journal {names[0]}",
             causes=tuple(f"node_gone:{name}" for name in names),
         )
+
+
+def _warn_of_namesakes(kernel: "Kernel", mine: _RelayRun, running: list[_RelayRun]) -> None:
+    for outbox in mine.outboxes:
+        nodes = {address: run.name for run in running for name, address in run.addresses if name == outbox}
+        if len(nodes) > 1:
+            found = " and ".join(f"{address} on {node}" for address, node in nodes.items())
+            kernel.warnings.warn(OUTBOX_NAME_SHARED, f"outbox {outbox}", f"the name stands for the databases {found}")
 
 
 def _is_running(kernel: "Kernel", run: _RelayRun) -> bool:

@@ -26,7 +26,7 @@ class OutboxPart(Part):
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
         self._relays: list[OutboxRelay] = []
-        self._names: set[str] = set()
+        self._addresses: set[tuple[str, str]] = set()  # each with its outbox's name first
         self._places: list[Place] = []
         self._running: list[asyncio.Task[None]] = []
 
@@ -34,7 +34,7 @@ class OutboxPart(Part):
         kernel = self.kernel
         tasks = await kernel.load(TasksPart)
         for table in declarations:
-            self._names.add(table.name)
+            self._addresses.add((table.name, table.address))
             self._places.append(place := Place(kernel.runner, "outbox", threads=1))
             self._relays.append(
                 OutboxRelay(table, place, tasks.add_once, kernel.settings.section("outbox"), kernel.wall)
@@ -46,7 +46,7 @@ class OutboxPart(Part):
         self._running = [asyncio.create_task(it, name="fdn-outbox", context=contextvars.Context()) for it in work]
 
     async def _stay_recorded(self) -> None:
-        await self.kernel.host.run(stay_recorded(self.kernel, self._names))
+        await self.kernel.host.run(stay_recorded(self.kernel, self._addresses))
 
     async def leave(self) -> None:
         for task in self._running:

@@ -22,7 +22,7 @@ from fdn.errors import Error
 from fdn.services.tasks.face.submission import read_call
 from fdn.services.tasks.requests import NewTask
 
-__all__ = ("TABLE", "OutboxRow", "OutboxTable", "RowCount", "columns_of", "new_row", "read_task")
+__all__ = ("TABLE", "OutboxRow", "OutboxTable", "RowCount", "address_of", "columns_of", "new_row", "read_task")
 
 TABLE: Final = "fdn_outbox"
 _BATCH_BYTES_MAX: Final = 512 * 1024
@@ -54,6 +54,11 @@ def columns_of(name: str, new: NewTask, token: str) -> dict[str, Any]:
     return {"token": token, "name": name, "task": msgspec.msgpack.encode(new), "created_at": now}
 
 
+def address_of(host: str | None, port: int | str | None, database: str) -> str:
+    """Return the `address` of an outbox, alike for Django and SQLAlchemy."""
+    return f"{host or ''}{f':{port}' if port else ''}/{database}"
+
+
 class RowCount(NamedTuple):
     """The rows of one task name that wait, or those that were refused. `error` is one of the refusals."""
 
@@ -79,12 +84,14 @@ class OutboxTable:
         execute: Runs and commits a statement with `%s` for each value, and returns its rows.
         dialect: `postgresql`, `mysql` or `mariadb` for the statements that differ.
         table: The table's name in SQL, with its schema if that is not the connection's.
+        address: The database's host, port and name, which tell namesakes apart. It holds no password.
     """
 
     name: str
     execute: Callable[[str, Sequence[Any]], Sequence[Sequence[Any]]]
     dialect: str = ""
     table: str = TABLE
+    address: str = ""
 
     def backlogs(self) -> list[RowCount]:
         """Count the rows of each name."""

@@ -14,6 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import DeadlineExceeded, Error, Overloaded
+from fdn.messages.published import ID_REUSED, Published
 from fdn.services.log.leader_requests import LeaderRequests
 from fdn.services.log.messages import Submission
 from fdn.services.log.records import NewEvent
@@ -74,8 +75,8 @@ class StreamOutbox:
         entries = (*self._sent, *self._queue)
         return sum(len(it) if isinstance(it, list) else 1 for it, future, _, _ in entries if not future.done())
 
-    def put(self, event: NewEvent, deadline_at: float) -> asyncio.Future[bool]:
-        """Queue an event. The future's result is False for a duplicate.
+    def put(self, event: NewEvent, deadline_at: float) -> asyncio.Future[bool | Published]:
+        """Queue an event. The future's result is False for a duplicate, or `ID_REUSED`.
 
         Raises:
             Overloaded: The queue is full.
@@ -154,12 +155,13 @@ class StreamOutbox:
         duplicates = () if isinstance(answer, Error) else _decode_duplicates(answer)
         position = 0
         for events, future, _, _ in self._sent:
-            result: bool | list[int]
+            result: bool | Published | list[int]
             if isinstance(events, list):
                 result = [it - position for it in duplicates if 0 <= it - position < len(events)]
+                result += [~it for it in result if ~(it + position) in duplicates]
                 position += len(events)
             else:
-                result = position not in duplicates
+                result = ID_REUSED if ~position in duplicates else position not in duplicates
                 position += 1
             if future.done():
                 continue

@@ -13,6 +13,7 @@ import msgspec
 from fdn._dataclass import dataclass
 from fdn.errors import BadRequest, ConfigError, NotFound, Unreachable
 from fdn.events.stream_gate import RunEvent
+from fdn.messages.published import Published
 from fdn.parts import PARTS, PartOf
 from fdn.port import A, Request
 from fdn.problems import Problem
@@ -40,6 +41,7 @@ from fdn.services.streams.requests import (
 )
 from fdn.services.streams.responder import LeaderResponder
 from fdn.transports.wire.envelope import MetaKey
+from fdn.warnings.state import report_reused_id
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -160,7 +162,9 @@ class StreamsPart(LogsPart[LedStream]):
 
     # -- for the kernel and for other parts
 
-    def store(self, stream: str, subject: str, body: Any, key: str | bytes | None, id: str) -> asyncio.Future[bool]:
+    def store(
+        self, stream: str, subject: str, body: Any, key: str | bytes | None, id: str
+    ) -> asyncio.Future[bool | Published]:
         """Queue an event for its stream. See `fdn.events.stream_gate.EventSink`."""
         scope = get_scope()
         event = self._new_event(subject, body, key, id, None if scope is None else inherited_meta(scope))
@@ -171,6 +175,10 @@ class StreamsPart(LogsPart[LedStream]):
         """Queue several events for their stream. See `fdn.events.stream_gate.EventSink`."""
         new = list(itertools.starmap(self._new_event, events))
         return (self._outboxes.get(stream) or self._new_outbox(stream)).put_run(new, deadline_at)
+
+    def on_reused_id(self, subject: str) -> None:
+        """Warn of a dropped event. See `fdn.events.stream_gate.EventSink`."""
+        report_reused_id(self.kernel.warnings, subject)
 
     def _new_event(
         self, subject: str, body: Any, key: str | bytes | None, id: str, meta: dict[int, Any] | None = None

@@ -5,6 +5,7 @@ The deduplication records are part of the replicated state, so they survive fail
 
 import collections
 import hashlib
+import zlib
 from collections.abc import Mapping
 from typing import Final
 
@@ -16,9 +17,12 @@ from fdn.services.log.records import EventBatch, NewEvent, apply_changes
 __all__ = ("Sequencer",)
 
 _PUBLISHER: Final = "fdn.p/"  # and a process: the index, the number and the duplicates of its last submission
-_IDS: Final = "fdn.i/"  # and an index: the time and the digests of the batch's ids
+_IDS: Final = "fdn.i/"  # and an index: the time and the digests of the batch's ids, then their subjects
 _PUBLISHERS_MAX: Final = 4096  # a count and not an age, because a new leader's clock may be far ahead
 _DIGEST_BYTES: Final = 16
+_CHECKSUM_BYTES: Final = 4  # of a subject
+# Begins the entry with the subjects' checksums. No digest has its odd length, so an older leader sees an unused id.
+_SUBJECTS: Final = b"s"
 _encode = msgspec.msgpack.Encoder().encode
 _decode_publisher = msgspec.msgpack.Decoder(tuple[int, int, list[int]]).decode
 _decode_ids = msgspec.msgpack.Decoder(tuple[float, list[bytes]]).decode
@@ -41,12 +45,12 @@ class Sequencer:
         self._ids_max = ids_max
         self._events: list[tuple[str, list[NewEvent]]] = []
         self._changes: dict[str, bytes | None] = {}
-        self._new_ids: list[bytes] = []
-        self._ids: set[bytes] = set()
+        self._new_ids: dict[bytes, bytes] = {}
+        self._ids: dict[bytes, bytes] = {}  # the checksum of each id's subject; empty if an older leader stored it
         # Both orders have the oldest key first.
         self._id_keys: collections.OrderedDict[str, float] = collections.OrderedDict()
         for key in sorted(key for key in state if key.startswith(_IDS)):
-            self._id_keys[key], digests = _decode_ids(state[key])
+            self._id_keys[key], digests = _read_ids(state[key])
             self._ids.update(digests)
         seen = sorted((_decode_publisher(value)[0], key) for key, value in state.items() if key.startswith(_PUBLISHER))
         self._publishers = collections.OrderedDict.fromkeys(key for _, key in seen)
@@ -62,6 +66,7 @@ class Sequencer:
     def submit(self, origin: str, submission: Submission, wall: float, window_s: float) -> list[int]:
         """Put new events into the next batch, and return the positions of those with a known id.
 
+        If another subject has used the id, the result also has the negative `~position`, which older nodes ignore.
         The result holds once the next batch is committed.
         """
         if (earlier := self.repeated(origin, submission)) is not None:
@@ -71,11 +76,13 @@ class Sequencer:
         for position, event in enumerate(submission.events):
             if event.id:
                 digest = hashlib.blake2b(event.id.encode(), digest_size=_DIGEST_BYTES).digest()
+                subject = zlib.crc32(event.subject.encode()).to_bytes(_CHECKSUM_BYTES)
                 if digest in self._ids:
                     duplicates.append(position)
+                    if self._ids[digest] and self._ids[digest] != subject:
+                        duplicates.append(~position)
                     continue
-                self._ids.add(digest)
-                self._new_ids.append(digest)
+                self._ids[digest] = self._new_ids[digest] = subject
             events.append(event)
         if events:
             self._events.append((origin, events))
@@ -91,7 +98,7 @@ class Sequencer:
         """Empty the deduplication window. Returns the sequence number of the last event that it covered."""
         self.write(dict.fromkeys(self._id_keys))
         self._id_keys.clear()
-        self._ids, self._new_ids = set(), []
+        self._ids, self._new_ids = {}, {}
         return self.tip.last + sum(len(each) for _, each in self._events)
 
     def write(self, changes: Mapping[str, bytes | None]) -> None:
@@ -105,12 +112,13 @@ class Sequencer:
         if self._new_ids:
             key = f"{_IDS}{tip.index + 1:016x}"
             self._id_keys[key] = wall
-            self.write({key: _encode((wall, self._new_ids))})
+            subjects = _SUBJECTS + b"".join(self._new_ids.values())
+            self.write({key: _encode((wall, [*self._new_ids, subjects]))})
         events = _encode(self._events) if self._events else b""
         changes = _encode(self._changes) if self._changes else b""
         last = tip.last + sum([len(each) for _, each in self._events])
         header = (tip.index + 1, self._epoch, last, max(wall, tip.time), tip.total_bytes + len(events))
-        self.tip, self._events, self._changes, self._new_ids = EventBatch(*header), [], {}, []
+        self.tip, self._events, self._changes, self._new_ids = EventBatch(*header), [], {}, {}
         return EventBatch(*header, events, changes)
 
     def _expire(self, wall: float, window_s: float) -> None:
@@ -119,8 +127,16 @@ class Sequencer:
             is_early = time > wall - window_s
             if is_early and len(self._ids) <= self._ids_max:
                 break
-            digests = _decode_ids(self.state[key])[1]
+            digests = _read_ids(self.state[key])[1]
             self.forgotten += is_early * len(digests)
-            self._ids.difference_update(digests)
+            for digest in digests:
+                self._ids.pop(digest, None)
             del self._id_keys[key]
             self.write({key: None})
+
+
+def _read_ids(record: bytes) -> tuple[float, dict[bytes, bytes]]:
+    """Return the time of a batch, and the checksum of the subject of each of its ids."""
+    time, digests = _decode_ids(record)
+    subjects = digests.pop().removeprefix(_SUBJECTS) if len(digests[-1]) != _DIGEST_BYTES else b""
+    return time, {it: subjects[at * _CHECKSUM_BYTES : (at + 1) * _CHECKSUM_BYTES] for at, it in enumerate(digests)}

@@ -4,11 +4,12 @@ import msgspec
 
 from fdn.services.partitions.backup import TenantBackup
 from fdn.services.tasks.messages import ToTaskLeader
-from fdn.services.tasks.records import SEPARATOR
+from fdn.services.tasks.records import SEPARATOR, StepRow
 
 __all__ = ("TasksBackup",)
 
 _decode = msgspec.msgpack.Decoder(ToTaskLeader).decode
+_decode_step = msgspec.msgpack.Decoder(StepRow).decode
 
 
 class TasksBackup(TenantBackup):
@@ -20,6 +21,18 @@ class TasksBackup(TenantBackup):
 
     def name_of_request(self, request: bytes) -> str:
         return f"tasks/{_decode(request).name}"
+
+    def restored(self, key: str, value: bytes) -> bytes:
+        if self.run.only and key.startswith("s/"):
+            step = _decode_step(value)
+            if step.kind == "child" and step.state == "waiting" and not self.run.wants(child := f"tasks/{step.name}"):
+                note = (
+                    f"workflows of {self.name_of(key)} wait for children that --only has left out; "
+                    f"repeat the restore with --replace, and add --only {child}"
+                )
+                if note not in self.run.notes:
+                    self.run.notes.append(note)
+        return value
 
     def is_counted(self, key: str) -> bool:
         return key.startswith("r/")

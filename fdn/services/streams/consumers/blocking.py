@@ -58,6 +58,7 @@ class BlockingDurableSubscription(Generic[T]):
         self._do(lambda: self._subscription.__aexit__(kind, error, traceback))
 
     def __iter__(self) -> Self:
+        self._do(self._subscription.__aiter__)
         return self
 
     def __next__(self) -> DurableEvent[T]:

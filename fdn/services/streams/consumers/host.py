@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.errors import Error, NotFound, Overloaded, Unreachable
-from fdn.services.log.records import StoredEvent, overlap
+from fdn.services.log.records import StoredEvent, includes, overlap
 from fdn.services.log.standing import STANDING_S
 from fdn.services.streams.consumers.event import has_field, order_key
 from fdn.services.streams.consumers.group import DurableGroup, UnackedEvent
@@ -21,6 +21,7 @@ from fdn.services.streams.consumers.requests import POLL_S, PulledEvents, PullEv
 from fdn.services.streams.consumers.settings import ConsumerSettings
 from fdn.services.streams.consumers.store import DeadLetter, GroupStore
 from fdn.services.streams.consumers.tail import StreamTail
+from fdn.warnings.state import DEAD_LETTER_WITHOUT_PAYLOAD, GROUP_SKIPS_EVENTS
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -56,6 +57,7 @@ class GroupHost:
     def __init__(
         self, name: str, group: DurableGroup, led: "LedStream", store: GroupStore, tail: StreamTail, kernel: "Kernel"
     ) -> None:
+        self._place = f"group {name} of stream {led.name}"
         self._tail = tail
         self._follows = False  # whether the group wants no event up to `tail.examined`
         self.name, self.group, self.position = name, group, group.position
@@ -224,10 +226,17 @@ class GroupHost:
             self.former_pattern = position.pattern
             for consumer in list(self._waiting):
                 self._answer(consumer, [])
-            for event in list(group.unacked.values()):
-                if not overlap(pattern, self._events[event.sequence].subject):
-                    event.is_revived = False  # its dead letter stays
-                    self._remove(event)
+            outside = [it for it in group.unacked.values() if not overlap(pattern, self._events[it.sequence].subject)]
+            for event in outside:
+                event.is_revived = False  # its dead letter stays
+                self._remove(event)
+            self._follow()
+            unread = (
+                0 if includes(pattern, position.pattern) else self._led.copy.row.count(position.cursor, self._led.last)
+            )
+            if outside or unread > 0:
+                detail = f"the pattern {pattern} skips {len(outside)} unfinished events, and up to {unread} unread ones"
+                self._kernel.warnings.warn(GROUP_SKIPS_EVENTS, self._place, detail)
         self.on_wanted()
         position.pattern, position.ordered_by = pattern, ordered_by
         self._tail.add(self)
@@ -420,6 +429,10 @@ class GroupHost:
             event.is_revived = False  # the new letter stays
             self._remove(event)
             self._warn("has new dead letters", f"event {event.sequence}: {error}; see `fdn stream dead ls`")
+            policy = self._led.copy.row.policy
+            if letter.event is None and (policy.keep or policy.events_max or policy.bytes_max):
+                detail = f"the dead letter {event.sequence} has {event.size} bytes, which retention will remove"
+                self._kernel.warnings.warn(DEAD_LETTER_WITHOUT_PAYLOAD, self._place, detail)
 
     def _count_expired(self, count: int) -> None:
         self.position.expired += count
@@ -456,7 +469,7 @@ class GroupHost:
     def _warn(self, what: str, cause: str) -> None:
         if self._loop.time() >= self._warned_at.get(what, -math.inf) + _WARNING_PAUSE_S:
             self._warned_at[what] = self._loop.time()
-            text = f"group {self.name} of stream {self._led.name} {what}"
+            text = f"{self._place} {what}"
             _log.warning("%s: %s", text, cause, extra={"stream": self._led.name, "group": self.name})
             self._kernel.journal.write("stream", self._led.name, text, cause=cause, level="warning")
 

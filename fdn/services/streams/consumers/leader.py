@@ -11,7 +11,7 @@ from fdn.errors import BadRequest, Conflict, NotFound, Overloaded
 from fdn.messages.subjects import valid_pattern, valid_queue
 from fdn.problems import Problem
 from fdn.runtime.control.responding import answers
-from fdn.services.log.records import overlap
+from fdn.services.log.records import includes, overlap
 from fdn.services.streams.consumers.backlogs import GroupWatch
 from fdn.services.streams.consumers.event import mentions
 from fdn.services.streams.consumers.group import DurableGroup, GroupPosition
@@ -168,11 +168,7 @@ class LedGroups:
             self.hosts[name] = GroupHost(name, group, led, self._store, self._tail, self._kernel)
         host = self.hosts[name]
         if (host.position.pattern, host.position.ordered_by) != (join.pattern, join.ordered_by):
-            if (
-                not join.adapt
-                or host.has_consumers
-                or not _includes(valid_pattern(join.pattern), host.position.pattern)
-            ):
+            if not join.adapt or host.has_consumers or not includes(valid_pattern(join.pattern), host.position.pattern):
                 raise self._conflict(host, join.pattern, join.ordered_by)
             await host.redefine(join.pattern, join.ordered_by)
         await host.save()
@@ -223,14 +219,3 @@ class LedGroups:
 
 def _dead_sequences(host: GroupHost, query: GroupQuery) -> list[int]:
     return [each for each in host.dead_sequences() if query.sequence in (0, each)]
-
-
-def _includes(pattern: str, other: str) -> bool:
-    """Return whether `pattern` matches every subject that `other` matches."""
-    tokens, others = pattern.split("."), other.split(".")
-    for wide, narrow in zip(tokens, others, strict=False):
-        if wide == ">":
-            return True
-        if narrow == ">" or wide not in ("*", narrow):
-            return False
-    return len(tokens) == len(others)

@@ -34,6 +34,7 @@ from fdn.services.streams.consumers.requests import (
     is_passing,
 )
 from fdn.values.durations import Duration, to_seconds
+from fdn.warnings.state import LOOP_ACKNOWLEDGES
 
 __all__ = ("DeliveryInterrupted", "DurableSubscription", "StoredHandler")
 
@@ -133,6 +134,14 @@ class DurableSubscription(Generic[T]):
         await self.close()
 
     def __aiter__(self) -> Self:
+        if any(it is None or it is asyncio.current_task() or _has_returned(it) for it in self._reading):
+            place = f"the loop over the durable group {self.durable}"
+            detail = "a new loop acknowledges the event at which the last loop was left"
+            try:
+                self._port.warnings.warn_or_refuse(LOOP_ACKNOWLEDGES, place, detail)
+            except BadRequest as refusal:
+                self.mark_failed(refusal)  # or a program that catches every error would be refused for ever
+                raise
         return self
 
     async def __anext__(self) -> DurableEvent[T]:
@@ -508,3 +517,7 @@ class DurableSubscription(Generic[T]):
             if contextvars.copy_context() != context:  # the next event must not see this handler's variables
                 self._add_worker()
                 return
+
+
+def _has_returned(task: "asyncio.Task[Any]") -> bool:
+    return task.done() and not task.cancelled() and task.exception() is None

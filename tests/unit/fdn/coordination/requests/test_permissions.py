@@ -21,6 +21,7 @@ from fdn.consensus.machine import (
 from fdn.coordination.requests.messages import CopyFor, LineFor, Question, QuestionKind, WatchFor, WatchSet
 from fdn.coordination.requests.permissions import objection
 from fdn.errors import Denied, Error
+from fdn.keys.acts import acts_of
 
 TXN = Txn(
     (Compare("a", Property.VERSION, Operator.EQUAL, 0),),
@@ -66,3 +67,15 @@ def test_what_a_question_does(about: QuestionKind, body: Any, acts: list[tuple[s
     assert asked == acts
     denied = Denied("no")
     assert objection(question, lambda act, what: denied) is (denied if acts else None)
+
+
+@pytest.mark.parametrize(
+    ("read", "further"),
+    [(Get("fdn.ttl/a"), []), (Get("fdn.ttl/b"), ["fdn.ttl/b"]), (Get("fdn.ttl/a", True), ["fdn.ttl/>"])],
+)
+def test_the_right_to_compare_a_key_covers_its_expiry(read: Get, further: list[str]):
+    acts: list[tuple[str, ...]] = []
+    command = msgspec.msgpack.encode(Do(1, 1, 0, Txn(TXN.when, (read,))))
+    objection(Question(1, QuestionKind.COMMAND, command), lambda *act: acts.append(act))
+    request = {"when": [{"key": "a"}], "then": [{"op": "get", "key": read.key, "prefix": read.prefix}]}
+    assert acts == list(acts_of("fdn.kv.txn", request)) == [("read", key) for key in ("a", *further)]

@@ -432,3 +432,20 @@ async def test_a_setting_that_would_fail_hours_later_is_a_problem_until_it_is_me
         (tmp_path / "spool").mkdir()
         await asyncio.sleep(5)
         assert await problem_ids(cluster[0]) == {}
+
+
+@virtual
+async def test_a_restore_by_name_tells_of_the_awaited_children_that_it_omits():
+    app = fdn.App()
+
+    @app.workflow
+    async def parent(flow: fdn.Flow) -> None:
+        await flow.child("pack")
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster[0].submit(parent)
+        await asyncio.sleep(2)
+        blocks = await backed_up(cluster[0])
+        (note,) = await restored(cluster[0], blocks, only=["tasks/parent"], replace=True)
+        assert "add --only tasks/pack" in note
+        assert not await restored(cluster[0], blocks, only=["tasks/pa*"], replace=True)

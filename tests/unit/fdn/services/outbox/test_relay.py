@@ -188,3 +188,13 @@ async def test_an_outbox_without_its_last_relay_is_a_problem_until_a_relay_start
         await node.ask(node.id, "fdn.alerts.ack", {"match": missed, "by": "ann", "close": True})
         assert await listed_after(5) == []
         assert missed not in (await node.ask(node.id, "fdn.alerts.ls", {}))["closed"]  # the condition has ended
+
+
+@virtual
+async def test_two_databases_under_one_name_cause_a_warning(shop, tmp_path, caplog):
+    (tmp_path / "other").mkdir()
+    async with Cluster(1) as cluster:
+        for each in (shop, shop, Shop(tmp_path / "other")):
+            await cluster.start("", each.relay)
+            await asyncio.sleep(2)
+            assert ("outbox_name_shared" in caplog.text) == (each is not shop)

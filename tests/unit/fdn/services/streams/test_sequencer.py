@@ -26,3 +26,15 @@ def test_ids_and_publishers_are_bounded():
         sequencer.submit("n1", submission(1, str(number), boot=number), 0.0, 5.0)
         sequencer.cut(0.0)
     assert (len(sequencer.state), sequencer.forgotten) == (4096 + 10, 4190)
+
+
+def test_a_new_leader_knows_the_subject_of_an_id_unless_an_older_version_stored_it():
+    first = Sequencer(1, EventBatch(), {}, 10)
+    first.submit("n1", submission(1, "a", "b"), 0.0, 5.0)
+    first.cut(0.0)
+    key = min(first.state)
+    time, entries = msgspec.msgpack.decode(first.state[key], type=tuple[float, list[bytes]])
+    events = [NewEvent(subject, msgspec.Raw(b"\xc0"), id="b") for subject in ("s", "other")]
+    for stored, expected in ((entries, [0, 1, ~1]), (entries[:2], [0, 1])):
+        second = Sequencer(2, first.tip, {key: msgspec.msgpack.encode((time, stored))}, 10)
+        assert second.submit("n2", Submission(1, 1, events), 1.0, 5.0) == expected

@@ -1,0 +1,42 @@
+"""The warnings about streams, keys and joblib reach programs with threads."""
+
+import joblib
+import pytest
+
+import fdn
+import fdn.sync
+
+app = fdn.App("warned")
+
+
+@app.task(rate="1/s")
+def limited() -> None: ...
+
+
+@pytest.fixture
+def node(tmp_path):
+    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0", data_dir=str(tmp_path), strict=True) as node:
+        yield node
+
+
+def test_blocking_nodes_and_clients_are_told(node, caplog):
+    node.streams.create("s", "s.>")
+    node.publish("s.paid", 1, id="7")
+    with fdn.sync.Client(node.endpoint, strict=True) as client:
+        for number, face in enumerate((node, client), 1):
+            with face.subscribe("s.>", durable=f"g{number}") as events:
+                next(iter(events))
+                with pytest.raises(fdn.BadRequest, match="loop_acknowledges"):
+                    iter(events)
+            with pytest.raises(fdn.Conflict, match="event_id_reused"):
+                face.publish("s.shipped", 1, id="7")
+            face.kv.put("k", "1", ttl="1h")
+            face.kv.update("k", int, abs)
+            assert caplog.text.count("update_drops_expiry") == number
+
+
+@pytest.mark.parametrize(("threads", "kind"), [(1, "map_ignores_options"), (2, "joblib_ignores_threads")])
+def test_joblib_is_told(node, threads, kind):
+    config = joblib.parallel_config(node.joblib(local=True), inner_max_num_threads=threads)
+    with config, pytest.raises(fdn.BadRequest, match=kind):
+        joblib.Parallel()([joblib.delayed(limited)()])

@@ -1,0 +1,169 @@
+"""Each loss around streams, keys, queues and maps is said at run time, and its innocent look-alike is not."""
+
+import asyncio
+import contextlib
+import math
+
+import pytest
+
+import fdn
+from fdn.services.tasks.settings import TaskSettings
+from fdn.testing import Cluster, virtual
+
+faces = pytest.mark.parametrize("is_client", [False, True])
+modes = pytest.mark.parametrize("strict", [False, True])
+
+
+@contextlib.contextmanager
+def warns(caplog, kind, strict=False):
+    """Demand the test's first warning, or a refusal, from the block."""
+    assert "fdn warning" not in caplog.text
+    with pytest.raises(fdn.Error, match=f"strict refuses {kind}") if strict else contextlib.nullcontext():
+        yield
+    assert strict or f"[fdn warning {kind}]" in caplog.text
+
+
+@faces
+@modes
+@virtual
+async def test_a_new_loop_tells_that_it_acknowledges(is_client, strict, caplog):
+    async def first_of(events):
+        async for event in events:
+            return event.payload
+        return None
+
+    async with Cluster(1, strict=strict) as cluster:
+        face = cluster.client() if is_client else cluster[0]
+        await face.streams.create("s", "s.>")
+        for number in range(3):
+            await face.publish("s.a", number, key="k")
+        async with await face.subscribe("s.>", durable="g") as events:
+            await first_of(events)
+            events.mark_handled()
+            await first_of(events)
+            with warns(caplog, "loop_acknowledges", strict):
+                assert await first_of(events) == 2
+            assert not strict or await first_of(events) == 1
+
+
+@pytest.mark.parametrize("path", ["node", "client", "client beside a subscriber"])
+@pytest.mark.parametrize("strict", ["", "node", "client"])
+@virtual
+async def test_one_id_on_two_subjects_is_told(path, strict, caplog):
+    async with Cluster(1, strict=strict == "node") as cluster:
+        face = cluster[0] if path == "node" else cluster.client(strict=strict == "client")
+        await face.streams.create("s", "s.>")
+        if "subscriber" in path:
+            await cluster[0].subscribe("s.>")
+        assert [(await face.publish("s.paid", 1, id="7")).duplicate for _ in range(2)] == [False, True]
+        with warns(caplog, "event_id_reused", strict == "node" or strict == path.split()[0]):
+            assert (await face.publish("s.shipped", 1, id="7")).duplicate
+
+
+@virtual
+async def test_a_large_dead_letter_tells_that_its_payload_will_go(caplog):
+    async with Cluster(1) as cluster:
+        await (node := cluster[0]).streams.create("s", "s.>")
+        await node.subscribe("s.>", lambda payload: 1 / 0, durable="g", retries=0)
+        await node.publish("s.a", b"small")
+        await asyncio.sleep(1)
+        with warns(caplog, "dead_letter_without_payload"):
+            await node.publish("s.a", bytes(300_000))
+            await asyncio.sleep(1)
+
+
+@virtual
+async def test_a_narrower_pattern_tells_of_the_skipped_events(caplog):
+    async with Cluster(1) as cluster:
+        await (node := cluster[0]).streams.create("s", "s.>")
+        await (await node.subscribe("s.>", durable="g")).close()
+        await node.streams.update_group("s", "g", pattern="s.a")
+        await node.publish("s.a", 1)
+        await node.streams.update_group("s", "g", pattern="s.*")
+        with warns(caplog, "group_skips_events"):
+            await node.streams.update_group("s", "g", pattern="s.b")
+
+
+@faces
+@virtual
+async def test_an_update_tells_that_it_ends_an_expiry(is_client, caplog):
+    async with Cluster(1) as cluster:
+        kv = (cluster.client() if is_client else cluster[0]).kv
+        for key, ttl in [*(("k", it) for it in (None, "1m", math.inf, None, "1m")), *[("k" * 1024, None)] * 2]:
+            await kv.update(key, int, lambda count: count + 1, default=0, ttl=ttl)
+        with warns(caplog, "update_drops_expiry"):
+            assert await kv.update("k", int, lambda count: count + 1) == 6
+
+
+@modes
+@pytest.mark.parametrize("option", [{"rate": "1/s"}, {"concurrency": 1}, {"retries": 2}, {"slots": 1}])
+@virtual
+async def test_a_map_tells_of_the_options_that_it_ignores(option, strict, caplog):
+    app, runs = fdn.App(), []
+
+    @app.task(timeout=5)
+    async def free(number: int) -> int:
+        return number
+
+    @app.task(**option)
+    async def limited(number: int) -> None:
+        runs.append(number)
+
+    async with Cluster(1, app=app, strict=strict) as cluster:
+        assert [it async for it in cluster[0].map("free", [1])] == [1]
+        with warns(caplog, "map_ignores_options", strict):
+            assert [it async for it in cluster[0].map("limited", [1])] == [None]
+        for local in (False, True) if strict else ():
+            with warns(caplog, "map_ignores_options", strict):
+                await asyncio.wrap_future(cluster[0].executor(local=local).submit(limited, 1))
+        assert runs == ([] if strict else [1])
+
+
+@faces
+@virtual
+async def test_the_second_move_of_a_failed_item_is_logged(is_client, caplog):
+    async with Cluster(1) as cluster:
+        queue = (cluster.client() if is_client else cluster[0]).queue("jobs", tries=1)
+        for is_cut_short in (False, True):
+            await queue.failed().put("item")
+            if is_cut_short:
+                with contextlib.suppress(ConnectionError):
+                    async with queue.failed():
+                        raise ConnectionError
+            assert await queue.retry_failed() == 1
+            assert ("may be doubled" in caplog.text) == is_cut_short
+
+
+@virtual
+async def test_a_parent_that_waits_through_a_service_is_a_problem():
+    app = fdn.App()
+
+    @app.service("through")
+    async def through(node: fdn.Node) -> None:
+        await (await node.submit(walk, 0)).result()
+
+    @app.task
+    async def walk(depth: int, node: fdn.Node) -> None:
+        if depth:
+            await node.call("through", timeout=3600)
+
+    async with Cluster(1, app=app, parts={"tasks": TaskSettings(slots=1, backlog_s=10, long_run_s=10)}) as cluster:
+        await cluster[0].submit(walk, 1)
+        await cluster[0].problems.ls()
+        await asyncio.sleep(30)
+        assert {it.id for it in await cluster[0].problems.ls()} >= {"task_backlog:walk", "task_run_long:walk"}
+
+
+@faces
+@modes
+@pytest.mark.parametrize(
+    ("when", "fields"), [([{"key": "a", "value": "1", "modified": 0}], {}), ([], {"prefix": True, "start": "b"})]
+)
+@virtual
+async def test_a_transaction_tells_of_a_field_that_it_ignores(is_client, strict, when, fields, caplog):
+    async with Cluster(1, strict=strict) as cluster:
+        kv = (cluster.client(strict=False) if is_client else cluster[0]).kv
+        await kv.txn([{"key": "a", "modified": 0}], [fdn.Put("a", "1"), fdn.Add("n"), fdn.Get("", True, "a", 1)])
+        with warns(caplog, "txn_ignores_field", strict):
+            await kv.txn(when, [{"op": "delete", "key": "a", **fields}])
+        assert (await kv.get("a") is not None) == strict
