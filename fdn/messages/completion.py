@@ -2,24 +2,30 @@
 
 msgspec leaves a default on the dataclass itself, and then encodes the instance without that field. The checks apply to
 new input only, so that stored values keep loading. A type that needs neither step has no completion, and costs nothing.
-No validator runs outside a model, because it could change a value that its sender has validated already.
+No validator outside a model changes a value, because its sender may have validated it already. Validators get only a
+copy of a value that breaks a constraint, so that fdn refuses nothing that pydantic accepts.
 """
 
 import dataclasses
 import functools
 import logging
 import typing
+import weakref
 from collections.abc import Callable
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
 import msgspec.inspect as kinds
 
 from fdn.messages.bounds import outline_of, violations
 from fdn.messages.descriptions import Constrained, RecordType, classes_of, describe, pydantic_fields, types_in
+from fdn.messages.encoding import encode_inline
 from fdn.messages.models import validator_of
 
-__all__ = ("CompletingDecoder", "completing")
+__all__ = ("FILLED", "CompletingDecoder", "completing")
+
+# The fields whose defaults this process has filled in, by dataclass; see `fdn.messages.former_spellings`.
+FILLED: Final["weakref.WeakKeyDictionary[type, set[str]]"] = weakref.WeakKeyDictionary()
 
 _Completion: TypeAlias = Callable[[Any], Any]
 _D = typing.TypeVar("_D", bound="msgspec.msgpack.Decoder[Any] | msgspec.json.Decoder[Any]")
@@ -65,7 +71,8 @@ class _Builder:
             return None
         match kind:
             case Constrained() if self._is_new:
-                return _in_turn(self.build(kind.type), _check_of(kind))
+                checked = _in_turn(self.build(kind.type), _check_of(kind))
+                return checked if kind.lenient is None else _unless_accepted(checked, kind, kind.lenient)
             case kinds.Metadata():
                 return self.build(kind.type)
             case kinds.CustomType():
@@ -94,6 +101,8 @@ class _Builder:
             return known
         fields: list[tuple[str, _Completion]] = []
         defaults = _defaults_of(kind)
+        cls = typing.get_origin(kind.cls) or kind.cls
+        unnoted = {name for name, _, _ in defaults if cls.__dictoffset__}  # msgspec itself fills slots
 
         def complete_map(value: Any) -> Any:
             return value | {name: _at(name, step, value[name]) for name, step in fields if name in value}
@@ -104,6 +113,9 @@ class _Builder:
         def complete_object(value: Any) -> Any:
             for name, missing, make in defaults:
                 if getattr(value, name, missing) is missing:
+                    if name in unnoted and name not in value.__dict__:
+                        unnoted.discard(name)
+                        FILLED.setdefault(cls, set()).add(name)
                     object.__setattr__(value, name, make())
             for name, step in fields:
                 held = getattr(value, name, None)
@@ -119,6 +131,8 @@ class _Builder:
         complete: _Completion = complete_map if isinstance(kind, kinds.TypedDictType) else complete_tuple
         if is_class:
             complete = _in_turn(complete_object, _presence_check_of(kind) if self._is_new else None)
+        if self._is_new and (pydantic_fields(kind) is not None or hasattr(cls, "__pydantic_config__")):
+            complete = _unless_accepted(complete, kind, kind.cls)
         self._records[id(kind)] = complete  # before the fields, which may refer to this record
         fields += [(it.name, step) for it in kind.fields if (step := self.build(it.type))]
         return complete
@@ -138,6 +152,25 @@ def _at(place: Any, complete: _Completion, value: Any) -> Any:
     except _Refusal as refusal:
         refusal.path = (f".{place:.100}" if isinstance(place, str) else f"[{place!r:.100}]") + refusal.path
         raise
+
+
+def _unless_accepted(checked: _Completion, kind: kinds.Type, annotation: Any) -> _Completion:
+    """Waive a refusal if pydantic accepts the value as `annotation`, with all validators and options."""
+    unchecked = _Builder(is_new=False).build(kind) or _same
+    validator = functools.cache(lambda: validator_of(annotation))
+
+    def complete(value: Any) -> Any:
+        try:
+            return checked(value)
+        except _Refusal as refusal:
+            value = unchecked(value)
+            try:  # in its plain form, because pydantic does not look into an instance
+                validator()(msgspec.msgpack.decode(encode_inline(value)))
+            except (TypeError, ValueError, RuntimeError, OverflowError):
+                raise refusal from None
+            return value
+
+    return complete
 
 
 def _within_bounds(outline: kinds.Type | None, value: Any) -> Any:

@@ -35,6 +35,8 @@ _WRAPPERS: Final = ("Required", "NotRequired", "ReadOnly", "Final")  # of `typin
 # Names of pydantic's classes. A constraint that follows a converter describes its result, and not the input.
 _CONSTRAINTS: Final = frozenset({"BaseMetadata", "UuidVersion"})
 _CONVERTERS: Final = frozenset({"AfterValidator", "PlainValidator", "WrapValidator"})
+_PREPARERS: Final = frozenset({"BeforeValidator", "WrapValidator"})  # they get the value before the constraints do
+_REPLACERS: Final = frozenset({"PlainValidator", "SkipValidation"})  # pydantic ignores the type under them
 _CLASSES: Final[dict[type, type]] = {
     kinds.BoolType: bool,
     kinds.IntType: int,
@@ -58,12 +60,24 @@ _CLASSES: Final[dict[type, type]] = {
 
 
 class Constrained(kinds.Metadata, kw_only=True):
-    """A type with metadata for pydantic. `annotation` is the bare type. `metadata` keeps only the constraints."""
+    """A type with metadata for pydantic.
+
+    Attributes:
+        annotation: The bare type.
+        metadata: The constraints.
+        lenient: The whole annotation, if its metadata can let a value pass that breaks a constraint; else None.
+    """
 
     annotation: Any
     metadata: tuple[Any, ...]
+    lenient: Any = None
 
     def __post_init__(self) -> None:
+        names = {(it if isinstance(it, type) else type(it)).__name__ for it in self.metadata}
+        if names & _REPLACERS:
+            self.lenient = Annotated[(Any, *self.metadata)]
+        elif names & _PREPARERS:
+            self.lenient = Annotated[(self.annotation, *self.metadata)]
         self.metadata = tuple(_constraints_in(self.metadata))
 
 

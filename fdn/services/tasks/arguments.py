@@ -2,10 +2,12 @@
 
 import contextlib
 import hashlib
+from collections.abc import Iterator
 from typing import Any, Final, TypeAlias
 
 import msgspec
 
+from fdn.messages.former_spellings import former_spellings
 from fdn.services.tasks.equality import COMPARED_BYTES_MAX, canonical, plain_value, read_shape
 from fdn.services.tasks.records import HEADER, QueuePolicy, TaskRecord
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewTask
@@ -17,6 +19,7 @@ __all__ = (
     "canonical_key",
     "complete_times",
     "conflicting_id",
+    "former_arguments",
     "has_arguments",
     "key_digests",
     "needs_file",
@@ -26,6 +29,7 @@ __all__ = (
 
 RawArguments: TypeAlias = tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]
 NO_ARGUMENTS: Final = b"\x92\x90\x80"
+_FORMER_MAX: Final = 16  # spellings, so that the leader stays responsive
 _NIL: Final = b"\xc0"
 split_arguments: Final = msgspec.msgpack.Decoder(RawArguments).decode
 
@@ -34,7 +38,24 @@ def has_arguments(known: TaskRecord | NewTask, task: NewTask, policy: QueuePolic
     """Return whether two submissions spell equal arguments, whether they give them by position or by name."""
     if known.file is not None or task.file is not None:
         return _digest_of(known) == _digest_of(task)
-    return known.packed == task.packed or _values(known.packed, policy, ()) == _values(task.packed, policy, ())
+    if known.packed == task.packed:
+        return True
+    values = _values(known.packed, policy, ())
+    return values == _values(task.packed, policy, ()) or any(
+        values == _values(it, policy, ()) for it in former_arguments(task, policy)
+    )
+
+
+def former_arguments(task: NewTask, policy: QueuePolicy) -> Iterator[bytes]:
+    """Yield the arguments without the defaults in `task.filled`. A parameter with a shape has defaults of its own."""
+    if not task.filled or task.file is not None:
+        return
+    shapes = read_shape(policy.shape).fields
+    with contextlib.suppress(ValueError, TypeError, RecursionError):  # such a value is compared by its bytes
+        named = {str(key): it for key, it in _by_name(task.packed, policy).items()}
+        values = [it if key in shapes else msgspec.msgpack.decode(it) for key, it in named.items()]
+        for former in former_spellings(values, task.filled, _FORMER_MAX):
+            yield msgspec.msgpack.encode(((), dict(zip(named, former, strict=True))))
 
 
 def conflicting_id(task: NewTask) -> str:

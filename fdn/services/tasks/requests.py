@@ -4,6 +4,7 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
 
+from fdn.messages.former_spellings import FilledDefault
 from fdn.parts import Permission
 from fdn.port import A, Request, request
 from fdn.services.tasks.infos import (
@@ -21,6 +22,7 @@ from fdn.services.tasks.infos import (
 __all__ = (
     "CHUNK_BYTES",
     "ENDED",
+    "FILLED_MAX",
     "INLINE_BYTES_MAX",
     "PAGE_MAX",
     "STATES",
@@ -64,6 +66,7 @@ __all__ = (
     "UpdateWorkflow",
 )
 
+FILLED_MAX: Final = 32
 INLINE_BYTES_MAX: Final = 16 * 1024  # a larger value is stored as a file
 CHUNK_BYTES: Final = 512 * 1024
 STEP_BYTES_MAX: Final = 256 * 1024  # of a step's result, a signal's value, and a child's arguments and result
@@ -108,6 +111,7 @@ class NewTask(msgspec.Struct, omit_defaults=True):
         expires_s: The time after the first due time in which a run may begin. 0 takes the declared time.
         expires_at: The time from which no run begins, in seconds since 1970.
         group_size: The number of tasks that the submitter knew of in this task's named group.
+        filled: The defaults that the submitter has filled into received dataclasses. An equal task may lack them.
     """
 
     id: str = ""
@@ -126,6 +130,7 @@ class NewTask(msgspec.Struct, omit_defaults=True):
     expires_s: _Seconds = 0.0
     expires_at: _Seconds = 0.0
     group_size: Annotated[int, msgspec.Meta(ge=0)] = 0
+    filled: Annotated[list[FilledDefault], msgspec.Meta(max_length=FILLED_MAX)] = []
 
     @property
     def needs_upgrade(self) -> bool:

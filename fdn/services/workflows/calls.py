@@ -12,6 +12,8 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.messages.completion import FILLED
+from fdn.messages.former_spellings import filled_defaults, former_spellings
 from fdn.runtime.diagnostics.loaded_code import LOADED
 from fdn.services.tasks.records import StepRow
 from fdn.services.tasks.values import pack_value
@@ -72,13 +74,18 @@ def digests_of(name: str, arguments: Any) -> tuple[str, str]:
 
 
 def former_digests(name: str, arguments: Any) -> Iterator[str]:
-    """Yield the full digests that the arguments had before their classes got some of their fields with defaults."""
+    """Yield the full digests that the arguments had before their classes got some of their fields with defaults.
+
+    Then yield both digests of each former spelling of `msgspec.to_builtins` of a received dataclass.
+    """
     found: dict[_Field, bool] = {}
     _reduced(name, arguments, lambda field: found.setdefault(field, False))
     youngest_first = [*reversed(found)]
     choices = (it for count in range(len(found)) for it in itertools.combinations(youngest_first, count + 1))
     for added in itertools.islice(choices, _FORMER_DIGESTS_MAX):
         yield _digest(name, _reduced(name, arguments, added.__contains__))
+    for former in former_spellings(arguments, filled_defaults([*FILLED], msgspec.to_builtins), _FORMER_DIGESTS_MAX):
+        yield from digests_of(name, former)
 
 
 def tag_of(function: Callable[..., Any]) -> str:

@@ -155,6 +155,47 @@ def test_constraints_hold_and_no_validator_outside_a_model_changes_a_value(kind,
     assert keyword in repr([describer.describe(kind), describer.definitions])
 
 
+Short = Annotated[str, pydantic.Field(max_length=2)]
+
+
+@pydantic.dataclasses.dataclass(config={"str_strip_whitespace": True})
+class Stripped:
+    code: Short
+    refund: Refund | None = None
+
+
+@pydantic.dataclasses.dataclass
+class Prepared:
+    code: Short
+
+    @pydantic.field_validator("code", mode="before")
+    @classmethod
+    def strip(cls, text):
+        return text.strip()
+
+
+@pytest.mark.parametrize(
+    ("kind", "right", "wrong"),
+    [
+        (pydantic.SkipValidation[Short], "long", 1),
+        (Annotated[list[Short], pydantic.SkipValidation], ["long"], [1]),
+        (pydantic.SkipValidation[Order], {"refund": {"cents": 0}}, []),
+        (Annotated[Short, pydantic.BeforeValidator(str.strip)], " ab ", "abc"),
+        (Annotated[str, pydantic.BeforeValidator(str.strip), pydantic.Field(max_length=2)], " ab ", "abc"),
+        (Annotated[Short, pydantic.WrapValidator(lambda it, check: check(it.strip()))], " ab ", "abc"),
+        (Annotated[Short, pydantic.PlainValidator(int)], "123", "abc"),
+        (Annotated[list[Short], pydantic.BeforeValidator(lambda it: [it.pop()])], ["long", "a"], ["a", "long"]),
+        (Stripped, {"code": " ab ", "refund": {"cents": 1}}, {"code": " ab ", "refund": {"cents": 0}}),
+        (list[Prepared], [{"code": " ab "}], [{"code": "abc"}]),
+    ],
+)
+def test_a_value_that_pydantic_accepts_arrives_unchanged(kind, right, wrong):
+    decoder = decoder_of(kind, checks=True)
+    assert decode(wire(encode(right)), decoder) == decode(wire(encode(right)), decoder_of(kind))
+    with pytest.raises(fdn.BadRequest):
+        decode(wire(encode(wrong)), decoder)
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_generated_values_cross_every_border_unchanged():

@@ -4,7 +4,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.services.tasks.arguments import canonical_key, complete_times, unique_key
+from fdn.services.tasks.arguments import canonical_key, complete_times, former_arguments, unique_key
 from fdn.services.tasks.decisions.ledger import TaskLedger
 from fdn.services.tasks.decisions.spellings import KeySpellings
 from fdn.services.tasks.records import TaskRecord
@@ -55,6 +55,11 @@ class UniqueKeys:
             packed = self._ledger.arguments(task, parameters)
             own = unique_key(task, packed, known, parameters)
             if own == given or isinstance(given, bool) or not given:
+                if task.filled and not self._line(own):
+                    former = (unique_key(task, it, known, parameters) for it in former_arguments(task, policy))
+                    if key := next(filter(self._line, former), ""):
+                        task.unique = key
+                        return ""
                 canonical = canonical_key(task, packed, policy, parameters)
                 task.unique = self._spellings.key_for(canonical if policy.unique_headers else own, canonical)
                 return canonical if canonical != task.unique else ""

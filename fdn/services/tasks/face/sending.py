@@ -7,6 +7,8 @@ import math
 from collections.abc import Coroutine, Iterator, Sequence
 from typing import Any, Final, Self, TypeVar
 
+import msgspec
+
 from fdn.errors import (
     BadRequest,
     Conflict,
@@ -280,6 +282,6 @@ def _batches(tasks: Sequence[NewTask]) -> Iterator[tuple[int, int]]:
         if place - start == PAGE_MAX or size > _BATCH_BYTES_MAX:
             yield start, place
             start, size = place, 0
-        size += len(task.packed)
+        size += len(task.packed) + (len(msgspec.msgpack.encode(task.filled)) if task.filled else 0)
     if tasks:
         yield start, len(tasks)

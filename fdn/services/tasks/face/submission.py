@@ -8,10 +8,12 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from fdn.errors import BadRequest
+from fdn.messages.completion import FILLED
+from fdn.messages.former_spellings import classes_in, filled_defaults
 from fdn.scopes.context import scope_var
 from fdn.services.tasks.arguments import complete_times, unique_key
 from fdn.services.tasks.face.definition import TaskDefinition, definition_of, note_if_date, read_span, valid_priority
-from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewTask
+from fdn.services.tasks.requests import FILLED_MAX, INLINE_BYTES_MAX, NewTask
 from fdn.services.tasks.values import pack_arguments
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.entropy import random_bytes, wall_ms
@@ -95,6 +97,8 @@ def new_task(
         _shape(task, unique, debounce, expires)
     if definition is not None and (definition.limits.shapes_submissions or task.needs_upgrade):
         _complete(task, definition)
+    if FILLED and len(task.packed) <= INLINE_BYTES_MAX:
+        task.filled = filled_defaults(classes_in((args, kwargs)))[:FILLED_MAX]
     if after is not None and at is not None:
         raise BadRequest(f"after={after!r} with at={at!r}", hint="pass one of the two")
     if after is not None:
