@@ -178,6 +178,7 @@ def _returned_by(cls: type) -> Iterator[type]:
                 yield found
 
 
+@functools.cache
 def _resolve(module: str, name: str) -> Any:
     """Look a name up in a module, or among its imports for type checkers."""
     if hasattr(sys.modules[module], name):

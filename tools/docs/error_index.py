@@ -29,11 +29,9 @@ class Message(NamedTuple):
 
 def messages_in(folder: Path, classes: set[str]) -> list[Message]:
     """The messages of these error classes in all Python files under `folder`, sorted, each once."""
-    found = {
-        message
-        for path in folder.rglob("*.py")
-        for message in _messages(ast.parse(path.read_text(encoding="utf-8")), classes)
-    }
+    sources = (path.read_text(encoding="utf-8") for path in folder.rglob("*.py"))
+    raising = (it for it in sources if any(f"{name}(" in it for name in classes))
+    found = {message for source in raising for message in _messages(ast.parse(source), classes)}
     return sorted(found, key=lambda message: (message.error, message.text.lower(), message.hint))
 
 

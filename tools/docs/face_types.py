@@ -280,13 +280,21 @@ def _body(module: str, owners: list[str]) -> list[ast.stmt]:
 
 def _origin(module: str, name: str) -> tuple[str, str]:
     """Return the module and the name from which a module has a name, also among its imports for type checkers."""
-    for node in ast.walk(_tree(module)):
-        if isinstance(node, ast.Import | ast.ImportFrom):
-            for each in node.names:
-                if (each.asname or each.name) == name:
-                    return (node.module or "", each.name) if isinstance(node, ast.ImportFrom) else ("", each.name)
+    if name in (imported := _imports(module)):
+        return imported[name]
     is_builtin = hasattr(builtins, name) and name not in vars(sys.modules[module])
     return "builtins" if is_builtin else module, name
+
+
+@functools.cache
+def _imports(module: str) -> dict[str, tuple[str, str]]:
+    found: dict[str, tuple[str, str]] = {}
+    for node in ast.walk(_tree(module)):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            home = (node.module or "") if isinstance(node, ast.ImportFrom) else ""
+            for each in node.names:
+                found.setdefault(each.asname or each.name, (home, each.name))
+    return found
 
 
 def _value(module: str, name: str) -> Any:
