@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 import fdn
+import fdn.sync
 from fdn.services.upgrade.commands.rolling.command_line import RestartCommand
 from fdn.services.upgrade.commands.rolling.restart_order import ClusterHealth, MemberHealth, ReplicatedLog
 from fdn.testing import ProcessCluster, eventually
@@ -139,7 +140,8 @@ def test_a_run_halts_at_a_broken_version_survives_ctrl_c_and_resumes(tmp_path):
             assert client.call("echo.say@n2", "back") == "back"
 
         # The client of n2 moves to a node that has an instance already.
-        with keeper.client() as client, cluster["n2"].client() as moving, cluster["n3"].client() as staying:
+        moving = fdn.sync.Client(cluster["n2"].endpoint, cluster=cluster.name, timeout=20, key_file="")
+        with keeper.client() as client, moving, cluster["n3"].client() as staying:
             for it in (client, moving, staying):
                 it.serve("prices", lambda item: 7)
             assert upgrade("run", "--node", "n2", "--watch", "0", "--grace", "30s")[0] == 0
