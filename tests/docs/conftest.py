@@ -14,13 +14,14 @@ from typing import IO
 import pytest
 
 from tests.docs.snippets import ROOT
+from tests.docs.strictness import Strictness
 from tests.integration.ports import free_base
 
 PORTS = 32  # the documents count from 7400
 
 
 class Stage:
-    """A folder, a group of free ports, and the processes that were started there.
+    """A folder, a group of free ports, and the processes that were started there under `strict`.
 
     With `installed`, the `bin` folder of another environment, commands run from there and do not see the checkout.
     """
@@ -38,6 +39,8 @@ class Stage:
             "PYTEST_PLUGINS": "fdn.testing.plugin",  # as it is where fdn is installed
             "XDG_CONFIG_HOME": str(folder / "config"),
         }
+        self._strictness = Strictness(folder)
+        self._env = self._strictness.added_to(self._env)
 
     def here(self, text: str) -> str:
         """Text from a document, on the ports of this stage."""
@@ -96,7 +99,7 @@ class Stage:
         pytest.fail(f"{command}: ended with {process.wait()} and said\n{''.join(said)}")
 
     def end(self) -> None:
-        """Kill what runs, and close its pipes."""
+        """Kill what runs, and close its pipes. Fail if any process has logged a warning of fdn."""
         for process in self._running:
             process.kill()
             process.wait()
@@ -106,6 +109,7 @@ class Stage:
             for stream in (process.stdout, process.stderr):
                 if stream is not None:
                     stream.close()
+        self._strictness.assert_no_warning()
 
     def _environment(self, command: str) -> dict[str, str]:
         """A command's default address moves with the ports. Nodes and programs get only what their page gives them."""

@@ -1,12 +1,15 @@
 """What the documents show is true: programs run, and print what stands below them."""
 
 import ast
+import json
+import sys
 from pathlib import Path
 
 import pytest
 
 from tests.docs.conftest import Stage
 from tests.docs.snippets import DOCUMENTS, blocks, commands, matches, name_of
+from tests.integration.ports import free_base
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(480)]
 
@@ -49,6 +52,32 @@ def test_no_python_is_left_out(document: Path):
             assert block.mark in ("file", "append", "program"), (
                 f"{name_of(document)}:{block.line} is not run by any test"
             )
+
+
+CARELESS = """
+import logging
+from fdn.testing import Cluster, virtual
+from fdn.warnings.state import UPDATE_DROPS_EXPIRY
+
+@virtual
+async def main():
+    logging.basicConfig(filename="unread.log", level=logging.ERROR)
+    async with Cluster(1) as cluster:
+        cluster[0]._warnings.warn(UPDATE_DROPS_EXPIRY, "line 1", "a planted mistake")
+
+main()
+"""
+
+
+def test_a_page_runs_under_strict_and_fails_for_a_warning_in_any_log(tmp_path: Path):
+    stage = Stage(tmp_path, free_base())
+    settings = json.loads(stage.run("fdn config show --json"))
+    assert [it["value"] for it in settings if it["key"] == "strict"] == [True]
+    stage.end()
+    stage.write("careless.py", CARELESS)
+    stage.run(f"sh -c '{sys.executable} careless.py 2> /dev/null'")
+    with pytest.raises(AssertionError, match=r"\[fdn warning update_drops_expiry\]"):
+        stage.end()
 
 
 def test_dots_stand_for_anything():

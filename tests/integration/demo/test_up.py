@@ -18,6 +18,7 @@ import fdn.sync
 from fdn.demo.report import PROMISES
 from fdn.hosting.processes.views import Eye
 from fdn.testing import ProcessCluster, eventually, first_line
+from tests.docs.strictness import Strictness
 from tests.integration.demo.page import SHOWN, facts
 
 pytestmark = pytest.mark.slow
@@ -94,7 +95,9 @@ def statuses(node: dict[str, Any], cluster: str = "fdn") -> dict[str, str]:
         eye.close()
 
 
-def test_the_demonstration_keeps_its_promises(up: Up):
+def test_the_demonstration_keeps_its_promises_under_strict(up: Up, tmp_path: Path):
+    strictness = Strictness(tmp_path)
+    up.cluster.environment = strictness.added_to(up.cluster.environment)
     process = up.spawn("3", "--demo", "--exit", "--json", "--base-port", "0")
     out, _ = process.communicate(timeout=200)
     assert len(out.splitlines()) == 1, up.told()
@@ -115,6 +118,7 @@ def test_the_demonstration_keeps_its_promises(up: Up):
     assert set(made["by_node"]) == {"n1", "n2", "n3"} == set(made["times"]["detect_ms_by_view"]) - {"driver"} | {"n2"}
     assert made["dealt_again"] > 0
     assert made["killed"]["pid"] != made["killed"]["pid_after"] == made["pids"]["n2"]
+    strictness.assert_no_warning()
     up.assert_nothing_is_left()
 
 
