@@ -25,6 +25,7 @@ from fdn.services.tasks.requests import TaskProgress
 from fdn.services.tasks.worker.execution import limits_of
 from fdn.services.tasks.worker.runner import HeldRun, RunInterrupted, RunnerHost, TaskRunner
 from fdn.transports.parcel import Body
+from fdn.warnings.work import SCHEDULE_STOPPED
 
 __all__ = ("LOCAL_OPTIONS", "ClientTaskRunner", "WorkerOffer", "read_offer", "refuse_unknown")
 
@@ -126,6 +127,9 @@ class ClientTaskRunner(TaskRunner):
             self.stop_pulling()
             return
         newest = self.offers[staying[-1]]
+        if self._policy.has_schedule and not newest.definition.limits.has_schedule and self._takes_more:
+            detail = f"the schedule stops, because worker {staying[-1].peer} declares none"
+            self._host.warnings.warn(SCHEDULE_STOPPED, f"task {self._name}", detail)
         self._definition = newest.definition
         self._policy = msgspec.structs.replace(self._definition.policy(), takes=None)
         self._host = dataclasses.replace(self._host, started_at=newest.began_at, worker=staying[-1].peer)

@@ -122,6 +122,11 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
         return (self.per, self.per_default, self.parameters, self.shape, *limits) if self.per else ()
 
     @property
+    def has_schedule(self) -> bool:
+        """Whether `cron` or `every` submits tasks."""
+        return bool(self.cron or self.every_s)
+
+    @property
     def has_lanes(self) -> bool:
         """Whether the values of `per` take turns."""
         return self.is_fair or self.is_ordered or self.key_gap_s > 0

@@ -62,6 +62,16 @@ def test_submit_passes_values_as_typed(task, tmp_path):
         assert task("submit", "text", word, "--wait", "--json") == expected
 
 
+def test_a_time_filter_spares_a_listed_task_that_is_not_due(task):
+    task("submit", "remind", "--id", "tomorrow", "--after", "1d")
+    filters = ("--name", "remind", "--until", "now", "--json")
+    assert [row["id"] for row in task("ls", *filters)] == ["tomorrow"]
+    assert task("cancel", *filters, "--dry-run") == []
+    assert task("cancel", *filters, "--yes") == {"cancelled": 0}
+    assert task("cancel", "--name", "remind", "--since", "1h", "--yes", "--json") == {"cancelled": 1}
+    task("forget", "remind", "--yes")
+
+
 def test_filters_select_what_is_retried(task):
     for name, text in (("a", "no disk"), ("b", "no disk"), ("c", "no route")):
         assert f"LookupError: {text}" in task("submit", "fail", text, "--id", name, "--wait", status=1)

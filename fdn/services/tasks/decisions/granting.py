@@ -221,10 +221,10 @@ class Granter:
     def _warn_of_schedule(self, pull: PullTasks, now: float) -> None:
         """Note what a node's other schedule loses. A younger node that runs alone removes a schedule on purpose."""
         row, warnings = self._ledger.row, self._ledger.warnings
-        if pull.policy.cron or pull.policy.every_s:
+        if pull.policy.has_schedule:
             if 0 < row.schedule_at < now:
                 warnings[DUE_RUN_DROPPED] = f"node {pull.node_name} changes the schedule, and drops an overdue run"
-        elif pull.started_at < row.policy_at or any(it.policy.cron or it.policy.every_s for it in self.pulls()):
+        elif pull.started_at < row.policy_at or any(it.policy.has_schedule for it in self.pulls()):
             warnings[SCHEDULE_STOPPED] = f"the schedule stops, because node {pull.node_name} declares none"
 
     def _allowance(self, now: float) -> int:

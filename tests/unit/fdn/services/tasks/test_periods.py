@@ -3,6 +3,7 @@
 import pytest
 
 import fdn
+from fdn.services.tasks.page import ACTIONS, FEEDS
 from fdn.services.tasks.part import TasksPart
 from fdn.testing import Cluster, virtual
 
@@ -56,3 +57,21 @@ async def test_a_list_needs_either_time_and_an_order_needs_both(
             assert {it.id for it in await client.tasks.list(state="waiting")} == {"stuck", *taken.split()}
         spared = len(listed.split()) - len(taken.split())
         assert f"spared {spared} scheduled" in caplog.text if spared else "spared" not in caplog.text
+
+
+@virtual
+async def test_the_dashboard_says_what_its_order_has_spared(monkeypatch):
+    async with Cluster(1) as cluster, cluster.client() as client:
+        for after in (0, "1d"):
+            await client.submit("remind", after=after)
+        await cluster.advance(2)
+        now = cluster.now.timestamp()
+        monkeypatch.setattr("time.time", lambda: now)
+        fields = {"state": "scheduled", "from": now - 60, "to": now}
+
+        async def ask(name, payload):
+            return await client.call(name, payload, channel="coordination")
+
+        with pytest.raises(fdn.BadRequest, match="spared 1 scheduled"):
+            await ACTIONS["task.cancel_all"](ask, fields)
+        assert len((await FEEDS["tasks"](ask, fields))["tasks"]) == 1

@@ -238,3 +238,12 @@ async def test_a_changed_timer_warns_of_its_overdue_run(outage_s, id, warned):
             await cluster.stop(f"n{period}")
             await cluster.skip(outage_s)
     assert warned() == id
+
+
+@virtual
+async def test_a_worker_that_stops_the_schedule_of_another_warns(warned):
+    async with Cluster(1) as cluster:
+        for options in ({"every": "1h"}, {}):
+            await cluster.client().work(version(**options).tasks["job"].function)
+            await cluster.advance(1)
+    assert warned() == "schedule_stopped"
