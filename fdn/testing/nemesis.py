@@ -75,7 +75,12 @@ class PlannedFault:
 
 @dataclasses.dataclass(kw_only=True)
 class Injected:
-    """A fault that has happened, with the loop's times. Its last messages arrive up to `lingers_s` after its end."""
+    """A fault that has happened, with the loop's times.
+
+    Attributes:
+        lingers_s: The time after its end in which its last messages arrive.
+        peers: The machines at the other ends of the links that it has harmed.
+    """
 
     number: int
     kind: str
@@ -83,6 +88,7 @@ class Injected:
     began_at: float
     ended_at: float | None = None
     lingers_s: float = 0.0
+    peers: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         duration = "" if self.ended_at is None else f" for {self.ended_at - self.began_at:.2f} s"
@@ -457,11 +463,12 @@ class Nemesis:
         if disks and blow.rng.random() < 0.5:
             await asyncio.wait([disk.next_job() for disk in disks], timeout=_AIM_S, return_when=asyncio.FIRST_COMPLETED)
 
-    def _note(self, blow: Blow, *names: str) -> None:
+    def _note(self, blow: Blow, *names: str, peers: Sequence[str] = ()) -> None:
         if not names:
             raise Skipped
         fault = Injected(number=blow.plan.number, kind=blow.plan.kind, names=names, began_at=self._loop.time())
         fault.lingers_s = blow.lingers_s
+        fault.peers = tuple(peers)
         self.injected.append(fault)
         blow.undo.callback(lambda: setattr(fault, "ended_at", self._loop.time()))
 
@@ -486,7 +493,7 @@ class Nemesis:
         self, blow: Blow, harm: Callable[[str, str], None], side: Sequence[str], others: Sequence[str]
     ) -> None:
         rest = [name for name in others if name not in side]
-        self._note(blow, *side, *(rest if len(rest) == 1 else ()))
+        self._note(blow, *side, *(rest if len(rest) == 1 else ()), peers=rest)
         self._on_links(blow, harm, side, rest)
         await blow.wait()
 

@@ -49,7 +49,12 @@ def main(arguments: Sequence[str]) -> int:
     if os.access(_MEMORY_FOLDER, os.W_OK):
         tempfile.tempdir = _MEMORY_FOLDER
     first = Recipe(
-        seed=options.seed, features=options.features, kinds=options.kinds, nodes=options.nodes, only=options.faults
+        seed=options.seed,
+        features=options.features,
+        kinds=options.kinds,
+        nodes=options.nodes,
+        only=options.faults,
+        is_plain=options.plain,
     )
     recipes = [dataclasses.replace(first, seed=first.seed + number) for number in range(options.seeds)]
     runs: list[Played] = []
@@ -66,7 +71,9 @@ def main(arguments: Sequence[str]) -> int:
                 break
     summary = summarize(runs)
     print(json.dumps(summary, indent=2) if options.json else _table(summary))
-    return 1 if summary["failed"] or (summary["unreached"] and len(runs) >= _RARE_FROM_SEEDS) else 0
+    return (
+        1 if summary["failed"] or (summary["unreached"] and len(runs) >= _RARE_FROM_SEEDS and not options.plain) else 0
+    )
 
 
 def summarize(runs: Sequence[Played]) -> dict[str, Any]:
@@ -190,6 +197,8 @@ def _command(recipe: Recipe) -> str:
         words.append(f"--kinds {'all' if tuple(recipe.kinds) == _ALL_KINDS else ','.join(recipe.kinds)}")
     if recipe.nodes is not None:
         words.append(f"--nodes {recipe.nodes}")
+    if recipe.is_plain:
+        words.append("--plain")
     if recipe.only is not None:
         words.append(f"--faults {','.join(map(str, recipe.only)) or 'none'}")
     return " ".join(words)
@@ -222,6 +231,7 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     add("--kinds", type=_names(_ALL_KINDS), default=_ALL_KINDS, metavar="A,B", help=f"all, {', '.join(_ALL_KINDS)}")
     add("--nodes", type=_positive, metavar="N", help="the first number of state nodes (drawn from 1 to 7)")
     add("--faults", type=_numbers, metavar="I,J", help="only these faults of the seed's schedule, or `none`")
+    add("--plain", action="store_true", help="draw few clients, short handlers, no failing undo, and always faults")
     add("--trace", type=Path, metavar="FILE", help="write the last seed's requests, faults and logs")
     add("--patch", metavar="FILE", help="plant a bug first, in a scratch copy of the source")
     add("--jobs", type=_positive, default=os.cpu_count() or 1, metavar="N", help="the seeds that run at once")

@@ -30,6 +30,9 @@ from tools.sim.cluster.world import FINISH_S, PASSING, Process, Workload, World
 __all__ = ("RARE", "WORKLOADS", "Played", "Recipe", "play")
 
 _FAULTS_S: Final = (6.0, 6.0, 12.0, 12.0, 12.0, 20.0, 35.0)
+_FAULTLESS_ONE_IN: Final = 4
+_FAULTLESS_S: Final = 12.0
+_MESSAGES: Final = ("calls", "events")  # each seed without faults runs these workloads
 _POLL_S: Final = 0.5
 _JUDGE_S: Final = 600.0
 _PROBLEMS_S: Final = 150.0  # for the repair of copies, and for the problems that tell of the last minute
@@ -67,6 +70,8 @@ class Recipe:
         kinds: The kinds of fault to draw from.
         nodes: The number of state nodes, or None to draw it.
         only: The numbers of the faults that happen, or None for all.
+        is_plain: Whether the seed draws only the basic cases, and always has faults. A case that is added to the
+            generator stays out of a plain seed, so that the rare seeds of tests/mutants keep their course.
     """
 
     seed: int
@@ -74,18 +79,25 @@ class Recipe:
     kinds: Sequence[str]
     nodes: int | None = None
     only: Collection[int] | None = None
+    is_plain: bool = False
+
+    @property
+    def is_faultless(self) -> bool:
+        return not self.is_plain and self.seed % _FAULTLESS_ONE_IN == _FAULTLESS_ONE_IN // 2
 
     @property
     def duration_s(self) -> float:
-        return random.Random(f"{self.seed} duration").choice(_FAULTS_S)
+        return _FAULTLESS_S if self.is_faultless else random.Random(f"{self.seed} duration").choice(_FAULTS_S)
 
     def faults(self) -> list[PlannedFault]:
-        drawn = draw_faults(self.seed, self.kinds, self.duration_s)
+        kinds = [it for it in self.kinds if it != "late_answers" or not self.is_plain]
+        drawn = () if self.is_faultless else draw_faults(self.seed, kinds, self.duration_s)
         return [it for it in drawn if self.only is None or it.number in self.only]
 
     def workloads(self) -> list[str]:
         rng = random.Random(f"{self.seed} features")
-        return sorted(rng.sample(self.features, min(len(self.features), rng.choice((2, 2, 3, 3, 4)))))
+        drawn = rng.sample(self.features, min(len(self.features), rng.choice((2, 2, 3, 3, 4))))
+        return sorted(it for it in {*self.features} if it in drawn or (self.is_faultless and it in _MESSAGES))
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -165,11 +177,13 @@ class _Run:
     def __init__(self, recipe: Recipe, folder: Path, loop: VirtualLoop) -> None:
         self._recipe = recipe
         self._loop = loop
-        self._shape = draw_shape(recipe.seed, recipe.nodes)
+        self._shape = draw_shape(recipe.seed, recipe.nodes, is_plain=recipe.is_plain)
         self._cluster = cluster = SimCluster(recipe.seed, self._shape)
         self._messages: list[tuple[float, str, str]] = []
         counts = self._shape.state_nodes, self._shape.workers
         self.world = cluster.world = World(recipe.seed, folder, *counts, loop, cluster._wall)
+        self.world.is_faultless = recipe.is_faultless
+        self.world.is_plain = recipe.is_plain
         self._hygiene = _Hygiene(self.world, loop)
         self._logger = logging.getLogger("fdn")
         self._logged_as = self._logger.level, self._logger.propagate
@@ -206,17 +220,25 @@ class _Run:
         ends_at = world.now + FINISH_S
         for workload in cluster.workloads:
             while (left := await workload.unfinished(judge)) and world.now < ends_at:
+                if world.violations:
+                    return  # the seed has failed, and its work may never end
                 await nemesis.replace_damaged()
                 await asyncio.sleep(_POLL_S)
             world.require(not left, f"liveness: {workload.NAME} has work that does not end", left)
-        for workload in cluster.workloads:
-            try:
-                async with asyncio.timeout(_JUDGE_S):
-                    await workload.judge(judge)
-            except Exception as error:
-                world.report(f"{workload.NAME}: the oracle raised", error)
+        # The oracles mostly wait, and each virtual second costs the heartbeats of all nodes. So they wait together.
+        alone = [it for it in cluster.workloads if it.IS_JUDGED_ALONE or world.is_plain]
+        for workload in alone:
+            await self._judge_workload(workload, judge)
+        await asyncio.gather(*(self._judge_workload(it, judge) for it in cluster.workloads if it not in alone))
         if not world.violations:
             await self._judge_problems(judge, nemesis)
+
+    async def _judge_workload(self, workload: Workload, judge: Process) -> None:
+        try:
+            async with asyncio.timeout(_JUDGE_S):
+                await workload.judge(judge)
+        except Exception as error:
+            self.world.report(f"{workload.NAME}: the oracle raised", error)
 
     async def _judge_problems(self, judge: Process, nemesis: ShapeNemesis) -> None:
         is_patient = self._recipe.seed % _PATIENT_ONE_IN == _PATIENT_ONE_IN - 1

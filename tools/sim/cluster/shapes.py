@@ -16,7 +16,7 @@ from tools.sim.cluster.world import Process, Workload, World
 
 __all__ = ("SHAPE_KINDS", "Shape", "ShapeNemesis", "SimCluster", "draw_shape")
 
-SHAPE_KINDS: Final = ("grow", "retire", "client_crash")
+SHAPE_KINDS: Final = ("grow", "retire", "client_crash", "late_answers")
 _log = logging.getLogger("fdn.sim")
 _NODES_MAX: Final = 7
 _GROWTH_MAX: Final = 2
@@ -24,6 +24,8 @@ _STATE_NODES: Final = {1: 2, 2: 1.5, 3: 13, 4: 1.5, 5: 1.5, 6: 0.2, 7: 0.3}  # w
 _PROMOTION_S: Final = 10.0  # after which a new node votes
 _GOODBYE_S: Final = 1.0  # in which a goodbye arrives, or is lost
 _RETIRE_S: Final = 15.0
+_LATE_S: Final = 0.3  # twice this delay fits into the timeout of the shortest lease's renewal
+_MUTE_S_MIN: Final = 2.5  # outlasts the shortest lease
 _SLOW_TIMERS: Final[Mapping[str, Any]] = {"heartbeat_interval_s": 0.25, "election_timeout_s": 0.75}
 
 
@@ -45,15 +47,17 @@ class Shape:
     is_slow: bool
 
 
-def draw_shape(seed: int, state_nodes: int | None) -> Shape:
+def draw_shape(seed: int, state_nodes: int | None, *, is_plain: bool = False) -> Shape:
     """Return a seed's shape, with the given number of state nodes if there is one."""
     rng = random.Random(f"{seed} shape")
     drawn = rng.choices([*_STATE_NODES], [*_STATE_NODES.values()])[0]
     count = state_nodes or drawn
+    workers = rng.choice((0, 0, 1, 1, 2))
+    few_clients = rng.choice((1, 1, 2))
     return Shape(
         state_nodes=count,
-        workers=rng.choice((0, 0, 1, 1, 2)),
-        clients=rng.choice((1, 1, 2)),
+        workers=workers,
+        clients=few_clients if is_plain else count + workers,  # so clients make half of the requests
         has_expect=rng.random() < 0.7 and count > 1,
         workers_store=rng.random() < 0.5,
         is_slow=rng.random() < 0.6,
@@ -123,6 +127,23 @@ class SimCluster(Cluster):
         self._end(self.processes[self._find(which).name])
         super().crash(which)
 
+    def cut(self, one: Which | fdn.Client, other: Which | fdn.Client, *, one_way: bool = False) -> None:
+        super().cut(one, other, one_way=one_way)
+        self._note_mutes()
+
+    def heal(self, one: Which | fdn.Client | None = None, other: Which | fdn.Client | None = None) -> None:
+        super().heal(one, other)
+        self._note_mutes()
+
+    def _note_mutes(self) -> None:
+        """Read the cuts from the network, because the end of one fault also heals the links of another."""
+        for host in self._machines:
+            links = {(host, node.name) for node in self.nodes if node.name != host}
+            if links and links <= self.network._cuts:
+                self.world.muted_at.setdefault(host, self.world.now)
+            else:
+                self.world.muted_at.pop(host, None)
+
     def start_client(self, name: str, *, drives: bool = True) -> Process:
         """Make a client whose seeds are the present nodes."""
         process = self._new_process(name, "client")
@@ -147,6 +168,7 @@ class SimCluster(Cluster):
 
     def _make(self, name: str, place: int | None = None) -> fdn.Node:
         node = self.processes[name].api = super()._make(name, place)
+        self._note_mutes()
         return node
 
     def _new_process(self, name: str, kind: Literal["state", "worker", "client"]) -> Process:
@@ -159,7 +181,8 @@ class SimCluster(Cluster):
 
     def _drive(self, process: Process) -> None:
         if process.is_alive:
-            machine = self._machine(process.id if process.kind == "client" else process.name)
+            process.started_at = self.world.now
+            machine = self._machine(process.host)
             work = [self._drive_one(workload, process) for workload in self.workloads]
             self._drivers[process] = [machine.call(asyncio.create_task, each) for each in work]
 
@@ -179,7 +202,7 @@ class SimCluster(Cluster):
 
 
 class ShapeNemesis(Nemesis):
-    """Also adds and retires nodes, and crashes clients."""
+    """Also adds and retires nodes, crashes clients, and delays the answers to the holder of a lease."""
 
     cluster: SimCluster
 
@@ -202,6 +225,14 @@ class ShapeNemesis(Nemesis):
         self._taken[name] += 1
         await self.revive(name, **settings)
         self._taken[name] -= 1
+
+    async def replace_damaged(self) -> None:
+        """Record the replacement as a fault too, because it may come long after the damage."""
+        process = self.cluster.processes.get(self._flipped)
+        await super().replace_damaged()
+        if process is not None and process.stops_at is not None:
+            damage = next(it for it in reversed(self.injected) if it.kind == "flipped_bits")
+            self.injected.append(dataclasses.replace(damage, began_at=process.stops_at, ended_at=self._loop.time()))
 
     async def grow(self, blow: Blow) -> None:
         """Add a state node."""
@@ -260,6 +291,23 @@ class ShapeNemesis(Nemesis):
         self.cluster.crash_client(name)
         await blow.wait(blow.plan.for_s / 3)
         self.cluster.start_client(name)
+
+    async def late_answers(self, blow: Blow) -> None:
+        """Hold back the answers to a process, make it mute, and then let the answers arrive. They are stale by then."""
+        cluster = self.cluster
+        holders = [it.host for it in cluster.world.holders if it.is_alive]
+        one = self._choose(blow, holders or self._hosts())
+        others = [it for it in self._hosts() if it != one]
+        self._note(blow, one, peers=others)
+        self._on_links(blow, lambda mine, other: cluster.cut(other, mine, one_way=True), [one], others)
+        await blow.wait(_LATE_S)
+        for other in others:
+            cluster.cut(one, other)
+        await blow.wait(_LATE_S)
+        for other in others:
+            cluster.network.heal(one, other)  # no frame passes before the next line
+            cluster.cut(one, other, one_way=True)
+        await blow.wait(max(_MUTE_S_MIN, blow.plan.for_s))
 
     async def _has_consensus(self, name: str) -> bool:
         has_consensus = await super()._has_consensus(name)

@@ -14,12 +14,14 @@ from pathlib import Path
 from typing import Any, ClassVar, Final, Generic, Literal, TypeVar
 
 import fdn
+from fdn.testing.clock import STARTS_AT
 from fdn.testing.nemesis import Injected
 from tools.sim.history import History, Outcome
 
 __all__ = (
     "DRAIN_S",
     "FINISH_S",
+    "FOUNDED_AT",
     "PASSING",
     "RESTARTS",
     "SEVERING",
@@ -35,7 +37,8 @@ _T = TypeVar("_T")
 FINISH_S: Final = 180.0  # for the work that is left after the healing, such as suspects that begin one at a time
 STOPS: Final = ("restart", "retire", "crash_stopping")
 RESTARTS: Final = (*STOPS, "full_disk", "failing_disk")  # the operator stops a node with a broken disk too
-SEVERING: Final = ("partition", "cut", "one_way_cut", "loss", "slow_link", "pause")
+SEVERING: Final = ("partition", "cut", "one_way_cut", "loss", "slow_link", "pause", "late_answers")
+FOUNDED_AT: Final = STARTS_AT + 5.0  # by then, a cluster without faults has its leaders
 DRAIN_S: Final = 10.0  # the default of `drain_timeout_s`
 # Any request may raise these errors while faults last.
 PASSING: Final = (fdn.DeadlineExceeded, fdn.Unreachable, fdn.NoQuorum, fdn.NotLeader, fdn.Overloaded)
@@ -52,6 +55,7 @@ class Process:
         rng: The source of this process's random choices.
         wipes: How often the node's directory was emptied before this start.
         api: The node or the client. A handler that runs during the start may already use it.
+        started_at: The time at which its start returned.
         stops_at: The time at which its orderly stop began.
         ended_at: The time at which the process crashed or finished its stop.
     """
@@ -62,6 +66,7 @@ class Process:
     rng: random.Random
     wipes: int = 0
     api: "fdn.Node | fdn.Client" = dataclasses.field(init=False, repr=False)
+    started_at: float | None = None
     stops_at: float | None = None
     ended_at: float | None = None
 
@@ -69,6 +74,16 @@ class Process:
     def is_alive(self) -> bool:
         """False from the crash on. Code of a crashed process still gets `CancelledError`, but must have no effect."""
         return self.ended_at is None
+
+    @property
+    def is_serving(self) -> bool:
+        """False from the crash on, and from the beginning of an orderly stop."""
+        return self.is_alive and self.stops_at is None
+
+    @property
+    def host(self) -> str:
+        """The name of its machine, by which faults name it. Each process of a client has a new machine."""
+        return self.id if self.kind == "client" else self.name
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,6 +118,10 @@ class World:
         processes: Every process so far.
         faults: Every fault so far. A graceful stop, a new node and a retirement are faults too. An oracle may excuse
             a result with a fault only where the manual states that limit.
+        is_faultless: True in a seed that has no fault at any time.
+        is_plain: True if the workloads must draw only short handlers, undos that succeed, and few uses of clients.
+        muted_at: The machines whose messages reach no other node now, each with the beginning of that state.
+        holders: The processes that hold a lease now. A fault may aim at them.
         is_busy: True until the faults heal.
         history: A record for `tools.sim.linearizability`.
         wall: Returns the true wall clock, in seconds since 1970.
@@ -124,6 +143,10 @@ class World:
         self.wall: Callable[[], float] = lambda: wall(loop)
         self.processes: list[Process] = []
         self.faults: list[Injected] = []
+        self.is_faultless = False
+        self.is_plain = False
+        self.muted_at: dict[str, float] = {}
+        self.holders: list[Process] = []
         self.is_busy = True
         self.history = History(self)
         self.acknowledged = 0
@@ -131,10 +154,27 @@ class World:
         self.violations: list[str] = []
         self.trace: list[tuple[float, str]] = []
         self._loop = loop
+        self._used_nodes: collections.defaultdict[Process, dict[Process, None]] = collections.defaultdict(dict)
 
     @property
     def now(self) -> float:
         return self._loop.time()
+
+    def draws(self, rng: random.Random, share: float) -> bool:
+        """Draw whether to try a case that a plain run leaves out. A plain run uses no random number for it."""
+        return not self.is_plain and rng.random() < share
+
+    def node_of(self, process: Process) -> Process:
+        """Return the latest process of a client's present node. A node, or a client without one, stands for itself."""
+        if process.kind != "client" or not isinstance(process.api, fdn.Client):
+            return process
+        node = next((it for it in reversed(self.processes) if it.name == process.api.node_name), process)
+        self._used_nodes[process][node] = None
+        return node
+
+    def nodes_used_by(self, process: Process) -> list[Process]:
+        """Return the nodes at which the run has seen a client so far."""
+        return [self.node_of(process), *self._used_nodes[process]]
 
     def note(self, text: str) -> None:
         """Add a line to the trace. It must hold no address of an object and no path."""
@@ -193,10 +233,17 @@ class World:
                 f"hygiene: {what.split()[0]} raised an undocumented {type(error).__name__}",
                 f"{process.id} {what}: {error}",
             )
+            is_outage = isinstance(error, fdn.Unreachable | fdn.NoQuorum | fdn.NotLeader)
+            self.require(
+                not (is_outage and self.is_faultless and began_at > FOUNDED_AT),
+                f"liveness: {what.split()[0]} met an outage without a fault",
+                f"{process.id} {what}: {error}",
+            )
             has_no_effect = error.retryable if isinstance(error, PASSING) else isinstance(error, expected)
             outcome = Outcome.FAIL if has_no_effect else Outcome.UNKNOWN
             return Answer(outcome=outcome, error=error, began_at=began_at, ended_at=self.now)
         self._check_alive(process)
+        self.node_of(process)  # for `nodes_used_by`
         self.acknowledged += 1
         self.note(f"{process.id} {what} ok{f' {value!r:.80}' if isinstance(value, int | str) else ''}")
         return Answer(outcome=Outcome.OK, value=value, began_at=began_at, ended_at=self.now)
@@ -228,11 +275,13 @@ class Workload:
         NAME: The feature, for the command line.
         RARE: The states that a long run must reach, each prefixed with `NAME`, such as `locks: lease expired`.
         PROBLEMS: The kinds of problem that the workload causes on purpose.
+        IS_JUDGED_ALONE: Whether no other `judge` may run beside this workload's.
     """
 
     NAME: ClassVar[str]
     RARE: ClassVar[tuple[str, ...]] = ()
     PROBLEMS: ClassVar[tuple[str, ...]] = ()
+    IS_JUDGED_ALONE: ClassVar[bool] = False
 
     def __init__(self, world: World) -> None:
         self.world = world

@@ -10,11 +10,12 @@ import sys
 import pytest
 
 import fdn
-from tools.sim.cluster.run import WORKLOADS, _is_harmless
+from tools.sim.cluster.run import WORKLOADS, Recipe, _is_harmless
 from tools.sim.cluster.world import Process, World
 from tools.sim.mutants import ROOT
 
 pytestmark = pytest.mark.slow
+SEED = 2941  # draws four workloads, three state nodes and a worker, a reset and a restart
 _PLAY = "import sys; from tools.sim.command import play; sys.exit(play(sys.argv[1:]))"
 
 
@@ -25,12 +26,27 @@ def simulate(*arguments, hash_seed="0"):
     return json.loads(done.stdout or "null"), done.stderr
 
 
-@pytest.mark.parametrize("features", [[*WORKLOADS][at : at + 2] for at in range(0, len(WORKLOADS), 2)], ids="+".join)
+@pytest.mark.parametrize("features", [[*WORKLOADS][at : at + 4] for at in range(0, len(WORKLOADS), 4)], ids="+".join)
 def test_each_workload_holds_under_faults(features):
-    summary, errors = simulate("--seed", "9", "--features", ",".join(features), "--no-shrink")
+    assert Recipe(seed=SEED, features=features, kinds=()).workloads() == sorted(features)
+    summary, errors = simulate("--seed", str(SEED), "--features", ",".join(features), "--no-shrink")
     assert summary["failed"] == 0, errors
-    assert summary["acknowledged"] > 10
-    assert summary["faults"]
+    assert summary["acknowledged"] > 5 * len(features)
+    assert {"reset", "restart"} <= {*summary["faults"]}
+
+
+def test_a_quarter_of_the_seeds_have_no_fault_and_send_events_and_casts():
+    recipes = [Recipe(seed=seed, features=[*WORKLOADS], kinds=["crash"]) for seed in range(100)]
+    faultless = [it for it in recipes if not it.faults()]
+    assert len(faultless) == 25
+    assert all({"calls", "events"} <= {*it.workloads()} for it in faultless)
+
+
+def test_every_event_and_cast_is_handled_once_without_faults():
+    summary, errors = simulate("--seed", "2", "--features", "calls,events", "--nodes", "2", "--no-shrink")
+    assert summary["failed"] == 0, errors
+    assert summary["acknowledged"] > 50
+    assert not summary["faults"]
 
 
 @pytest.mark.long

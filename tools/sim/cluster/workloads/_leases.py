@@ -1,6 +1,8 @@
 """The use and the oracle that locks, semaphores and elections share: holders of permits, with leases and tokens.
 
-The promises are those of `fdn.Lock` and `fdn.Hold` in docs/reference/api.md.
+The promises are those of `fdn.Lock` and `fdn.Hold` in docs/reference/api.md. The oracle bounds each lease by its
+own record of the faults: the lease lasts while no fault touches its renewals, and ends once its holder is mute
+for `ttl` seconds.
 """
 
 import asyncio
@@ -10,7 +12,13 @@ import itertools
 from typing import Any
 
 import fdn
+from tools.sim.cluster.workloads._excuses import (
+    faults_of,
+    may_lack_majority,
+    state_nodes,
+)
 from tools.sim.cluster.workloads._traffic import (
+    LongWork,
     draw_timeout,
     hold_through_fault,
     is_warned_in_time,
@@ -23,6 +31,9 @@ __all__ = ("Leases", "Tenure")
 
 # The final waiters ask this far apart, which is longer than a request takes in the healed cluster.
 _TURN_S = 1.0
+_HOLD_S_MAX = 17.0  # outlasts the longest lease
+_WATCH_S = 0.1
+_FAILOVER_S = 10.0  # a longer lease outlasts the loss of a leader
 
 
 @dataclasses.dataclass(eq=False, kw_only=True)
@@ -41,6 +52,7 @@ class Tenure:
     process: Process
     name: str
     permits: int
+    ttl_s: float
     asked_at: float
     hold: Any = None
     token: int = 0
@@ -55,6 +67,15 @@ class Tenure:
             return False
         return bool(self.hold.state != fdn.LeaseState.EXPIRED)
 
+    def may_expire(self, until: float) -> bool:
+        """Return whether a fault may have kept the renewals from the leader, between the request and `until`."""
+        world = self.world
+        since = self.asked_at - self.ttl_s  # a node's holds share a session
+        route = [self.process, *world.nodes_used_by(self.process)]
+        if self.ttl_s < _FAILOVER_S or may_lack_majority(world, since, until):
+            route += state_nodes(world)
+        return any(it.kind != "wrong_clock" for it in faults_of(world, route, since, until))
+
     def __str__(self) -> str:
         return f"{self.id} ({self.permits} of {self.name}, token {self.token}, granted at {self.granted_at:.3f})"
 
@@ -64,6 +85,7 @@ class Leases(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._long = LongWork(world)
         self.names = (f"{self.NAME}-a", f"{self.NAME}-b")
         self.ttl_s = world.rng.choice((2.0, 2.0, 5.0, 15.0))
         self.size = 1
@@ -96,7 +118,15 @@ class Leases(Workload):
 
     def new_tenure(self, process: Process, name: str, permits: int) -> Tenure:
         id = f"{process.id}#{next(self._numbers)}"
-        return Tenure(world=self.world, id=id, process=process, name=name, permits=permits, asked_at=self.world.now)
+        return Tenure(
+            world=self.world,
+            id=id,
+            process=process,
+            name=name,
+            permits=permits,
+            ttl_s=self.ttl_s,
+            asked_at=self.world.now,
+        )
 
     async def _acquire_somehow(self, tenure: Tenure) -> None:
         rng = tenure.process.rng
@@ -117,6 +147,9 @@ class Leases(Workload):
         request = handle.try_acquire() if timeout_s is None else handle.acquire(timeout=timeout_s)
         what = f"{self.NAME}.acquire {tenure.name} {tenure.id}"
         answer = await self.world.ask(tenure.process, what, request, wait_errors(tenure.process))
+        if isinstance(answer.error, fdn.Conflict):
+            is_excused = tenure.may_expire(self.world.now)
+            self.world.require(is_excused, f"{self.NAME}: a waiter's lease expired without a fault", tenure)
         if answer.value is None:
             return
         # A client's lock is its own hold (docs/reference/nodes-and-clients.md).
@@ -126,6 +159,23 @@ class Leases(Workload):
         self.world.note(f"granted {tenure}")
         self.check_grant(tenure)
         self.granted.append(tenure)
+        self.world.holders.append(tenure.process)
+        self._watch(tenure)
+
+    def _watch(self, tenure: Tenure) -> None:
+        """Compare the state of a hold with the faults, again and again until its end."""
+        world = self.world
+        process = tenure.process
+        if process.is_serving and not tenure.is_leaving:
+            silent_s = world.now - world.muted_at.get(process.host, world.now)
+            if tenure.hold.state == fdn.LeaseState.EXPIRED:
+                world.require(tenure.may_expire(world.now), f"{self.NAME}: a lease expired without a fault", tenure)
+            elif silent_s > self.ttl_s and not _may_vote_alone(process):
+                world.require(False, f"{self.NAME}: a lease outlasted its holder's silence", f"{tenure}: {silent_s} s")
+            else:
+                asyncio.get_running_loop().call_later(_WATCH_S, self._watch, tenure)
+                return
+        world.holders.remove(process)
 
     def check_grant(self, tenure: Tenure) -> None:
         """Compare a new holder with the present and the earlier holders."""
@@ -146,7 +196,7 @@ class Leases(Workload):
 
     async def _work(self, tenure: Tenure) -> None:
         rng = tenure.process.rng
-        await asyncio.sleep(rng.choice((0.01, 0.5, 2.0, 5.0)))
+        await asyncio.sleep(min(self._long.draw_s(tenure.process), _HOLD_S_MAX) or rng.choice((0.01, 0.5, 2.0, 5.0)))
         await self.use(tenure)
         await hold_through_fault(self.world, tenure.process)
         if rng.random() < 0.5:
@@ -180,6 +230,7 @@ class Leases(Workload):
         elif answer.is_ok:
             world.reach(f"{self.NAME}: a running holder lost its lease")
             could_expire = not was_safe or answer.ended_at - answer.began_at > self.ttl_s / 4
+            could_expire &= tenure.may_expire(world.now)
             world.require(could_expire, f"{self.NAME}: release said False for a valid hold", tenure)
         else:
             world.reach(f"{self.NAME}: a release had no answer")
@@ -238,3 +289,10 @@ class Leases(Workload):
         self.world.require(is_served, f"{self.NAME}: a waiter of the healed cluster got no turn", evidence)
         is_in_order = self.granted[-len(tenures) :] == tenures
         self.world.require(is_in_order or not is_served, f"{self.NAME}: a waiter was overtaken", evidence)
+
+
+def _may_vote_alone(process: Process) -> bool:
+    """Return whether a node may be the only voter, which renews its own leases without the network."""
+    if process.kind != "state" or not isinstance(node := process.api, fdn.Node):
+        return False
+    return any(it.node == node.id and (not it.standing or len(it.standing.voters) < 2) for it in node.members())

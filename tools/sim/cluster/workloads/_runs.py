@@ -1,15 +1,14 @@
-"""Shared code of the workloads of stored work: a ledger of the runs of handlers, pacing, and questions about faults."""
+"""Shared code of the workloads of stored work: a ledger of the runs of handlers, and pacing."""
 
 import asyncio
 import collections
 import contextlib
 import dataclasses
 import math
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Final, Literal, TypeVar
 
-from fdn.testing.clock import STARTS_AT
-from tools.sim.cluster.world import FINISH_S, SEVERING, Answer, Injected, Process, World
+from tools.sim.cluster.world import FINISH_S, Answer, Process, World
 from tools.sim.history import Outcome
 
 __all__ = (
@@ -19,26 +18,16 @@ __all__ = (
     "Run",
     "Runs",
     "crowd",
-    "faults_in",
     "insist",
-    "is_calm",
-    "may_be_cut_off",
-    "may_be_disowned",
-    "may_be_in_minority",
     "paced",
-    "state_nodes",
     "wait_until",
 )
 
 _T = TypeVar("_T")
 SLACK_S: Final = 0.5  # for the messages and commits between a due time and its run
 _FAULTS_S: Final = 25.0  # the usual length of the faults
-_AFTERMATH_S: Final = 15.0  # for reconnections, suspicions and failovers after a fault's end
 _PATIENCE_S: Final = 60.0  # of a healed cluster
 _AIM_S: Final = 0.1
-_FOUNDING_S: Final = 5.0
-_REDIAL_S: Final = 0.1  # after a reset, until the links are up again
-_UNNOTICED_S: Final = 0.75  # no node is suspected for a shorter silence
 
 
 class Planned(Exception):
@@ -160,58 +149,6 @@ def crowd(runs: Iterable[Run]) -> list[Run]:
         running = [*(it for it in running if it.ended_at > run.began_at), run]
         largest = max(largest, running, key=len)
     return largest
-
-
-def faults_in(world: World, since: float, until: float) -> list[Injected]:
-    """Return the faults that touched the span, by themselves or by their aftermath."""
-    return [it for it in world.faults if it.began_at <= until and since <= (it.ended_at or math.inf) + _AFTERMATH_S]
-
-
-def is_calm(world: World, since: float, until: float) -> bool:
-    """Return whether the cluster was founded before the span, and no fault touched the span."""
-    return since > STARTS_AT + _FOUNDING_S and not faults_in(world, since, until)
-
-
-def may_be_cut_off(world: World, since: float, until: float, among: Collection[str] = ()) -> bool:
-    """Return whether a living node may have seemed dead in the span, so that its runs went on beside their repeats.
-
-    With `among`, only a fault that names one of these nodes counts.
-    """
-    return any(ended_at - began_at > _UNNOTICED_S for began_at, ended_at in _silences(world, since, until, among))
-
-
-def may_be_in_minority(world: World, process: Process, since: float, until: float) -> bool:
-    """Return whether a cut may have kept a process from most state nodes. A client may use any node."""
-    stores = state_nodes(world)
-    faulty = {name for it in faults_in(world, since, until) for name in it.names}
-    is_any_node = process.kind == "client" or 2 * len(stores & faulty) >= min(len(stores), world.state_nodes)
-    return may_be_cut_off(world, since, until, () if is_any_node else [process.name])
-
-
-def state_nodes(world: World) -> set[str]:
-    return {it.name for it in world.processes if it.kind == "state"}
-
-
-def may_be_disowned(world: World, run: Run) -> bool:
-    """Return whether a run's node may have seemed dead before the run's end."""
-    silences = _silences(world, run.began_at, run.ended_at)
-    return any(min(ended_at, run.ended_at) - began_at > _UNNOTICED_S for began_at, ended_at in silences)
-
-
-def _silences(world: World, since: float, until: float, among: Collection[str] = ()) -> Iterator[tuple[float, float]]:
-    """Yield the start and the end of each cut. A reset is a short cut, and a node's resets in a row are one cut."""
-    nodes = {it.name for it in world.processes if it.kind != "client"}
-    resets: dict[str, tuple[float, float]] = {}
-    for it in faults_in(world, since, until):
-        if among and set(among).isdisjoint(it.names):
-            continue
-        ended_at = (it.ended_at or math.inf) + it.lingers_s
-        if it.kind in SEVERING:
-            yield it.began_at, ended_at
-        elif it.kind == "reset" and (name := it.names[0]) in nodes:
-            first_at, last_at = resets.get(name, (0.0, -math.inf))
-            resets[name] = first_at if it.began_at <= last_at + _REDIAL_S else it.began_at, max(last_at, ended_at)
-            yield resets[name]
 
 
 async def paced(world: World, process: Process, rounds: int) -> bool:

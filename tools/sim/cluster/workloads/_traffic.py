@@ -10,6 +10,7 @@ from tools.sim.history import Outcome
 
 __all__ = (
     "Bursts",
+    "LongWork",
     "draw_timeout",
     "had_no_effect",
     "hold_through_fault",
@@ -21,6 +22,10 @@ __all__ = (
 )
 
 _BURST_SIZES = (1, 1, 2, 4)
+# The seconds of a long handler, with the weight of each. They outlast the default timeout of a call (5 s), the drain
+# (10 s), a consumer's timeout and a session (15 s), and an idle link and the wait for a member (60 s).
+_LONG_S = {6.0: 16, 12.0: 10, 17.0: 10, 62.0: 1}
+_LONG_HANDLERS_MAX = 2
 _THAW_S = 0.1  # for the timers that became due during a pause
 
 
@@ -67,6 +72,23 @@ async def hold_through_fault(world: World, process: Process) -> None:
 def is_warned_in_time(world: World, holder: Process) -> bool:
     """Return whether a holder runs. A paused holder may miss the end of its lease (docs/how-to/take-a-lock.md)."""
     return holder.is_alive and not was_hit(world, holder, ("pause",), world.now - _THAW_S)
+
+
+class LongWork:
+    """Makes a few handlers of a workload long. They begin early, so that they meet the faults and prolong no run."""
+
+    def __init__(self, world: World, share: float = 0.2) -> None:
+        self._world = world
+        self._share = share
+        self._left = _LONG_HANDLERS_MAX if world.is_faultless or world.draws(world.rng, 0.5) else 0
+
+    def draw_s(self, process: Process) -> float:
+        """Return the seconds of a long handler, or 0 for a usual one."""
+        if not self._left or not self._world.is_busy or process.rng.random() >= self._share:
+            return 0.0
+        work_s = process.rng.choices([*_LONG_S], [*_LONG_S.values()])[0]
+        self._left = 0 if work_s == max(_LONG_S) else self._left - 1
+        return work_s
 
 
 class Bursts:

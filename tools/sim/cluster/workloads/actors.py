@@ -14,6 +14,7 @@ import msgspec
 
 import fdn
 from tools.sim.cluster.workloads._runs import Rounds, insist
+from tools.sim.cluster.workloads._traffic import LongWork
 from tools.sim.cluster.world import Answer, Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -22,6 +23,7 @@ __all__ = ("Actors",)
 _ACCOUNT: Final = "account"
 _DELIVER: Final = "actors.deliver"
 _CENTS: Final = 1000  # of a new account
+_WORK_S_MAX: Final = 12.0  # outlasts the drain; all other calls of the account wait meanwhile
 
 
 class _Books(msgspec.Struct):
@@ -57,6 +59,7 @@ class Actors(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._long = LongWork(world, share=0.1)
         self._rounds = Rounds(world, 24, self._round)
         self._keys = [f"k{number}" for number in range(world.rng.randint(2, 4))]
         self._idle_s = world.rng.choice([1, 5, 600])
@@ -126,7 +129,7 @@ class Actors(Workload):
             target=rng.choice(self._keys) if rng.random() < 0.3 else "",
             is_refused=self.world.is_busy and rng.random() < 0.15,
             has_id=rng.random() < 0.5,
-            work_s=rng.choice([0.0, 0.0, 0.05, 0.5]),
+            work_s=min(self._long.draw_s(process), _WORK_S_MAX) or rng.choice([0.0, 0.0, 0.05, 0.5]),
             asked_at=self.world.now,
         )
         self._changes[change.token] = change
@@ -138,7 +141,8 @@ class Actors(Workload):
 
     async def _call(self, process: Process, change: _Change) -> bool:
         rng, key = process.rng, change.key
-        actor = process.api.actor(_ACCOUNT, key, id=change.token * change.has_id, timeout=rng.choice([2, 10]))
+        timeout_s = rng.choice([2, 10]) + int(change.work_s)
+        actor = process.api.actor(_ACCOUNT, key, id=change.token * change.has_id, timeout=timeout_s)
         expected = self._refusals() + ((fdn.Conflict,) if change.is_refused else ())
         change.calls += 1
         call = actor.change(change.token, change.work_s)

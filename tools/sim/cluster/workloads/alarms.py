@@ -11,7 +11,11 @@ from typing import Final
 import msgspec
 
 import fdn
-from tools.sim.cluster.workloads._runs import SLACK_S, Planned, Rounds, Runs, insist, is_calm
+from tools.sim.cluster.workloads._excuses import (
+    is_calm,
+    nodes_of,
+)
+from tools.sim.cluster.workloads._runs import SLACK_S, Planned, Rounds, Runs, insist
 from tools.sim.cluster.world import Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -172,5 +176,5 @@ class Alarms(Workload):
             world.reach("alarms: rang after the end of the process that set it")
         late_s = first.began_at - alarm.set_at[0] - alarm.after_s
         world.require(late_s >= -0.002, "alarms: an alarm rang early", (alarm, first))
-        if is_calm(world, first.began_at - 2 * SLACK_S, first.began_at):
+        if is_calm(world, first.began_at - 2 * SLACK_S, first.began_at, among=nodes_of(world)):
             world.require(late_s <= SLACK_S, "alarms: an alarm rang late without a fault", (alarm, first))

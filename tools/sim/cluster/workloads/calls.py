@@ -7,7 +7,13 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import fdn
-from tools.sim.cluster.workloads._traffic import Bursts, draw_timeout, living_nodes, was_hit
+from tools.sim.cluster.workloads._excuses import (
+    faults_of,
+    nodes_of,
+)
+from tools.sim.cluster.workloads._messages import CLASSES, Message, Messages
+from tools.sim.cluster.workloads._runs import insist
+from tools.sim.cluster.workloads._traffic import Bursts, LongWork, draw_timeout, living_nodes, was_hit
 from tools.sim.cluster.world import DRAIN_S, Answer, Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -32,6 +38,7 @@ class _Request:
         is_late: True if a handler began in a node that drains.
     """
 
+    caller: Process
     work_s: float
     runs_max: int = 1
     node: str = ""
@@ -54,9 +61,13 @@ class Calls(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._bursts = Bursts(world, self._act, per_s=1.5)
+        self._bursts = Bursts(world, self._act, per_s=1.5 if world.is_plain else 2.5)
         self._slots = world.rng.choice((1, 64))
         self._policy = fdn.Policy(retries=2, try_timeout_s=world.rng.choice((0.0, 1.0)))
+        self._long = LongWork(world)
+        self._ledger = Messages(world, self.NAME)
+        self._casts: list[Message] = []
+        self._servers: list[str] = []  # the names of the clients that serve
         self._requests: list[_Request] = []
         self._running: list[Process] = []
         self._last_casts: dict[tuple[Process, int], int] = {}
@@ -96,10 +107,27 @@ class Calls(Workload):
             is_in_order = self._last_casts.get((process, first), -1) < number
             # A cast whose instance is unreachable goes to another one, later (docs/explanation/delivery.md).
             sent = self._requests[number].answer
-            is_in_order |= sent is not None and bool(self.world.faults) and self.world.now - sent.ended_at > _DIAL_S
+            is_in_order |= sent is not None and self._may_have_waited(self._requests[number].caller, sent)
             is_in_order |= sent is not None and self._had_gone_node(sent.began_at)  # which refuses at once
             self.world.require(is_in_order, "calls: casts of one task overtook each other", f"{number} {process.id}")
             self._last_casts[process, first] = number
+
+        async def job(number: int) -> None:
+            await self._ledger.handle(process, self._casts[number])
+
+        async def delegate() -> None:
+            """Cast under the default timeout of a call, which must not limit the casts."""
+            await self._cast_jobs(process)
+
+        if not self.world.is_plain:
+            app.service("calls-job", concurrency=self._slots)(job)
+            app.service("calls-delegate")(delegate)
+
+    def _may_have_waited(self, sender: Process, sent: Answer[Any]) -> bool:
+        """Return whether a cast may have waited for a connection."""
+        world = self.world
+        route = [sender, *nodes_of(world)]
+        return world.now - sent.ended_at > _DIAL_S and bool(faults_of(world, route, sent.began_at, world.now))
 
     def _had_gone_node(self, at: float) -> bool:
         """Return whether a node had ended so recently that others may still have sent casts to it."""
@@ -123,21 +151,61 @@ class Calls(Workload):
             self._running.remove(process)
 
     async def drive(self, process: Process) -> None:
+        if not isinstance(process.api, fdn.Client):
+            self._ledger.add_receiver(process)
+        # A client that serves never leaves a node that is cut off, so only some clients serve.
+        elif process.name in self._servers or self.world.draws(process.rng, 0.5):
+            await self._serve(process, process.api)
+        await self._ledger.wait_for_receivers()
         await self._bursts.drive(process)
+
+    async def _serve(self, process: Process, client: fdn.Client) -> None:
+        async def job(number: int) -> None:
+            await self._ledger.handle(process, self._casts[number])
+
+        name = f"calls-job-{process.name}"
+        await insist(self.world, process, f"serve {name}", lambda: client.serve(name, job, concurrency=self._slots))
+        self._ledger.add_receiver(process)
+        self._servers.append(process.name)
+
+    async def _cast_jobs(self, process: Process) -> None:
+        """Cast to any node, to one node, or to a client."""
+        rng = process.rng
+        services = {it.name: f"calls-job@{it.name}" for it in nodes_of(self.world)}
+        services |= {name: f"calls-job-{name}" for name in self._servers}
+        target, service = ("", "calls-job") if rng.random() < 0.3 else rng.choice([*services.items()])
+        options: dict[str, Any] = {} if process.kind == "client" else {"delivery": rng.choice(CLASSES)}
+        for _ in range(3):
+            number = len(self._casts)
+            cast = Message(
+                what=f"cast {service} {number} {options}",
+                sender=process,
+                target=target,
+                work_s=self._long.draw_s(process) or rng.choice((0.0, 0.5)),
+                **options,
+            )
+            self._casts.append(cast)
+            await self._ledger.send(cast, process.api.cast(service, number, **options), _EXPECTED)
+
+    async def _delegate(self, process: Process) -> None:
+        await self.world.ask(process, "call calls-delegate", process.api.call("calls-delegate"), _EXPECTED)
 
     async def _act(self, process: Process) -> None:
         acts = (self._call, self._call, self._call, self._read_stream, self._send_stream, self._cast)
-        await process.rng.choice(acts)(process)
+        jobs = () if self.world.is_plain else (self._cast_jobs, self._cast_jobs, self._cast_jobs, self._delegate)
+        await process.rng.choice((*acts, *jobs))(process)
 
     def _new(self, process: Process) -> tuple[int, _Request]:
-        request = _Request(work_s=process.rng.choice((0.0, 0.05, 0.4, 1.5)))
+        request = _Request(caller=process, work_s=process.rng.choice((0.0, 0.05, 0.4, 1.5)))
         self._requests.append(request)
         return len(self._requests) - 1, request
 
     async def _call(self, process: Process) -> None:
         number, request = self._new(process)
         request.is_refused = process.rng.random() < 0.1
-        timeout_s = draw_timeout(process)
+        long_s = self._long.draw_s(process)
+        request.work_s += long_s
+        timeout_s = draw_timeout(process) + long_s
         target = "calls-echo"
         options: dict[str, Any] = {"timeout": timeout_s, "headers": {"number": str(number)}}
         match process.rng.choice(("plain", "retry", "policy", "node", "relay")):
@@ -208,11 +276,13 @@ class Calls(Workload):
             request.answer = await self.world.ask(process, f"cast {number}", cast, _EXPECTED)
 
     async def unfinished(self, process: Process) -> str:
-        if self._bursts.unfinished:
-            return self._bursts.unfinished
+        if left := self._bursts.unfinished or self._ledger.unfinished():
+            return left
         return ", ".join(f"a handler runs in {it.id}" for it in self._running if it.is_alive)
 
     async def judge(self, process: Process) -> None:
+        for cast in self._casts:
+            self.world.require(cast.is_acknowledged or len(cast.runs) <= 1, "calls: a cast ran too often", cast)
         for number, request in enumerate(self._requests):
             self._judge_runs(number, request)
         nodes = living_nodes(self.world)
@@ -233,6 +303,8 @@ class Calls(Workload):
         world.require(is_in_place, "calls: a call ran on another node than it named", evidence)
         if len(request.runs) > 1:
             world.reach("calls: a retry ran a call twice")
+        if world.is_faultless and answer is not None and answer.is_ok:
+            world.require(len(request.runs) == 1, "calls: an accepted request did not run once", evidence)
         if answer is None or not request.runs:
             return
         is_denied = isinstance(answer.error, fdn.Error) and answer.error.retryable

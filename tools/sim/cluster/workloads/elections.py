@@ -6,7 +6,6 @@ from typing import Any
 
 import fdn
 from tools.sim.cluster.workloads._leases import Leases, Tenure
-from tools.sim.cluster.workloads._runs import faults_in
 from tools.sim.cluster.workloads._traffic import Bursts
 from tools.sim.cluster.world import Process, World
 
@@ -103,8 +102,8 @@ class Elections(Leases):
 
 def _may_have_token(tenure: Tenure, leader: fdn.Leader) -> bool:
     """A node whose lease expires during its wait leaves a former place behind (docs/how-to/take-a-lock.md)."""
-    may_wait_twice = tenure.process.kind != "client" and faults_in(tenure.world, tenure.asked_at, tenure.granted_at)
-    is_former = bool(may_wait_twice) and leader.token < tenure.token and not _is_proclaimed(leader)
+    may_wait_twice = tenure.process.kind != "client" and tenure.may_expire(tenure.granted_at)
+    is_former = may_wait_twice and leader.token < tenure.token and not _is_proclaimed(leader)
     return tenure.token in (0, leader.token) or is_former
 
 

@@ -70,6 +70,7 @@ class Keys(Workload):
     """Every written value is unique, and every process mirrors some keys through a watch."""
 
     NAME = "keys"
+    IS_JUDGED_ALONE = True  # it counts the acknowledged requests
     RARE = (
         "keys: a write without an answer took effect",
         "keys: a comparison failed",

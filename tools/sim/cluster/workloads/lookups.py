@@ -4,7 +4,9 @@ import asyncio
 from collections.abc import Awaitable
 
 import fdn
-from tools.sim.cluster.workloads._runs import may_be_in_minority
+from tools.sim.cluster.workloads._excuses import (
+    may_be_in_minority,
+)
 from tools.sim.cluster.world import Process, Workload, World
 
 __all__ = ("Lookups",)

@@ -9,11 +9,18 @@ import dataclasses
 import functools
 import itertools
 import math
-from collections.abc import Awaitable, Mapping
-from typing import Any, Final
+from collections.abc import Awaitable, Sequence
+from typing import Final
 
 import fdn
-from tools.sim.cluster.workloads._runs import Planned, Rounds, Runs, insist, may_be_cut_off, wait_until
+from tools.sim.cluster.workloads._excuses import (
+    TASK_CRASHES_MAX,
+    deaths_since,
+    may_be_blamed,
+    may_be_cut_off,
+    nodes_of,
+)
+from tools.sim.cluster.workloads._runs import Planned, Rounds, Runs, insist, wait_until
 from tools.sim.cluster.world import Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -36,6 +43,7 @@ class _Batch:
 
     name: str
     ids: list[str]
+    asked_at: float
     states: dict[str, tuple[str, ...]]
     starts: dict[str, int]
 
@@ -62,10 +70,8 @@ class Orders(Workload):
         self._batches: list[_Batch] = []
         self._free_gates = list(_GATES)
         self._is_paused: dict[str, bool | None] = dict.fromkeys(_GATES, False)  # None: unknown
+        self._blamed: set[str] = set()
         self._count = 0
-
-    def settings(self) -> Mapping[str, Any]:
-        return {"parts": {"tasks": {"crashes_max": 1000}}}  # no task here kills its node
 
     def declare(self, app: fdn.App, process: Process) -> None:
         async def work(task: fdn.TaskContext) -> None:
@@ -88,14 +94,26 @@ class Orders(Workload):
         self._count += 1
         return f"o{self._count}"
 
-    async def _order(self, process: Process, what: str, request: Awaitable[int], right: int) -> Outcome:
+    async def _order(
+        self, process: Process, what: str, request: Awaitable[int], right: int, active: Sequence[str] = ()
+    ) -> Outcome:
+        """Give an order, and check its answer. The `active` tasks may have failed with their nodes meanwhile."""
         answer = await self.world.ask(process, what, request)
-        if answer.is_ok:
+        if answer.is_ok and answer.value != right and (blamed := [*filter(self._has_lost_its_nodes, active)]):
+            self._blamed.update(blamed)
+        elif answer.is_ok:
             promise = f"orders: {what.split()[0]} gave an untrue answer"
             self.world.require(answer.value == right, promise, f"{what}: {answer.value}, expected {right}")
             if answer.ended_at - answer.began_at > 1:
                 self.world.reach("orders: an order was answered after a second")
         return answer.outcome
+
+    def _has_lost_its_nodes(self, id: str) -> bool:
+        """reference/tasks.md: a suspect fails if its node dies. The suspect has begun its run by then."""
+        world = self.world
+        runs = self._runs.by_id[id]
+        is_gone = runs and runs[-1].ended_at <= world.now
+        return bool(is_gone) and deaths_since(world, runs[0].began_at, among=nodes_of(world)) >= TASK_CRASHES_MAX
 
     async def _steer(self, process: Process) -> None:
         """Cancel and retry a batch of tasks, one by one or as a group."""
@@ -105,7 +123,13 @@ class Orders(Workload):
         submit = functools.partial(tasks.submit_many, name, [()] * len(ids), ids=ids, after="1d")
         if not (await insist(world, process, f"tasks.submit_many {ids}", submit)).is_ok:
             return
-        batch = _Batch(name=name, ids=ids, states=dict.fromkeys(ids, ("scheduled",)), starts=dict.fromkeys(ids, 0))
+        batch = _Batch(
+            name=name,
+            ids=ids,
+            asked_at=world.now,
+            states=dict.fromkeys(ids, ("scheduled",)),
+            starts=dict.fromkeys(ids, 0),
+        )
         self._batches.append(batch)
         for _ in range(6):
             await asyncio.sleep(rng.uniform(0, 3) if world.is_busy else 0.1)
@@ -131,7 +155,11 @@ class Orders(Workload):
         for id in changed:
             batch.states[id] = (before[id], after)
             batch.starts[id] += verb == "retry"
-        outcome = await self._order(process, f"tasks.{verb} {ids}", request, len(changed))
+        active = [id for id in ids if before[id] == _ACTIVE]
+        outcome = await self._order(process, f"tasks.{verb} {ids}", request, len(changed), active)
+        if not self._blamed.isdisjoint(ids):
+            batch.states |= dict.fromkeys(ids, (_ACTIVE, "scheduled", "cancelled", "failed"))
+            return
         for id in changed:
             if outcome is Outcome.FAIL and len(ids) == 1:
                 batch.states[id] = (before[id],)
@@ -230,7 +258,7 @@ class Orders(Workload):
     async def _judge_task(self, process: Process, batch: _Batch, id: str) -> None:
         world = self.world
         info = (await insist(world, process, f"tasks.get {id}", lambda: process.api.tasks.get(id, batch.name))).value
-        if info is None:
+        if info is None or may_be_blamed(world, batch.asked_at, info.error):
             return
         state = _ACTIVE if info.state in ("waiting", "running") else info.state
         states = batch.states[id]
@@ -243,7 +271,7 @@ class Orders(Workload):
             run
             for run, following in itertools.pairwise(runs)
             if (run.process.ended_at or math.inf) > following.began_at + (15 if run.end == "interrupted" else 0)
-            and not may_be_cut_off(world, run.began_at, following.began_at)
+            and not may_be_cut_off(world, run.began_at, following.began_at, among=[run.process])
         ]
         starts = len(lasting) + bool(runs)
         world.require(

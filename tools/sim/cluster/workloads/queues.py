@@ -7,6 +7,7 @@ import itertools
 import fdn
 from tools.sim.cluster.workloads._traffic import (
     Bursts,
+    LongWork,
     draw_timeout,
     had_no_effect,
     hold_through_fault,
@@ -73,6 +74,7 @@ class Queues(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._long = LongWork(world)
         self._bursts = Bursts(world, self._order, per_s=0.6)
         self._ttl_s = world.rng.choice((2.0, 5.0, 15.0))
         self._tries = world.rng.choice((None, 0, 1, 2))
@@ -130,7 +132,7 @@ class Queues(Workload):
         self._check_delivery(item, delivery)
         item.deliveries.append(delivery)
         if self.world.is_busy:
-            await asyncio.sleep(process.rng.choice((0.01, 0.5, 3.0)))
+            await asyncio.sleep(self._long.draw_s(process) or process.rng.choice((0.01, 0.5, 3.0)))
             await hold_through_fault(self.world, process)
         delivery.is_leaving = True
         if self.world.is_busy and len(item.deliveries) <= item.failures:

@@ -8,22 +8,16 @@ import dataclasses
 import datetime
 import itertools
 import math
-from collections.abc import Mapping
 from typing import Any, Final
 
 import fdn
-from tools.sim.cluster.workloads._runs import (
-    SLACK_S,
-    Rounds,
-    Run,
-    Runs,
-    crowd,
-    faults_in,
-    insist,
+from tools.sim.cluster.workloads._excuses import (
+    faults_of,
     is_calm,
     may_be_cut_off,
-    wait_until,
+    nodes_of,
 )
+from tools.sim.cluster.workloads._runs import SLACK_S, Rounds, Run, Runs, crowd, insist, wait_until
 from tools.sim.cluster.world import Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -63,9 +57,6 @@ class Schedules(Workload):
         self._runs = Runs(world)  # by schedule
         self._tasks: dict[Run, str] = {}
         self._stored: dict[str, _Stored] = {}
-
-    def settings(self) -> Mapping[str, Any]:
-        return {"parts": {"tasks": {"crashes_max": 1000}}}  # no task here kills its node
 
     def _times(self) -> dict[str, Any]:
         return {"cron": f"*/{self._period_s} * * * * *"} if self._is_cron else {"every": self._period_s}
@@ -166,7 +157,8 @@ class Schedules(Workload):
         held = [
             run
             for run in runs
-            if self._tasks[run] not in repeated or not may_be_cut_off(world, run.began_at, run.ended_at)
+            if self._tasks[run] not in repeated
+            or not may_be_cut_off(world, run.began_at, run.ended_at, among=[run.process])
         ]
         world.require(len(crowd(held)) <= 1, "schedules: runs of one schedule overlap", crowd(held))
         self._judge_gaps(runs, "schedule")
@@ -180,7 +172,11 @@ class Schedules(Workload):
     def _judge_timer(self, runs: list[Run]) -> None:
         world = self.world
         # A paused holder may go on late. A holder that is cut off cancels its run.
-        held = [run for run in runs if all(it.kind != "pause" for it in faults_in(world, run.began_at, run.ended_at))]
+        held = [
+            run
+            for run in runs
+            if all(it.kind != "pause" for it in faults_of(world, [run.process], run.began_at, run.ended_at))
+        ]
         world.require(len(crowd(held)) <= 1, "schedules: a singleton timer ran twice at once", crowd(held))
         if len({run.process.name for run in runs}) > 1:
             world.reach("schedules: the singleton timer changed its node")
@@ -188,6 +184,6 @@ class Schedules(Workload):
 
     def _judge_gaps(self, runs: list[Run], what: str) -> None:
         for former, run in itertools.pairwise(runs[1:]):  # the first run may wait for the cluster's founding
-            if is_calm(self.world, former.began_at - 2 * self._period_s, run.began_at):
+            if is_calm(self.world, former.began_at - 2 * self._period_s, run.began_at, among=nodes_of(self.world)):
                 is_on_time = abs(run.began_at - former.began_at - self._period_s) <= SLACK_S
                 self.world.require(is_on_time, f"schedules: a {what} missed its period without a fault", (former, run))

@@ -8,8 +8,11 @@ from collections.abc import Mapping
 from typing import Any
 
 import fdn
-from tools.sim.cluster.workloads._runs import may_be_cut_off, state_nodes
-from tools.sim.cluster.workloads._traffic import Bursts, had_no_effect
+from tools.sim.cluster.workloads._excuses import (
+    deaths_since,
+    may_be_cut_off,
+)
+from tools.sim.cluster.workloads._traffic import Bursts, LongWork, had_no_effect
 from tools.sim.cluster.world import PASSING, Answer, Process, Workload, World
 
 __all__ = ("Streams",)
@@ -17,7 +20,9 @@ __all__ = ("Streams",)
 _STREAM = "ledger"
 _PATTERN = "streams.>"
 _GROUP = "streams-workers"
-_RETENTIONS: tuple[dict[str, Any], ...] = ({}, {}, {"events_max": 10}, {"bytes_max": 2048})
+_CRASHES_MAX = 5  # the default of `consumers.crashes_max`
+_RETAINED_MIN = 10  # events that each retention keeps
+_RETENTIONS: tuple[dict[str, Any], ...] = ({}, {}, {"events_max": _RETAINED_MIN}, {"bytes_max": 2048})
 
 
 @dataclasses.dataclass(kw_only=True)
@@ -26,6 +31,8 @@ class _Event:
 
     Attributes:
         failures: The number of runs that fail on purpose.
+        long_s: The time that its first run takes, or 0 for a usual time.
+        is_blamed: Whether the deaths of its consumers have made it a dead letter.
         tries: The answers to `publish`; None stands for a publish that has not ended.
         sequence: The place at which any reader has seen the event, or 0.
     """
@@ -34,6 +41,9 @@ class _Event:
     key: str | None
     failures: int
     began_ns: int
+    began_at: float = 0.0
+    long_s: float = 0.0
+    is_blamed: bool = False
     tries: list[Answer[Any] | None] = dataclasses.field(default_factory=list)
     acknowledged_ns: int | None = None
     sequence: int = 0
@@ -62,6 +72,7 @@ class Streams(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._long = LongWork(world, share=0.1)
         self._bursts = Bursts(world, self._publish_series, per_s=3.0)
         rng = world.rng
         self._retention = rng.choice(_RETENTIONS)
@@ -71,12 +82,12 @@ class Streams(Workload):
         self._concurrency = rng.choice((1, 4))
         self._settings = {
             "streaming": {"repair_after_s": rng.choice((2.0, 5.0, 30.0))},
-            # Only planned failures may make a dead letter.
-            "consumers": {"timeout_s": rng.choice((3.0, 15.0)), "crashes_max": 1000},
+            "consumers": {"timeout_s": rng.choice((3.0, 15.0))},
         }
         self._events: list[_Event] = []
         self._numbers: dict[int, int] = {}
         self._exists_since: float | None = None
+        self._overtaken: list[tuple[_Event, int, str]] = []  # with the number of events that existed then
         self._followers: dict[Process, int] = {}
 
     def settings(self) -> Mapping[str, Any]:
@@ -115,6 +126,8 @@ class Streams(Workload):
                 key=rng.choice((None, "a", "b")),
                 failures=rng.choice((0,) * 8 + (1, self._retries + 1)),
                 began_ns=self.world.history.now_ns(),
+                began_at=self.world.now,
+                long_s=self._long.draw_s(process),
             )
             self._events.append(event)
             while self.world.is_busy:
@@ -200,17 +213,19 @@ class Streams(Workload):
         world.note(evidence)
         self._see(process, sequence, number)
         # A retried dead letter begins anew.
-        if event.failed_runs <= self._retries:
+        if event.failed_runs <= self._retries and not event.is_blamed:
             # A consumer that seemed dead may begin the first delivery late (docs/how-to/durable-streams.md).
-            may_be_late = may_be_cut_off(world, world.now, world.now, among={process.name, *state_nodes(world)})
+            may_be_late = may_be_cut_off(world, world.now, world.now, among=[process, *world.nodes_used_by(process)])
             is_first = not event.runs or (not event.has_unmarked_run and may_be_late)
             world.require(is_redelivered or is_first, "streams: a repeated run is not marked", evidence)
             self._check_key_order(event, evidence)
         if event.is_handled:
             world.reach("streams: a handled event was delivered again")
+            world.require(not world.is_faultless, "streams: an event was handled twice without a fault", evidence)
         event.runs += 1
         event.has_unmarked_run |= not is_redelivered
-        await asyncio.sleep(process.rng.choice((0.0, 0.05, 0.5)))
+        is_long = event.long_s and event.runs == 1
+        await asyncio.sleep(event.long_s if is_long else process.rng.choice((0.0, 0.05, 0.5)))
         if not process.is_alive:
             return
         if event.failed_runs < event.failures:
@@ -219,15 +234,15 @@ class Streams(Workload):
         event.is_handled = True
 
     def _check_key_order(self, event: _Event, evidence: str) -> None:
-        # Retention removes events whether or not the group has handled them (docs/how-to/durable-streams.md).
-        if event.key is None or self._retention:
+        if event.key is None:
             return
         for other in self._events:
             is_stored_before = 0 < other.sequence < event.sequence
             was_acknowledged = other.acknowledged_ns is not None and other.acknowledged_ns < event.began_ns
             if other.key == event.key and (is_stored_before or was_acknowledged):
                 is_settled = other.is_handled or other.failed_runs > self._retries
-                self.world.require(is_settled, "streams: an event overtook one of its key", evidence)
+                if not is_settled:  # only the end of the run shows whether the other event had left the group
+                    self._overtaken.append((other, sum(it.may_be_stored for it in self._events), evidence))
 
     # The healed cluster
 
@@ -253,9 +268,7 @@ class Streams(Workload):
         if replay.value is None or dead is None:
             return f"the stream or its group cannot be read: {replay.error}"
         for letter in dead["letters"]:
-            number = self._numbers.get(letter["sequence"])
-            is_due = number is not None and self._events[number].failed_runs > self._retries
-            self.world.require(is_due, "streams: a dead letter had retries left", letter)
+            self._check_dead_letter(letter)
         if dead["letters"]:
             self.world.reach("streams: a dead letter was retried")
             await self._ask_group(process, "dead.retry")
@@ -263,12 +276,36 @@ class Streams(Workload):
         for event in replay.value:
             if not self._events[event.payload].is_handled:
                 return f"the group has not handled event {event.payload} at {event.sequence}"
+        if self._retention and (lost := await self._uncounted_losses(process)):
+            return lost
         last = max(self._numbers, default=0)
         behind = [it.id for it, sequence in self._followers.items() if it.is_alive and sequence < last]
         return f"the replays of {behind} have not reached {last}" if behind else ""
 
+    def _check_dead_letter(self, letter: Mapping[str, Any]) -> None:
+        world = self.world
+        event = self._events[int(letter["subject"].removeprefix("streams.e"))]
+        if "consumers vanished" in letter["error"]:
+            event.is_blamed = deaths_since(world, event.began_at, among=world.processes) >= _CRASHES_MAX
+        is_due = event.is_blamed or event.failed_runs > self._retries
+        world.require(is_due, "streams: a dead letter had retries left", letter)
+
+    async def _uncounted_losses(self, process: Process) -> str:
+        """Retention may remove an unhandled event, but the group must count it (docs/how-to/durable-streams.md)."""
+        # A group begins at the oldest event that exists at its creation.
+        first = min((it.sequence for it in self._events if it.runs), default=1)
+        lost = max(self._numbers, default=0) + 1 - first - sum(it.is_handled for it in self._events)
+        if not lost:
+            return ""
+        groups = await self._ask_group(process, "groups")
+        counted = sum(it["expired"] for it in groups or ())
+        return f"the group has not handled {lost} events, and counts {counted} as expired" if lost > counted else ""
+
     async def judge(self, process: Process) -> None:
         world = self.world
+        for event, stored, evidence in self._overtaken:
+            may_be_removed = self._retention and event.sequence + _RETAINED_MIN <= stored
+            world.require(may_be_removed or event.is_blamed, "streams: an event overtook one of its key", evidence)
         await self._judge_log(process)
         known = [number for number, it in enumerate(self._events) if it.id and (it.acknowledged_ns or it.sequence)]
         self._events.append(_Event(id=None, key=None, failures=0, began_ns=world.history.now_ns()))

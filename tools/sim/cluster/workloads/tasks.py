@@ -13,19 +13,15 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 import fdn
-from tools.sim.cluster.workloads._runs import (
-    SLACK_S,
-    Planned,
-    Rounds,
-    Run,
-    Runs,
-    crowd,
-    insist,
+from tools.sim.cluster.workloads._excuses import (
     is_calm,
+    may_be_blamed,
     may_be_cut_off,
-    may_be_disowned,
+    nodes_of,
+    state_nodes,
 )
-from tools.sim.cluster.workloads._traffic import was_hit
+from tools.sim.cluster.workloads._runs import SLACK_S, Planned, Rounds, Run, Runs, crowd, insist
+from tools.sim.cluster.workloads._traffic import LongWork, was_hit
 from tools.sim.cluster.world import Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -72,6 +68,7 @@ class Tasks(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._long = LongWork(world)
         self._rounds = Rounds(world, 12, self._round)
         rng = world.rng
         shared = {"shared": "tasks.pool", "concurrency": rng.randint(1, 2)}
@@ -91,9 +88,6 @@ class Tasks(Workload):
         self._jobs: dict[str, _Job] = {}
         self._runs = Runs(world)
         self._declarers: list[Process] = []
-
-    def settings(self) -> Mapping[str, Any]:
-        return {"parts": {"tasks": {"crashes_max": 1000}}}  # no task here kills its node
 
     def declare(self, app: fdn.App, process: Process) -> None:
         async def work(key: str, task: fdn.TaskContext) -> int:
@@ -145,6 +139,8 @@ class Tasks(Workload):
                 failures=rng.choice([0, 0, 0, 0, 1, 1, 3]),
                 after_s=rng.choice([0, 0, 0, 0, 2.0]),
             )
+            if not job.failures:
+                job.work_s = self._long.draw_s(process) or job.work_s
             if await self._submit(process, job):
                 jobs.append(job)
         if not jobs:
@@ -189,7 +185,8 @@ class Tasks(Workload):
             self.world, process, f"tasks.submit {child.id}", lambda: tasks.submit(_FREE, [child.key], id=child.id)
         )
         child.stored_at = min(child.stored_at, self.world.now)
-        answer = await insist(self.world, process, f"tasks.result {child.id}", tasks.run(_FREE, child.id).result)
+        result = tasks.run(_FREE, child.id).result
+        answer = await insist(self.world, process, f"tasks.result {child.id}", result, (fdn.RemoteError,))
         if answer.value is not None:
             child.results.append(answer.value)
 
@@ -241,6 +238,8 @@ class Tasks(Workload):
         world.require(len(results) <= 1 and results <= returned, "tasks: a task has not one true result", evidence)
         if job.may_be_cancelled and info.state == "cancelled" and not job.results:
             return
+        if info.state == "failed" and may_be_blamed(world, job.asked_at, info.error):
+            return
         state = "failed" if job.failures > self._retries else "succeeded"
         attempts = min(job.failures, self._retries) + 1
         world.require((info.state, info.attempts) == (state, attempts), "tasks: wrong state or attempts", evidence)
@@ -253,11 +252,11 @@ class Tasks(Workload):
         if runs:
             due_at = job.asked_at + job.after_s
             world.require(runs[0].began_at >= due_at - 0.001, "tasks: a delayed task began early", (job, runs))
-            if job.name == _FREE and is_calm(world, job.asked_at, runs[0].began_at):
+            if job.name == _FREE and is_calm(world, job.asked_at, runs[0].began_at, among=nodes_of(world)):
                 is_prompt = runs[0].began_at <= job.stored_at + job.after_s + SLACK_S
                 world.require(is_prompt, "tasks: a task began late without a fault", (job, runs))
         for former, run in itertools.pairwise(runs):
-            if may_be_cut_off(world, former.began_at, run.began_at):
+            if may_be_cut_off(world, former.began_at, run.began_at, among=[former.process, run.process]):
                 continue  # background-tasks.md: the first run of a node that is cut off may go on
             if run.attempt > former.attempt:
                 has_paused = run.began_at >= former.ended_at + _BACKOFF_S / 2
@@ -266,7 +265,10 @@ class Tasks(Workload):
                 world.reach("tasks: ran again after its process ended")
                 world.require(self._was_ending(former, run.began_at), "tasks: a living node lost its task", runs)
         ended_at = max([job.stored_at, *(run.began_at for run in runs)]) + SLACK_S
-        if not job.may_be_cancelled and not may_be_cut_off(world, job.asked_at, ended_at):
+        if info.state == "failed" and may_be_blamed(world, job.asked_at, info.error):
+            ended_at = world.now
+        # Any node may have had a grant that it never began.
+        if not job.may_be_cancelled and not may_be_cut_off(world, job.asked_at, ended_at, among=nodes_of(world)):
             ends = [it for it in world.processes if it.kind != "client" and job.asked_at - 15 <= (it.ended_at or -1e9)]
             deaths = sum((it.ended_at or 0) <= ended_at for it in ends)
             # reference/tasks.md: a node that returns with an older copy of its directory may seem to have paused.
@@ -281,7 +283,8 @@ class Tasks(Workload):
 
     def _held(self, job: _Job) -> list[Run]:
         """Return the runs that surely held their share of the limits: all but those that a cut may have disowned."""
-        return [run for run in self._runs.by_id[job.id] if not may_be_disowned(self.world, run)]
+        runs = self._runs.by_id[job.id]
+        return [it for it in runs if not may_be_cut_off(self.world, it.began_at, it.ended_at, among=[it.process])]
 
     def _judge_limits(self, stored: Mapping[str, fdn.TaskInfo]) -> None:
         groups: dict[tuple[str, str], list[_Job]] = collections.defaultdict(list)
@@ -313,7 +316,8 @@ class Tasks(Workload):
     def _judge_rate(self, runs: list[Run], infos: list[fdn.TaskInfo]) -> None:
         gap_s = _RATE_GAP_S - 0.1  # reference/tasks.md: after an outage, a tenth of a second's share starts at once
         for former, run in itertools.pairwise(runs):
-            if is_calm(self.world, former.began_at, run.began_at):  # a fault may delay a start that was granted
+            # A fault may delay a start that was granted.
+            if is_calm(self.world, former.began_at, former.began_at, among=[former.process, *state_nodes(self.world)]):
                 is_spaced = run.began_at - former.began_at >= gap_s - 0.1
                 self.world.require(is_spaced, "tasks: runs began faster than their rate", (former, run))
         starts = sorted((it.started_at, it.id) for it in infos if it.started_at)

@@ -8,7 +8,10 @@ import itertools
 from typing import Final
 
 import fdn
-from tools.sim.cluster.workloads._runs import Planned, Run, Runs, insist, may_be_cut_off, paced, wait_until
+from tools.sim.cluster.workloads._excuses import (
+    may_be_cut_off,
+)
+from tools.sim.cluster.workloads._runs import Planned, Run, Runs, insist, paced, wait_until
 from tools.sim.cluster.world import Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -183,7 +186,8 @@ class Trees(Workload):
             world.require(path.startswith(_TREE) or len(runs) <= 1, "trees: a temporary child was restarted", runs)
             for former, run in itertools.pairwise(runs):
                 is_in_turn = former.ended_at <= run.began_at and former.attempt < run.attempt
-                if may_be_cut_off(world, run.began_at, run.began_at):  # the runs may overlap: supervision.md
+                # supervision.md: the runs may overlap during a cut.
+                if may_be_cut_off(world, run.began_at, run.began_at, among=[former.process, run.process]):
                     if former.process is not run.process:
                         world.reach("trees: a child moved during a cut")
                 else:

@@ -14,7 +14,12 @@ from collections.abc import Awaitable, Mapping
 from typing import Any, Final
 
 import fdn
-from tools.sim.cluster.workloads._runs import Planned, Run, Runs, insist, may_be_cut_off, paced
+from tools.sim.cluster.workloads._excuses import (
+    may_be_blamed,
+    may_be_cut_off,
+)
+from tools.sim.cluster.workloads._runs import Planned, Run, Runs, insist, paced
+from tools.sim.cluster.workloads._traffic import LongWork
 from tools.sim.cluster.world import RESTARTS, Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -23,6 +28,7 @@ __all__ = ("Workflows",)
 _FLOW: Final = "workflows.plan"
 _CHILD: Final = "workflows.child"
 _SLEEP_S: Final = 1.5
+_RETRIES: Final = 2
 _WITH_UNDO: Final = ("step", "flaky", "child")
 _REPEATABLE: Final = ("step", "step", "flaky", "sleep")  # the operations of a workflow that gets a retry
 _OPERATIONS: Final = (*_REPEATABLE, "child", "signal", "signal", "race", "gather", "gather")
@@ -37,6 +43,8 @@ class _Story:
         is_retried: Whether the operator retries the workflow after that end.
         chores: What the operator has still to do. Another process goes on when the `operator` has ended.
         ends: The states in which the workflow may end.
+        long_s: The time that its first step takes.
+        undo_failures: How often each of its undos raises. Beyond the retries, the workflow waits for `resume`.
         seen: The outcome of each position of the plan, and when the code first saw it.
     """
 
@@ -47,6 +55,9 @@ class _Story:
     chores: list[str]
     operator: Process | None = dataclasses.field(default=None, repr=False)
     ends: tuple[str, ...]
+    asked_at: float
+    long_s: float = 0.0
+    undo_failures: int = 0
     has_doubt: bool = False
     cancels: int = 0
     retried_at: float = math.inf
@@ -64,11 +75,13 @@ class Workflows(Workload):
         "workflows: a retry repeated an undone step",
         "workflows: a signal came after it had lost its race",
         "workflows: another process went on with a workflow",
+        "workflows: a failed undo parked its workflow",
     )
     PROBLEMS = ("task_failures", "workflow_undo_skipped")
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._long = LongWork(world)
         self._has_cache = world.rng.random() < 0.4
         self._needs_workers = world.workers > 0 and world.rng.random() < 0.7  # no state node has the code
         self._undo_s = world.rng.choice((0.3, 3.0))
@@ -80,7 +93,7 @@ class Workflows(Workload):
 
     def settings(self) -> Mapping[str, Any]:
         cache = {} if self._has_cache else {"cache_bytes_max": 0}  # without a cache, each wait ends with a replay
-        return {"parts": {"tasks": {"crashes_max": 1000, **cache}}}  # no workflow here kills its node
+        return {"parts": {"tasks": cache}}
 
     def declare(self, app: fdn.App, process: Process) -> None:
         async def act(place: str, work_s: float, is_flaky: bool, task: fdn.TaskContext) -> int:
@@ -94,6 +107,9 @@ class Workflows(Workload):
         async def undo(number: int) -> None:
             with self._undos.record(process, f"undo {number}") as run:
                 self._check_undo(run, self._steps.all[number])
+                story = self._stories[self._steps.all[number].id.partition("/")[0]]
+                if len(self._undos.by_id[run.id]) <= story.undo_failures:
+                    raise Planned(run.id)
                 await asyncio.sleep(self._undo_s)
 
         async def verdict(id: str) -> None:
@@ -103,8 +119,10 @@ class Workflows(Workload):
         async def perform(flow: fdn.Flow, operation: str, position: int) -> Any:
             place = f"{flow.id}/{position}"
             if operation in ("step", "flaky"):
-                work_s = 0.4 * (position % 3)
-                return await flow.step(act, place, work_s, operation == "flaky", retries=2, backoff=0.5, undo=undo)
+                work_s = 0.4 * (position % 3) if position else self._stories[flow.id].long_s
+                return await flow.step(
+                    act, place, work_s, operation == "flaky", retries=_RETRIES, backoff=0.5, undo=undo
+                )
             if operation == "child":
                 return await flow.child(_CHILD, place, 0.5, False, undo=undo)
             if operation == "sleep":
@@ -153,7 +171,7 @@ class Workflows(Workload):
             world.require(self._keys.setdefault(run.id, key) == key, "workflows: a step's stable key changed", run)
         if int(position) in story.seen and not self._is_undone(story.seen[int(position)][0]):
             # background-tasks.md: the run of a node that is cut off may go on.
-            is_excused = may_be_cut_off(world, story.reached_at[int(position)], world.now)
+            is_excused = may_be_cut_off(world, story.reached_at[int(position)], world.now, among=[run.process])
             world.require(is_excused, "workflows: a stored step ran again", (story, self._steps.by_id[run.id]))
 
     def _check_undo(self, run: Run, step: Run) -> None:
@@ -229,7 +247,11 @@ class Workflows(Workload):
             is_retried=is_retried,
             chores=[*chores, *(["retry"] if is_retried else [])],
             ends=("failed",) if fate == "fail" else ("succeeded",),
+            asked_at=self.world.now,
+            long_s=0.0 if is_retried else self._long.draw_s(process),
         )
+        if fate != "succeed" and self.world.draws(rng, 0.4):
+            story.undo_failures = 1 if is_retried else rng.choice((1, _RETRIES + 1))
         self._stories[story.id] = story
         return story
 
@@ -258,7 +280,8 @@ class Workflows(Workload):
         for _ in range(process.rng.randint(1, 2)):
             answer = await insist(self.world, process, f"run.signal {story.id} {position}", send, (fdn.Conflict,))
             has_passed = len(story.seen) == len(story.plan)
-            self.world.require(answer.is_ok or has_passed, "workflows: a living workflow refused a signal", story)
+            is_right = answer.is_ok or has_passed or self._is_blamed(story, await self._info(process, story))
+            self.world.require(is_right, "workflows: a living workflow refused a signal", story)
         if answer.is_ok and story.seen.get(position, (None,))[0] == (1, None):
             self.world.reach("workflows: a signal came after it had lost its race")
 
@@ -313,14 +336,35 @@ class Workflows(Workload):
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(120):
                 await asyncio.gather(*(self._operate(process, story) for story in orphans))
-        if waiting := [f"{it.chores[0]} of {it.id}" for it in self._stories.values() if it.chores]:
-            return ", ".join(waiting)
         for name in (_FLOW, _CHILD):
             request = process.api.tasks.list(name, state=["scheduled", "waiting", "running"])
             answer = await self.world.ask(process, f"tasks.list {name}", request)
+            for info in answer.value or ():
+                if str(info.error).startswith("Error: parked"):
+                    await self._resume(process, self._stories[info.id], info)
             if answer.value != []:
                 return f"{name}: {[(it.id, it.state, it.waits_for, it.error) for it in answer.value or ()]}"
-        return ""
+        return ", ".join(f"{it.chores[0]} of {it.id}" for it in self._stories.values() if it.chores)
+
+    async def _resume(self, process: Process, story: _Story, info: fdn.TaskInfo) -> None:
+        """Remove the cause for which a workflow is parked, and let the workflow go on."""
+        if self._has_failed_undo(story):
+            self.world.reach("workflows: a failed undo parked its workflow")
+        else:
+            self.world.require(self._is_blamed(story, info), "workflows: parked without a cause", (story, info.error))
+        story.undo_failures = 0
+        await self.world.ask(process, f"run.resume {story.id}", process.api.tasks.run(_FLOW, story.id).resume())
+
+    def _has_failed_undo(self, story: _Story) -> bool:
+        steps = [it for it in self._steps.all if it.id.startswith(f"{story.id}/")]
+        return any(run.end == "raised" for it in steps for run in self._undos.by_id.get(f"undo {it.number}", ()))
+
+    def _is_blamed(self, story: _Story, info: fdn.TaskInfo | None) -> bool:
+        return info is not None and may_be_blamed(self.world, story.asked_at, info.error)
+
+    async def _info(self, process: Process, story: _Story) -> fdn.TaskInfo | None:
+        get = functools.partial(process.api.tasks.get, story.id, _FLOW)
+        return (await insist(self.world, process, f"tasks.get {story.id}", get)).value
 
     async def judge(self, process: Process) -> None:
         last = self._draw(process)
@@ -331,8 +375,15 @@ class Workflows(Workload):
             await self._judge_end(process, story)
 
     def _may_skip_undos(self, story: _Story, info: fdn.TaskInfo) -> bool:
-        """reference/workflows.md: a second cancellation skips the undos while no node has the code."""
+        """reference/workflows.md: a second cancellation skips the undos while no node has the code.
+
+        The cancellation of a parked workflow skips them too. In both cases, the workflow's error must say so.
+        """
         world = self.world
+        if info.state != "cancelled" or "undo" not in str(info.error):
+            return False
+        if story.cancels > 1 and self._has_failed_undo(story):
+            return True
         at = world.now - (world.wall() - (info.finished_at or 0))
         acting = [it for it in world.faults if it.began_at <= at <= (it.ended_at or math.inf)]
         absent = {name for it in acting if it.kind.startswith((*RESTARTS, "crash")) for name in it.names}
@@ -346,16 +397,16 @@ class Workflows(Workload):
             if run.began_at < at <= (run.process.ended_at or math.inf)
             and not any(run.process.name == name and run.began_at < ended_at for name, ended_at in hits)
         )
-        return may_be_cut_off(world, at, at) or not any(unharmed)
+        return all(may_be_cut_off(world, at, at, among=[run.process]) for run in unharmed)
 
     async def _judge_end(self, process: Process, story: _Story) -> None:
         world = self.world
-        info = (
-            await insist(world, process, f"tasks.get {story.id}", lambda: process.api.tasks.get(story.id, _FLOW))
-        ).value
+        info = await self._info(process, story)
         if info is None:
             return
         evidence = (story, info.state, info.error)
+        if info.state == "failed" and self._is_blamed(story, info):
+            story.ends = ("failed",)
         world.require(info.state in story.ends, "workflows: the end does not follow from the orders", evidence)
         results = self._undoable(story)
         undone = [it for it in results if self._is_undone(it)]

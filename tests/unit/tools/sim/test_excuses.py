@@ -1,0 +1,96 @@
+"""Which faults let the oracles of `sim cluster` excuse two runs at once, or a lost message."""
+
+import asyncio
+import time
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+import fdn
+from fdn.testing import virtual
+from fdn.testing.nemesis import Injected
+from tools.sim.cluster.workloads._excuses import may_be_cut_off, may_be_in_minority
+from tools.sim.cluster.workloads._messages import Message, Messages
+from tools.sim.cluster.world import Process, World
+
+KINDS = {"n1": "state", "n2": "state", "n3": "state", "w1": "worker", "c1": "client"}
+
+
+def world_with(faults, loop=None):
+    """Return a world and its processes by name. The client uses n1."""
+    world = World(0, Path(), 3, 1, loop, time.time)
+    world.faults = faults
+    for name, kind in KINDS.items():
+        process = Process(name=name, id=f"{name}/1", kind=kind, rng=world.rng, started_at=0.0)
+        process.api = Mock(fdn.Client if kind == "client" else fdn.Node, node_name="n1", reachable=world.processes.copy)
+        world.processes.append(process)
+    return world, {it.name: it for it in world.processes}
+
+
+def lasting(faults):
+    return [Injected(number=0, kind=kind, names=names, began_at=0.0, peers=("n3",)) for kind, names in faults.items()]
+
+
+@pytest.mark.parametrize(
+    ("resets", "is_cut"),
+    [
+        ([("n1", 0.0)], False),
+        ([("n1", 0.0), ("n1", 0.51)], True),
+        ([("n1", 0.0), ("n1", 0.1)], False),
+        ([("n1", 0.0), ("n1", 0.7)], False),
+        ([("n1", 0.0), ("n2", 0.51)], False),
+        ([("n2", 0.0), ("n2", 0.51)], False),
+        ([("c1/1", 0.0), ("c1/1", 0.51)], False),
+    ],
+)
+def test_only_resets_of_one_node_in_a_row_are_a_cut(resets, is_cut):
+    faults = [Injected(number=0, kind="reset", names=(name,), began_at=at, ended_at=at + 0.5) for name, at in resets]
+    world, processes = world_with(faults)
+    assert may_be_cut_off(world, 2.0, 2.0, among=[processes["n1"]]) == is_cut
+
+
+@pytest.mark.parametrize(
+    ("faults", "name", "is_excused"),
+    [
+        ({"partition": ("n1",)}, "n1", True),
+        ({"partition": ("n1",)}, "n2", False),
+        ({"partition": ("w1",)}, "n1", False),
+        ({"partition": ("n1", "n2")}, "w1", True),
+        ({"partition": ("n1",), "crash": ("n2",)}, "n3", True),
+        ({"crash": ("n1", "n2")}, "n3", False),
+        ({"partition": ("n1",)}, "c1", True),
+        ({"slow_link": ("n1",)}, "n3", True),
+        ({"slow_link": ("n1",)}, "n2", False),
+        ({"slow_link": ("w1",)}, "n3", False),
+    ],
+)
+def test_a_minority_needs_a_cut_of_the_node_or_faults_of_most_state_nodes(faults, name, is_excused):
+    world, processes = world_with(lasting(faults))
+    assert may_be_in_minority(world, processes[name], 2.0, 2.0) == is_excused
+
+
+@pytest.mark.parametrize(
+    ("faults", "delivery", "is_owed"),
+    [
+        ({}, "at_most_once", True),
+        ({"partition": ("n3",), "crash": ("w1",)}, "at_most_once", True),
+        ({"slow_disk": ("n1",), "wrong_clock": ("n2",)}, "at_most_once", True),
+        ({"partition": ("n1",)}, "at_most_once", False),
+        ({"partition": ("n2",)}, "at_most_once", False),
+        ({"client_cut": ("c1/1",)}, "at_most_once", False),
+        ({"client_cut": ("c1/1",)}, "at_least_once", True),
+    ],
+)
+@pytest.mark.parametrize("is_shared", [False, True], ids=["event", "cast"])
+@virtual
+async def test_only_a_fault_on_its_route_excuses_a_lost_message(faults, delivery, is_owed, is_shared):
+    world, processes = world_with(lasting(faults), asyncio.get_running_loop())
+    ledger = Messages(world, "events")
+    ledger.add_receiver(processes["n2"])
+    await asyncio.sleep(2)
+    message = Message(what="send", sender=processes["c1"], delivery=delivery, is_shared=is_shared, target="n2")
+    await ledger.send(message, asyncio.sleep(0))
+    assert bool(ledger.unfinished()) == is_owed
+    await ledger.handle(processes["n2"], message)
+    assert not ledger.unfinished()
