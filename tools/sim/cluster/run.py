@@ -138,15 +138,8 @@ class _Hygiene(logging.Handler):
             return  # a real process says nothing after its crash
         who = "" if machine is None else machine.name
         self.lines.append((self._loop.time(), f"    [{who} {record.levelname}] {record.getMessage()}"))
-        if record.exc_info and (error := record.exc_info[1]) is not None and not _is_harmless(record, error):
+        if record.exc_info and (error := record.exc_info[1]) is not None and not _is_planned(error):
             self._world.report(f"hygiene: a traceback in the log of {record.name}", error, record.getMessage())
-
-
-def _is_harmless(record: logging.LogRecord, error: BaseException) -> bool:
-    """Return whether an error is planned, or is the refusal of a client's event that the log prints without frames."""
-    has_frames = "Traceback (most recent call last)" in "".join(traceback.format_exception(error))
-    is_refusal = isinstance(error, fdn.Error) and "event(s) of clients are lost" in record.getMessage()
-    return _is_planned(error) or (is_refusal and not has_frames)
 
 
 def _is_planned(error: BaseException) -> bool:

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import logging
 import os
 import subprocess
 import sys
@@ -10,7 +9,7 @@ import sys
 import pytest
 
 import fdn
-from tools.sim.cluster.run import WORKLOADS, Recipe, _is_harmless
+from tools.sim.cluster.run import WORKLOADS, Recipe
 from tools.sim.cluster.world import Process, World
 from tools.sim.mutants import ROOT
 
@@ -53,16 +52,6 @@ def test_every_event_and_cast_is_handled_once_without_faults():
 def test_a_seed_replays_in_another_process_with_another_hash_seed():
     first, second = (simulate("--seed", "9", hash_seed=hash_seed)[0] for hash_seed in "12")
     assert first["digests"] == second["digests"]
-
-
-def test_only_a_refused_event_without_frames_is_no_traceback():
-    lost, other = (logging.makeLogRecord({"msg": it}) for it in ("1 event(s) of clients are lost", "1 cast(s) failed"))
-    with pytest.raises(fdn.DeadlineExceeded) as raised:
-        raise fdn.DeadlineExceeded("late")
-    assert _is_harmless(lost, fdn.DeadlineExceeded("late"))
-    assert not _is_harmless(lost, raised.value)
-    assert not _is_harmless(lost, KeyError("late"))
-    assert not _is_harmless(other, fdn.DeadlineExceeded("late"))
 
 
 @pytest.mark.parametrize(("stopping_s", "node", "is_allowed"), [(10, "n1", True), (9, "n1", False), (10, "n2", False)])
