@@ -33,6 +33,7 @@ _FAULTS_S: Final = (6.0, 6.0, 12.0, 12.0, 12.0, 20.0, 35.0)
 _FAULTLESS_ONE_IN: Final = 4
 _FAULTLESS_S: Final = 12.0
 _MESSAGES: Final = ("calls", "events")  # each seed without faults runs these workloads
+_WARNING: Final = "code_warning"
 _POLL_S: Final = 0.5
 _JUDGE_S: Final = 600.0
 _PROBLEMS_S: Final = 150.0  # for the repair of copies, and for the problems that tell of the last minute
@@ -236,6 +237,7 @@ class _Run:
     async def _judge_problems(self, judge: Process, nemesis: ShapeNemesis) -> None:
         is_patient = self._recipe.seed % _PATIENT_ONE_IN == _PATIENT_ONE_IN - 1
         expected = {kind for workload in self._cluster.workloads for kind in workload.PROBLEMS}
+        expected.add(_WARNING)
         expected.update(() if is_patient else _REMEMBERED)
         ends_at = self.world.now + (_REMEMBERED_S if is_patient else _PROBLEMS_S)
         pause_s = 1.0
@@ -245,6 +247,10 @@ class _Run:
                 problems = await judge.api.problems.ls()
                 unheard = [f"node_gone:{name}" for name in nemesis.unwitnessed()]
                 unheard += ["partition"] * (len(unheard) > 1)  # any other silent node has a problem of its own
+                for it in problems:
+                    if it.kind == _WARNING:  # its notice stays, so no wait would end it
+                        warning = it.id.partition("/")[0]
+                        self.world.require(warning in expected, f"hygiene: a needless {warning}", it.sentence)
                 left = [
                     f"{it.id}: {it.sentence}" for it in problems if it.kind not in expected and it.id not in unheard
                 ]

@@ -60,7 +60,7 @@ def draw_shape(seed: int, state_nodes: int | None, *, is_plain: bool = False) ->
         clients=few_clients if is_plain else count + workers,  # so clients make half of the requests
         has_expect=rng.random() < 0.7 and count > 1,
         workers_store=rng.random() < 0.5,
-        is_slow=rng.random() < 0.6,
+        is_slow=rng.random() < (0.6 if is_plain else 0.8),  # fewer heartbeats make a seed cheaper
     )
 
 

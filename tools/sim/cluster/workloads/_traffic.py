@@ -24,7 +24,7 @@ __all__ = (
 _BURST_SIZES = (1, 1, 2, 4)
 # The seconds of a long handler, with the weight of each. They outlast the default timeout of a call (5 s), the drain
 # (10 s), a consumer's timeout and a session (15 s), and an idle link and the wait for a member (60 s).
-_LONG_S = {6.0: 16, 12.0: 10, 17.0: 10, 62.0: 1}
+_LONG_S = {6.0: 45, 12.0: 30, 17.0: 24, 62.0: 1}
 _LONG_HANDLERS_MAX = 2
 _THAW_S = 0.1  # for the timers that became due during a pause
 

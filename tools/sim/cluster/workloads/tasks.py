@@ -64,7 +64,7 @@ class Tasks(Workload):
         "tasks: a deadlock was reported",
         "tasks: the youngest declaration has gone",
     )
-    PROBLEMS = ("task_failures", "task_options_differ")
+    PROBLEMS = ("task_failures", "task_options_differ", "code_warning:task_id_reused")
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
