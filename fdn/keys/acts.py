@@ -8,9 +8,9 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from fdn.coordination.key_value.rows import EXPIRIES
 from fdn.keys.rules import beginning
 from fdn.parts import ADMIN, PARTS, Permission, Requests, typed_request
+from fdn.values.raw_values import EXPIRIES
 
 __all__ = ("FREE", "acts_of", "is_audited", "owners_of", "permission_of")
 

@@ -1,10 +1,12 @@
 """The checks of stored names and values, which nodes and clients apply alike."""
 
-from typing import Any
+from typing import Any, Final
 
 from fdn.errors import BadRequest
 
-__all__ = ("bytes_of", "valid_text")
+__all__ = ("EXPIRIES", "bytes_of", "valid_text")
+
+EXPIRIES: Final = "fdn.ttl/"  # followed by a key: the row that says when this key expires
 
 
 def valid_text(what: str, text: object) -> str:

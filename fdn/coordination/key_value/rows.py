@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypeAlias
 
 from fdn.errors import BadRequest
 from fdn.values.durations import NO_LIMIT_S, Duration, refuse_months, to_seconds
-from fdn.values.raw_values import bytes_of, valid_text
+from fdn.values.raw_values import EXPIRIES, bytes_of, valid_text
 
 if TYPE_CHECKING:
     from fdn.warnings.log import WarningLog
@@ -26,7 +26,6 @@ __all__ = (
     "warn_of_ignored_fields",
 )
 
-EXPIRIES: Final = "fdn.ttl/"  # followed by a key: the row that says when this key expires
 _TYPED: Final = ("__struct_fields__", "__dataclass_fields__", "model_dump_json")
 _PROPERTIES: Final = ("value", "created", "modified", "version")  # by the numbers of `fdn.Property`
 _OPERATORS: Final = ("equal", "unequal", "less", "greater")  # by the numbers of `fdn.Operator`

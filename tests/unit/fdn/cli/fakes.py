@@ -63,6 +63,8 @@ class FakeCluster:
         timeout: float = 5.0,
         reconnect: bool = True,
         key_file: str = "",
+        strict: bool = False,
+        warnings_off: tuple[str, ...] = (),
     ) -> "FakeClient":
         """In the place of the class `fdn.sync.Client`."""
         self.dialled.append((endpoint, cluster))

@@ -35,7 +35,7 @@ def test_the_cluster_is_the_settings(world: FakeCluster) -> None:
 def test_a_silent_target_leaves_time_for_the_others(world: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     shares: list[float] = []
 
-    def client(endpoint: str, *, cluster: str, timeout: float, reconnect: bool, key_file: str) -> object:
+    def client(endpoint: str, *, cluster: str, timeout: float, reconnect: bool, **options: object) -> object:
         shares.append(timeout)
         return world.client(endpoint, cluster=cluster, timeout=timeout, reconnect=reconnect)
 
