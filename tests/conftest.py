@@ -23,7 +23,7 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 os.environ.setdefault("ERL_AFLAGS", "+sbwt none +sbwtdcpu none +sbwtdio none")
 # The same examples each time, and none is too slow: `--hypothesis-profile=default` looks for new ones.
 hypothesis.settings.load_profile("ci")
-pytest_plugins = ["fdn.testing.plugin", "tests.hosts.table", "tests.interop.table"]
+pytest_plugins = ["fdn.testing.plugin", "tests.hosts.table", "tests.interop.table", "tools.testing.core"]
 # These files hold `own_interfaces`. On one worker, none of them waits for another.
 SHARE_A_LOCK = ("integration/dashboard/", "integration/test_pods.py")
 

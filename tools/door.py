@@ -50,14 +50,23 @@ def demo(root: Path, arguments: Sequence[str]) -> int:
 
 
 def test(root: Path, arguments: Sequence[str]) -> int:
-    """Run `checks.test`, and install the programs that tests talk to."""
+    """Run `checks.test`, and install the programs that tests talk to. The core of the suite needs none."""
     answers = {"--install-system": True, "--yes": True, "--no-install-system": False}
     allowed = next((answers[word] for word in reversed(arguments) if word in answers), None)
     parser = argparse.ArgumentParser("python3 -m tools test", add_help=False, allow_abbrev=False)
     parser.add_argument("--python")
+    parser.add_argument("--released")
     options, rest = parser.parse_known_args([word for word in arguments if word not in answers])
     python = str(environment.ensure(root, _DEV, os.path.expanduser(options.python))) if options.python else ""
-    return checks.test(root, rest, lambda: print(components.ensure(root, install_system=allowed), flush=True), python)
+
+    def install() -> None:
+        if allowed or options.released or not checks.runs_core(rest):
+            print(components.ensure(root, install_system=allowed), flush=True)
+
+    if options.released is not None:
+        install()
+        return checks.released_tests(root, options.released, rest, python)
+    return checks.test(root, rest, install, python)
 
 
 def docs(root: Path, arguments: Sequence[str]) -> int:
@@ -132,8 +141,11 @@ def fuzz(root: Path, arguments: Sequence[str]) -> int:
 _RUN: Final = frozenset[str]()
 _DEV: Final = frozenset({"dev"})
 _TEST_OPTIONS: Final = """
+  --all                   the whole suite, with other languages, outside servers and the manual's snippets
+  --rest                  the tests outside the core
+  --released COMMIT       that commit's public tests and snippets, on today's product
   --quick                 the checks, the short unit tests, and the tests of the folders that differ from main
-  --long                  also the studies and the whole benchmarks
+  --long                  the whole suite, the studies and the whole benchmarks
   --coverage              report the lines that ran, by package, subprocesses included
   -n0                     run the tests in one process, as for --pdb
   --python PROGRAM        run the tests with another interpreter, in its own environment inside .venv
@@ -142,7 +154,8 @@ _TEST_OPTIONS: Final = """
   --install-system, --yes install missing Debian packages without asking (as root)
   --no-install-system     install nothing outside the checkout, and skip the tests that need more
 
-Without a flag, the command lists the missing Debian packages and asks. Without a terminal, the answer is no.
+The core (tests/core.txt) needs no root and no system package. A path, -k or -m chooses from the whole suite.
+Beyond the core, the command lists the missing Debian packages and asks. Without a terminal, the answer is no.
 """
 _DOCS_OPTIONS: Final = f"""
   --write             regenerate the reference pages and the tables of figures
@@ -156,7 +169,9 @@ VERBS: Final = {
     "demo": Verb(
         "a cluster of three processes at real work; arguments go to `fdn up 3 --demo` (try --exit)", _RUN, demo
     ),
-    "test": Verb("check, then every test; arguments go to pytest; --help", _DEV, test, _TEST_OPTIONS),
+    "test": Verb(
+        "check, then the core tests; --all runs every test; arguments go to pytest; --help", _DEV, test, _TEST_OPTIONS
+    ),
     "check": Verb("format, lint, types, import contracts, layout", _DEV, checks.check, ""),
     "bench": Verb(
         "casts and calls beside bare pyzmq; `bench events`: events beside nats-py; --help", _RUN, bench.bench
@@ -186,7 +201,7 @@ def usage() -> str:
             *lines,
             "",
             "The first run makes .venv in the checkout and installs fdn there.",
-            "`test` asks before it installs a package on the system.",
+            "`test --all` asks before it installs a package on the system.",
         )
     )
 

@@ -250,6 +250,24 @@ def test_components_are_installed_before_the_tests(arguments, monkeypatch):
     assert steps == ["install", "pytest"]
 
 
+@pytest.mark.parametrize(
+    ("arguments", "steps"),
+    [
+        ("", ["--part=core"]),
+        ("-x -n0 --no-install-system", ["--part=core"]),
+        ("--install-system", ["install", "--part=core"]),
+        ("--rest", ["install", "--part=rest"]),
+        *((it, ["install"]) for it in ("--all", "--long", "--record-durations", "-k lock", "./tests/hosts")),
+    ],
+)
+def test_the_core_runs_unless_an_argument_chooses_and_installs_nothing(arguments, steps, monkeypatch):
+    seen = []
+    monkeypatch.setattr(door.components, "ensure", lambda *_, **__: seen.append("install"))
+    monkeypatch.setattr(checks, "become_pytest", lambda _, words, __: seen.extend(it for it in words if "--part" in it))
+    door.test(ROOT, ["--no-check", *arguments.split()])
+    assert seen == steps
+
+
 def test_checks_run_beside_the_installation_and_end_with_it(tmp_path, monkeypatch):
     os.mkfifo(tmp_path / "pid")
     monkeypatch.setattr(checks, "CHECKS", {"endless": ("sh", "-c", "echo $$ > pid; exec sleep 600")})

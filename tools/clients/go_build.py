@@ -22,7 +22,7 @@ def manual_blocks() -> list[str]:
 def build(folder: Path, main: str) -> Path:
     """Return the path of the compiled program in `folder`."""
     if missing := missing_program("go", _ROOT):
-        raise SystemExit(f"{missing}; `python3 -m tools test` installs it")
+        raise SystemExit(f"{missing}; `python3 -m tools test --all` installs it")
     (folder / "worker.go").write_text(manual_blocks()[0], encoding="utf-8")
     (folder / "main.go").write_text(main, encoding="utf-8")
     command = [program("go", _ROOT), "build", "-o", "go-worker", "worker.go", "main.go"]

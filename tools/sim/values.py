@@ -66,15 +66,16 @@ def play(arguments: Sequence[str]) -> int:
     return 1 if summary["faults"] or summary["never_reached"] else 0
 
 
-def play_seeds(seeds: range, *, uses_mypy: bool = True, jobs: int = 1) -> dict[str, Any]:
+def play_seeds(seeds: range, *, uses_mypy: bool = True, uses_typescript: bool = True, jobs: int = 1) -> dict[str, Any]:
     """Return the summary of these seeds. The fault of a whole batch has the batch's first seed."""
     size = _BATCH * math.ceil(len(seeds) / _BATCH / jobs)
     shares = [seeds[at : at + size] for at in range(0, len(seeds), size)]
     with tempfile.TemporaryDirectory(prefix="fdn-values-") as name:
-        [program] = build(Path(name), Path(__file__).with_name("values_relay.mjs"))
+        program = build(Path(name), Path(__file__).with_name("values_relay.mjs"))[0] if uses_typescript else None
+        folder = program.parent if program else Path(name)
         with ProcessPoolExecutor(jobs) if len(shares) > 1 else contextlib.nullcontext() as pool:
-            played = [*(map if pool is None else pool.map)(functools.partial(_play_share, program), shares)]
-        faults = [*(it for found, _ in played for it in found), *_check_stubs(program.parent, uses_mypy)]
+            played = [*(map if pool is None else pool.map)(functools.partial(_play_share, folder, program), shares)]
+        faults = [*(it for found, _ in played for it in found), *_check_stubs(folder, uses_mypy, uses_typescript)]
     reached = sum((it for _, it in played), collections.Counter[str]())
     counts = collections.Counter(it.kind for it in faults)
     expected = (*FEATURES, *_BORDERS) if len(seeds) >= _SEEDS_FOR_ALL else ()
@@ -89,16 +90,19 @@ def play_seeds(seeds: range, *, uses_mypy: bool = True, jobs: int = 1) -> dict[s
     }
 
 
-def _play_share(program: Path, seeds: range) -> tuple[list[ValueFault], collections.Counter[str]]:
+def _play_share(folder: Path, program: Path | None, seeds: range) -> tuple[list[ValueFault], collections.Counter[str]]:
     faults: list[ValueFault] = []
     reached: collections.Counter[str] = collections.Counter()
-    with subprocess.Popen(["node", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as relay:
+    relay = None
+    if program is not None:
+        relay = subprocess.Popen(["node", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    with relay or contextlib.nullcontext():
         for at in range(0, len(seeds), _BATCH):
             cases = [ValueCase(seed) for seed in seeds[at : at + _BATCH]]
             app = fdn.App("values")
             declared = [it for it in cases if it.declare(app)]
             reached["undeclarable"] += len(cases) - len(declared)
-            faults += _play_batch(app, declared, program.parent, relay) if declared else []
+            faults += _play_batch(app, declared, folder, relay) if declared else []
             for case in cases:
                 faults += case.faults
                 reached.update(case.reached)
@@ -110,7 +114,9 @@ def _play_share(program: Path, seeds: range) -> tuple[list[ValueFault], collecti
     return faults, reached
 
 
-def _play_batch(app: fdn.App, cases: list[ValueCase], folder: Path, relay: "subprocess.Popen[str]") -> list[ValueFault]:
+def _play_batch(
+    app: fdn.App, cases: list[ValueCase], folder: Path, relay: "subprocess.Popen[str] | None"
+) -> list[ValueFault]:
     first = cases[0].seed
     faults = []
     with tempfile.TemporaryDirectory(dir=folder) as data_dir:
@@ -120,6 +126,7 @@ def _play_batch(app: fdn.App, cases: list[ValueCase], folder: Path, relay: "subp
             if why := oracle.check_schema({"$defs": schemas, "allOf": inputs}):
                 faults.append(ValueFault(first, "schema_disagrees", "meta-schema", why))
             _point(relay, borders.address)
+            borders.has_relay = relay is not None
             for case in cases:
                 case.cross(borders)
             _point(relay, "")
@@ -160,17 +167,21 @@ def _node(app: fdn.App, data_dir: str) -> Iterator[Borders]:
             yield borders
 
 
-def _point(relay: "subprocess.Popen[str]", address: str) -> None:
+def _point(relay: "subprocess.Popen[str] | None", address: str) -> None:
     """Move the Node.js process to a node, or with an empty address away from it."""
+    if relay is None:
+        return
     assert relay.stdout is not None
     print(address, file=relay.stdin, flush=True)
     if not relay.stdout.readline():
         raise RuntimeError("the Node.js process has ended")
 
 
-def _check_stubs(folder: Path, uses_mypy: bool) -> Iterator[ValueFault]:
+def _check_stubs(folder: Path, uses_mypy: bool, uses_typescript: bool) -> Iterator[ValueFault]:
     types_of_node = ["--types", "node", "--typeRoots", str(PACKAGE / "node_modules" / "@types"), "--skipLibCheck"]
-    checkers = {"ts": [str(TSC), "--strict", "--noEmit", "--module", "nodenext", *types_of_node]}
+    checkers = {}
+    if uses_typescript:
+        checkers["ts"] = [str(TSC), "--strict", "--noEmit", "--module", "nodenext", *types_of_node]
     if uses_mypy:
         checkers["py"] = [sys.executable, "-m", "mypy", "--strict", "--no-error-summary"]
     for suffix, command in checkers.items():

@@ -60,6 +60,7 @@ class Borders:
     client: fdn.sync.Client
     gateway: http.client.HTTPConnection
     openapi: Any = None
+    has_relay: bool = False  # whether a Node.js process serves `relay`
 
     def ask(self, method: str, path: str, body: Any = None) -> tuple[int, Any]:
         """Return the status and the JSON of the gateway's answer."""
@@ -124,6 +125,7 @@ class ValueCase:
             if self._returns:
                 with self._at("python"):
                     self._compare("python", value, client.call(f"echo{self.seed}", value, returns=kind))
+            if self._returns and borders.has_relay:
                 with self._at("typescript"):
                     self._compare("typescript", value, client.call("relay", value, returns=kind))
         self._by_command(borders, self._samples[0].json, self._values[0])

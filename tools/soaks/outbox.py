@@ -132,7 +132,7 @@ def run(arguments: Sequence[str]) -> int:
     parser.option("--seed", 0, "of the choice of nodes and moments")
     options = parser.parse_args(arguments)
     if reason := missing_postgres():
-        parser.error(f"{reason}; `python3 -m tools test` installs it")
+        parser.error(f"{reason}; `python3 -m tools test --all` installs it")
     with Postgres() as database:
         variables = {"SOAK_DATABASE": json.dumps(database.django_database()), "SOAK_DATABASE_URL": database.url}
         with ProcessCluster(environment=variables) as cluster:

@@ -13,7 +13,7 @@ from tools.progress import Step
 from tools.testing import coverage_report, foundation_ledger
 from tools.testing.selection import changed_files, quick_files
 
-__all__ = ("CHECKS", "become_pytest", "check", "long_tests", "test")
+__all__ = ("CHECKS", "become_pytest", "check", "long_tests", "released_tests", "runs_core", "test")
 
 _BIN: Final = Path(sys.executable).parent
 
@@ -30,6 +30,9 @@ CHECKS: Final = {
 
 _WORKERS: Final = 4  # they fill two cores, because many tests wait for processes
 _QUICK_WORKERS: Final = 2  # short tests never wait, and each worker imports every test file
+_CORE_WORKERS: Final = 3
+_OWN_FLAGS: Final = ("--all", "--coverage", "--no-check", "--quick", "--rest")
+_CHOOSING: Final = ("--all", "--rest", "--quick", "--long", "--record-durations", "-k", "-m", "--lf", "--last-failed")
 
 
 def check(root: Path, arguments: Sequence[str] = (), meanwhile: Callable[[], None] = lambda: None) -> int:
@@ -62,9 +65,9 @@ def check(root: Path, arguments: Sequence[str] = (), meanwhile: Callable[[], Non
 
 
 def test(root: Path, arguments: Sequence[str], install: Callable[[], None], python: str = "") -> int:  # noqa: PT028
-    """Check while `install` runs. Then become pytest, so that its closing line is the last and its exit status ours.
+    """Check while `install` runs. Then become pytest, so that its exit status is ours.
 
-    Arguments go to pytest, except `--no-check`, `--quick` and `--coverage`. `-n0` runs the tests in one process.
+    Arguments go to pytest, except those of `_OWN_FLAGS`. `-n0` runs the tests in one process.
     `python` is the interpreter of the tests, if it is not this one.
     """
     if "--no-check" in arguments:
@@ -72,19 +75,43 @@ def test(root: Path, arguments: Sequence[str], install: Callable[[], None], pyth
     elif check(root, meanwhile=install):
         print("the tests were not run; `python3 -m tools test --no-check` runs them all the same")
         return 1
-    workers, files = _WORKERS, []
+    workers, chosen = _WORKERS, []
     if "--quick" in arguments:
-        workers, files = _QUICK_WORKERS, quick_files(root, changed_files(root))
-    rest = [word for word in arguments if word not in ("--no-check", "--quick", "--coverage")]
-    options = [*_in_parallel(workers), *rest, *files]
+        workers, chosen = _QUICK_WORKERS, quick_files(root, changed_files(root))
+    elif "--rest" in arguments:
+        chosen = ["--part=rest"]
+    elif runs_core(arguments):
+        workers, chosen = _CORE_WORKERS, ["--part=core"]
+    options = [*_in_parallel(workers), *_for_pytest(arguments), *chosen]
     if "--coverage" in arguments:
         return coverage_report.measure(root, [python or sys.executable, "-m", "pytest", *options])
     return become_pytest(root, options, python)
 
 
+def runs_core(arguments: Sequence[str]) -> bool:
+    """Return whether `test` runs the core of the suite, because no argument chooses tests from the whole suite."""
+    return not any(word.startswith(_CHOOSING) or _names_tests(word) for word in arguments)
+
+
+def released_tests(root: Path, commit: str, arguments: Sequence[str], python: str = "") -> int:
+    """Run the public tests of the release `commit` on today's product."""
+    from tools.testing import released  # here, because it imports fdn, which is only in .venv
+
+    pytest = [python or sys.executable, "-m", "pytest", *_in_parallel(_WORKERS), *_for_pytest(arguments)]
+    return released.run(root, commit, pytest)
+
+
 def long_tests(root: Path, arguments: Sequence[str]) -> int:
     """Run every case of the tests that are marked `long`."""
     return become_pytest(root, ["--long", "-m", "long", *_in_parallel(_WORKERS), *arguments])
+
+
+def _names_tests(word: str) -> bool:
+    return not word.startswith("-") and (word == "." or "tests" in Path(word).parts)
+
+
+def _for_pytest(arguments: Sequence[str]) -> list[str]:
+    return [word for word in arguments if word not in _OWN_FLAGS]
 
 
 def _in_parallel(workers: int) -> tuple[str, ...]:

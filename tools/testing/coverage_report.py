@@ -4,7 +4,6 @@ import collections
 import json
 import os
 import subprocess
-import sys
 import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -29,16 +28,16 @@ exclude_also = if __name__ == .__main__.:
 
 
 def measure(root: Path, command: Sequence[str]) -> int:
-    """Run a command with coverage in all its Python processes, print the report, and return the command's status."""
+    """Run a Python command with coverage in all its processes, print the report, and return the command's status."""
     with tempfile.TemporaryDirectory(prefix="fdn-coverage-") as folder:
         settings = Path(folder, "settings")
         include = ",".join(f"{root / package}/*" for package in _PACKAGES)
         settings.write_text(_SETTINGS.format(folder=folder, include=include), encoding="utf-8")
         status = subprocess.call(command, cwd=root, env=os.environ | {"COVERAGE_PROCESS_START": str(settings)})
-        for step in (["combine"], ["json", "--ignore-errors", "-o", _REPORT]):
-            subprocess.run(
-                [sys.executable, "-m", "coverage", *step, "-q", f"--rcfile={settings}"], cwd=root, check=True
-            )
+        # A module that no test imports counts too.
+        modules = [str(file.relative_to(root)) for package in _PACKAGES for file in (root / package).rglob("*.py")]
+        for step in (["combine"], ["json", "--ignore-errors", "-o", _REPORT, *modules]):
+            subprocess.run([command[0], "-m", "coverage", *step, "-q", f"--rcfile={settings}"], cwd=root, check=True)
     print(f"\n{'package':<28}{'lines':>8}{'covered':>9}")
     for package, (covered, lines) in by_package(json.loads((root / _REPORT).read_bytes())["files"]).items():
         below = f"  below {_TARGET:.0%}" if covered < _TARGET * lines else ""

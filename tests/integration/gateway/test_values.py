@@ -206,6 +206,12 @@ def test_generated_values_cross_every_border_unchanged():
     assert summary["reached"].keys() >= {"typescript", "constraint", "reload", "stub"}
 
 
+def test_generated_values_cross_the_borders_that_need_only_python():
+    summary = play_seeds(range(25, 30), uses_mypy=False, uses_typescript=False)
+    assert summary["faults"] == []
+    assert summary["reached"].keys() >= {"python", "http", "reload", "stub"}
+
+
 @virtual
 async def test_constraints_hold_for_each_kind_of_handler_and_name_the_path():
     app = fdn.App("shop")

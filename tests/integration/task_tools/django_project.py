@@ -156,9 +156,10 @@ def check(node_pid):
     call_command("makemigrations", "--check", verbosity=0)
     call_command("migrate", verbosity=0)
     check_results(node_pid)
-    check_options()
-    check_keys_and_times()
-    check_outbox()
+    if connection.vendor == "postgresql":  # these checks need its locks and its concurrent transactions
+        check_options()
+        check_keys_and_times()
+        check_outbox()
 
 
 def check_options():

@@ -23,7 +23,16 @@ def database_of(postgres, name):
 
 
 def test_a_django_project_enqueues_tasks_that_a_node_runs(pytestconfig, postgres):
-    variables = {"DJANGO_SETTINGS_MODULE": f"{PACKAGE}.django_settings"} | database_of(postgres, "project")
+    check_project(pytestconfig, database_of(postgres, "project"))
+
+
+def test_a_django_project_works_on_sqlite(pytestconfig, tmp_path):
+    database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db"), "OPTIONS": {"timeout": 60}}
+    check_project(pytestconfig, {"TEST_DATABASE": json.dumps(database)})
+
+
+def check_project(pytestconfig, database):
+    variables = {"DJANGO_SETTINGS_MODULE": f"{PACKAGE}.django_settings"} | database
     with ProcessCluster(environment=variables) as cluster:
         (node,) = cluster(1, app="fdn.django:worker")
         program = f"from {PACKAGE}.django_project import check; check({node.pid})"
