@@ -22,6 +22,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 
+from fdn.transports.borrowed import owned, owned_parcel
 from fdn.transports.bulk import Bulk, OnExpired, Transfer
 from fdn.transports.credit import SendWindow
 from fdn.transports.detours import StagingBudget, group_credit
@@ -30,7 +31,7 @@ from fdn.transports.intake import Intake
 from fdn.transports.limits import Limits
 from fdn.transports.open_run import CLOSED_RUN
 from fdn.transports.packing import Packer
-from fdn.transports.parcel import Buffer
+from fdn.transports.parcel import Buffer, Parcel
 from fdn.transports.ranks import RankedQueue
 from fdn.transports.shm.handles import Lender, handle_frames, weight
 from fdn.transports.transport import ConnectionStats
@@ -215,6 +216,18 @@ class Departures(abc.ABC):
         for envelope in dropped:
             self.on_dropped(envelope, "a more urgent message has taken its place in the send queue")
         return dropped
+
+    def copy_borrowed(self) -> None:
+        """See `Connection.copy_borrowed`."""
+        for batch in (*self._sealed, self._open):
+            batch.attachments = owned(batch.attachments)
+        for ranked in self._ranked or ():
+            ranked.attachments = owned(ranked.attachments)
+        for transfer in self._transfers:
+            transfer.parts = owned(transfer.parts)
+            for follower, *_ in transfer.followers:
+                if type(follower.body) is Parcel:
+                    follower.body = owned_parcel(follower.body)
 
     def compress(self) -> None:
         """See `Connection.compress`."""

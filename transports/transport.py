@@ -208,6 +208,9 @@ class Connection(Protocol):
         lower priorities below 0. Returns those; none if that is not enough.
         """
 
+    def copy_borrowed(self) -> None:
+        """Replace the queued attachments that their senders can change with copies."""
+
     def compress(self) -> None:
         """Compress batches from now on, where they shrink. Only for a peer that reads such frames."""
 

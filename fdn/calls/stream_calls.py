@@ -35,7 +35,8 @@ from fdn.runtime.data.send_options import SendOptions
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.context import DEADLINE_S_MAX, current_meta, scope_var
 from fdn.settings import Settings
-from fdn.transports.parcel import Body
+from fdn.transports.borrowed import owned_parcel
+from fdn.transports.parcel import Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 
 __all__ = ("Items", "OpenCall", "StreamCaller")
@@ -451,15 +452,20 @@ class StreamCaller:
             _log.warning("the items for %s failed after the call had ended: %r", call.to, failure)
 
     async def _send_all(self, to: str, sender: StreamSender, items: Items) -> None:
+        """Send each item with its own buffers, because a generator may refill them for the next item."""
         checked_body = self._caller.checked_body
         if isinstance(items, AsyncIterable):
             async for item in items:
                 body = checked_body(to, item)
+                if type(body) is Parcel:
+                    body = owned_parcel(body)
                 if not sender.try_send(body):
                     await sender.send(body)
         else:
             for item in items:
                 body = checked_body(to, item)
+                if type(body) is Parcel:
+                    body = owned_parcel(body)
                 if not sender.try_send(body):
                     await sender.send(body)
 

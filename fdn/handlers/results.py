@@ -9,7 +9,8 @@ from fdn.handlers.services import Method
 from fdn.messages.payloads import encode
 from fdn.messages.reporting import FailureLog
 from fdn.runtime.diagnostics.redaction import redacted
-from fdn.transports.parcel import ATTACHED_BYTES_MIN
+from fdn.transports.borrowed import owned_parcel
+from fdn.transports.parcel import ATTACHED_BYTES_MIN, Parcel
 
 __all__ = ("Results",)
 
@@ -38,7 +39,7 @@ class Results:
         self._calls_log = FailureLog(loop, "%d call(s) failed, the last to %s: %s")
 
     def body_of(self, result: Any) -> Any:
-        """The body of an answer.
+        """The body of an answer. It has its own buffers, because a handler cannot learn when its answer has left.
 
         Raises:
             BadRequest: The result cannot be sent, or is too large.
@@ -51,7 +52,7 @@ class Results:
                 f"a result of {len(body)} bytes exceeds data.body_bytes_max={self._body_bytes_max}",
                 hint="return less at once, or raise data.body_bytes_max on every node",
             )
-        return body
+        return owned_parcel(body) if type(body) is Parcel else body
 
     def error_body(self, error: BaseException, target: str = "") -> Any:
         """The body of an ERROR. `target` names the method that raised it."""

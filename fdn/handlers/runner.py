@@ -14,6 +14,7 @@ from fdn.handlers.reruns import run_with_retries
 from fdn.handlers.results import Results
 from fdn.handlers.services import Method, Relay
 from fdn.handlers.stream_flow import StreamSender
+from fdn.messages.attachments import with_own_buffers
 from fdn.messages.interceptors import Dispatch, FunctionRun, Incoming, Interceptor, compose_dispatch
 from fdn.messages.observers import Activity, Observer, end, report_fault
 from fdn.messages.payloads import MISFITS, decode, does_not_fit, encode
@@ -50,7 +51,7 @@ class JobRunner:
         self._node_id = node_id
         self._results = results
         self._loop = loop
-        self._intercept: Dispatch | None = compose_dispatch(interceptors, _invoke) if interceptors else None
+        self._intercept: Dispatch | None = compose_dispatch(interceptors, _invoke_intercepted) if interceptors else None
 
     def run(self, job: Job, scope: Scope) -> Coroutine[Any, Any, Any]:
         """The coroutine, to be run in the context that this is called in.
@@ -145,10 +146,21 @@ class JobRunner:
             if method.place is None:
                 return method.function(*values, **keywords)
             limits = RunLimits(on_start=functools.partial(self._on_thread_free, job))
-            return method.place.run(FunctionRun("service", method.target), method.function, values, keywords, limits)
+            function = functools.partial(self._answer_on_thread, method) if job.is_call else method.function
+            return method.place.run(FunctionRun("service", method.target), function, values, keywords, limits)
 
         incoming = Incoming(job.envelope.to, arguments, job.is_call, context, handler)
         return await (_invoke if self._intercept is None else self._intercept)(incoming)
+
+    def _answer_on_thread(self, method: Method, /, *values: Any, **keywords: Any) -> Any:
+        """Run a handler, and fix its result. The thread may begin its next call before the loop sees that result."""
+        result = method.function(*values, **keywords)
+        if self._intercept is not None:
+            return with_own_buffers(result)
+        try:
+            return self._results.body_of(result)
+        except Exception:  # the loop awaits a coroutine, and reports any other result that cannot be sent
+            return result
 
     def _on_thread_free(self, job: Job) -> None:
         if type(job) is CallJob and not job.admits(self._loop.time()):
@@ -198,6 +210,11 @@ class JobRunner:
 
 async def _awaited(work: Awaitable[Any]) -> Any:
     return await work
+
+
+async def _invoke_intercepted(incoming: Incoming) -> Any:
+    """An interceptor may wait while it holds the result, and the handler's next call may refill the buffers."""
+    return with_own_buffers(await _invoke(incoming))
 
 
 async def _invoke(incoming: Incoming) -> Any:

@@ -19,13 +19,16 @@ from fdn.messages.blob_reference import EXT_BLOB, pack_reference, unpack_referen
 from fdn.messages.descriptions import describe, types_in
 from fdn.messages.encoding import array_ext, to_encodable
 from fdn.messages.models import load_model
+from fdn.transports.borrowed import is_borrowed
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY, EXT_BUFFER, Buffer, Parcel, claim, index_of
+from fdn.transports.shm.segment import segment_of
 from fdn.values.arrays import is_array, rebuild
 
-__all__ = ("TooLarge", "contiguous", "encode_rest", "on_ext", "pack", "unpack")
+__all__ = ("TooLarge", "contiguous", "encode_rest", "on_ext", "pack", "unpack", "with_own_buffers")
 
 _ATTACHMENTS_MAX: Final = 60  # of one payload; what is beyond stays inside. The wire allows 64.
 _LOOKED_AT_MAX: Final = 4096  # values of one payload looked at for parts, so that a million numbers cost no time
+_SEARCHED_MAX: Final = 128  # other values that `with_own_buffers` passes; unlike packing, it sees small results too
 _plain = msgspec.msgpack.Decoder()
 _BUFFER_TYPES: Final = (memoryview, bytes, Any)
 _NOTHING: Final = claim(())
@@ -121,6 +124,11 @@ def contiguous(value: Any) -> Any:
     return _Packing(attachments_max=0).lighten(value)
 
 
+def with_own_buffers(value: Any) -> Any:
+    """Return `value` with a copy of each writable array and buffer, for a result that cannot be encoded at once."""
+    return _Copying().lighten(value)
+
+
 class _Packing:
     """One value on its way into a parcel."""
 
@@ -187,6 +195,23 @@ class _Packing:
     def _attach(self, part: Buffer) -> int:
         self.attachments.append(part)
         return len(self.attachments) - 1
+
+
+class _Copying(_Packing):
+    """The search of `_Packing`, which leaves a copy in the place of each part."""
+
+    def __init__(self) -> None:
+        self._left = _SEARCHED_MAX
+
+    def lighten(self, value: Any) -> Any:
+        if is_array(value):
+            return value.copy("K") if value.flags.writeable and segment_of(value) is None else value
+        if type(value) is memoryview:
+            return memoryview(value.tobytes()) if is_borrowed(value) else value
+        if type(value) in _BUFFERS:
+            return copy.copy(value)
+        copied = super().lighten(value)
+        return tuple(copied) if type(value) is tuple else copied
 
 
 def _size(value: Any) -> int:

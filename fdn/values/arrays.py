@@ -44,7 +44,7 @@ def describe(array: "numpy.ndarray[Any, Any]") -> tuple[str, tuple[int, ...], st
 
     Returns:
         Its dtype (`<f8`), its shape, the order of its elements (`C` or `F`) and its octets: a view where the array is
-        contiguous, else a copy.
+        contiguous, else a copy. The octets are writable only if a change of the array would show in them.
 
     Raises:
         TypeError: Its dtype cannot be sent.
@@ -57,7 +57,8 @@ def describe(array: "numpy.ndarray[Any, Any]") -> tuple[str, tuple[int, ...], st
     order = "F" if array.flags.f_contiguous and not array.flags.c_contiguous else "C"
     shape = array.shape
     flat = numpy.asarray(array).reshape(-1, order="F" if order == "F" else "C")
-    return dtype, shape, order, numpy.ascontiguousarray(flat).view(numpy.uint8).data.toreadonly()
+    octets = numpy.ascontiguousarray(flat).view(numpy.uint8).data
+    return dtype, shape, order, octets if array.flags.forc else octets.toreadonly()
 
 
 def rebuild(dtype: object, shape: object, order: object, data: bytes | memoryview) -> "numpy.ndarray[Any, Any]":

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Sequence
 
 import zmq
 
+from fdn.transports.borrowed import owned
 from fdn.transports.channel import Channel
 from fdn.transports.detours import DETOUR_BYTES_MIN, StagingBudget, is_large
 from fdn.transports.endpoint import Endpoint
@@ -229,6 +230,11 @@ class ZmqConnection(Outbox):
         self._held.append((frame, attachments))
         self._pump.writable_after_send()
         return False
+
+    def copy_borrowed(self) -> None:
+        """See `Connection.copy_borrowed`."""
+        super().copy_borrowed()
+        self._held = deque((frame, owned(attachments)) for frame, attachments in self._held)
 
     def _turn(self) -> int:
         return self._reactor.turns

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 import zmq
 
+from fdn.transports.borrowed import lend_to_socket
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.limits import Limits
@@ -80,7 +81,7 @@ def read_message(socket: "zmq.Socket[bytes]") -> tuple[bytes | memoryview, Seque
     more = True
     while more:
         part = socket.recv(zmq.NOBLOCK, copy=False)  # a message arrives whole or not at all
-        attachments.append(part.buffer)
+        attachments.append(part.buffer.toreadonly())  # or it would count as borrowed when it is sent on
         more = part.more
     return frame, attachments, first
 
@@ -93,9 +94,15 @@ def send_message(socket: "zmq.Socket[bytes]", frame: bytes, attachments: Sequenc
     """
     socket.send(frame, zmq.NOBLOCK | zmq.SNDMORE)
     for part in attachments[:-1]:  # whether there is room was decided by the first
-        socket.send(part, zmq.NOBLOCK | zmq.SNDMORE, copy=len(part) <= _COPY_SENT_BYTES_MAX)
-    last = attachments[-1]
-    socket.send(last, zmq.NOBLOCK, copy=len(last) <= _COPY_SENT_BYTES_MAX)
+        _send_part(socket, part, zmq.NOBLOCK | zmq.SNDMORE)
+    _send_part(socket, attachments[-1], zmq.NOBLOCK)
+
+
+def _send_part(socket: "zmq.Socket[bytes]", part: Buffer, flags: int) -> None:
+    if len(part) <= _COPY_SENT_BYTES_MAX:
+        socket.send(part, flags)
+    else:
+        socket.send(lend_to_socket(part), flags, copy=False)
 
 
 def milliseconds(seconds: float) -> int:

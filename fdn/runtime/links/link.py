@@ -253,6 +253,11 @@ class Link:
         self._hang_up(goodbye)
         self._fail_waiters("the link is closed")
 
+    def copy_borrowed(self) -> None:
+        """See `Connection.copy_borrowed`. A connection that is being replaced may still have a queue."""
+        if self._dialled is not None:
+            self._dialled.copy_borrowed()
+
     def hang_up(self, goodbye: str) -> None:
         """Close the connection of a link that stays usable (idle)."""
         self._hang_up(goodbye)

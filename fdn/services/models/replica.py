@@ -16,6 +16,7 @@ from typing import Any, Final
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable
 from fdn.exits import contained
 from fdn.failures import message_of
+from fdn.messages.attachments import with_own_buffers
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import decode, encode, wire
 from fdn.runner.place import Place
@@ -379,7 +380,7 @@ class ModelReplica:
             results = await self._isolated.run(about, inputs)
         for job, result in self._paired(jobs, results):
             if not isinstance(result, Exception):
-                job.items.append(result)
+                job.items.append(with_own_buffers(result))  # the next batch may refill them
             job.end(result if isinstance(result, Exception) else None)
 
     async def _generate(self, jobs: Sequence[_Job]) -> None:
@@ -413,7 +414,7 @@ class ModelReplica:
         elif position >= self._settings.items_max:
             job.end(Error(f"{self.label} generated {position} items for one input", hint="raise models.items_max"))
         else:
-            job.items.append(item)
+            job.items.append(with_own_buffers(item))
             job.changed.set()
 
     def _paired(self, jobs: Sequence[_Job], results: Any) -> list[tuple[_Job, Any]]:
