@@ -438,6 +438,10 @@ class Caller(PendingCalls):
             return self._directory.route(target)
         return self._directory.route_matching(target, options.match)
 
+    def check_ready(self, target: str) -> None:
+        """See `Directory.check_ready`."""
+        self._directory.check_ready(target)
+
     def relays_plainly(self, target: str) -> bool:
         """Return whether `call` may relay a client's call: it has one answer, and this node's own calls keep room."""
         route = self._routes.get(target)

@@ -275,6 +275,7 @@ class Gateway:
         options = options_from_wire(envelope.meta) or self._no_options
         try:
             _check_public(envelope.to)
+            self._caller.check_ready(envelope.to)  # the stop would cut new work off; a refusal is safe to repeat
             if envelope.to in DATA_REQUESTS:
                 answer = await self._ask_part(forwarded, sender, timeout_s)
             elif options is self._no_options and self._is_plain(forwarded):

@@ -96,5 +96,8 @@ class Directory(Protocol):
             BadRequest: The match cannot be read, or the target names a node.
         """
 
+    def check_ready(self, target: str) -> None:
+        """Raise `Unreachable` if only this draining node serves the target, which it does for its own work alone."""
+
     def services_with(self, node: str, capability: str) -> set[str]:
         """Return the services of a node that declare a capability."""

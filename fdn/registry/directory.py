@@ -1,6 +1,9 @@
 """The registry as the `Directory` of calls: from views of the cluster to routes, by way of the index.
 
 A change of one member costs what it says of itself, and the routes that lead to it.
+
+A draining node gets no calls from other nodes. It still calls its own services where no other instance is ready,
+because its running work could not finish otherwise.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -16,7 +19,7 @@ from fdn.registry.instance import Instance, instance_of, targets_of, why_not
 from fdn.registry.matching import Match, match_of
 from fdn.registry.queries import Queries
 from fdn.registry.watching import Watches
-from fdn.runtime.membership.view import EMPTY_VIEW, Member, View
+from fdn.runtime.membership.view import EMPTY_VIEW, Member, NodeState, View
 
 __all__ = ("RegistryDirectory",)
 
@@ -47,6 +50,7 @@ class RegistryDirectory:
         self._matching: dict[str, dict[str, Route]] = {}  # by target and match
         self._n_matching = 0
         self._changes = 0
+        self._last_resorts: set[tuple[str, str]] = set()  # the id and each ready service of this node, while it drains
         self._unpublished: dict[str, dict[str, Offer | None]] = {}  # by node id and service: see `put_unpublished`
 
     def on_view(self, view: View) -> list[Change]:
@@ -61,6 +65,8 @@ class RegistryDirectory:
                     changes += self.index.put(node, ())
                 continue
             before, encoded, told = former.members.get(node), view.offers.get(node), former.offers.get(node)
+            if member.me and member.state is NodeState.DRAINING and encoded:
+                self._last_resorts = {(node, offer.name) for offer in decode_offers(encoded).services}
             stands_the_same = before is not None and _standing(before) == _standing(member)
             if not stands_the_same or (encoded and sections(encoded)[0]) != (told and sections(told)[0]):
                 self._forget_routes_to(member)
@@ -102,7 +108,7 @@ class RegistryDirectory:
         name, at, node = target.partition("@")
         if at:
             return self._route_to(name, node)
-        nodes = _best(self.index.serving(target))
+        nodes = self._choose(self.index.serving(target))
         if not nodes:
             raise self._none_ready(target)
         route = self.routes[target] = self._make(target, nodes)
@@ -122,7 +128,7 @@ class RegistryDirectory:
         if "@" in target:
             raise BadRequest(f"{target!r} with match={match!r}", hint="pass either a node or match=")
         offered = self.index.serving(target)
-        nodes = _best(tuple(filter(wanted.test, offered)), wanted)
+        nodes = self._choose(tuple(filter(wanted.test, offered)), wanted)
         if not nodes:
             raise self._no_match(target, match) if _best(offered) else self._none_ready(target)
         if self._n_matching >= _MATCHES_MAX:
@@ -132,6 +138,15 @@ class RegistryDirectory:
         self._matching.setdefault(target, {})[match] = route
         self._n_matching += 1
         return route
+
+    def is_last_resort(self, instance: Instance) -> bool:
+        """Return whether an instance is this node's own, and would be ready if the node did not drain."""
+        return (instance.node, instance.service) in self._last_resorts
+
+    def check_ready(self, target: str) -> None:
+        """See `Directory`."""
+        if self._last_resorts and (offered := self.index.serving(target)) and not _best(offered):
+            raise self._none_ready(target)
 
     def forget_routes(self) -> None:
         """Make each anew when it is next asked for: the balance is another."""
@@ -170,11 +185,14 @@ class RegistryDirectory:
         """Rebuild a route whose nodes have changed, in place, so that the hot path finds the new one."""
         self._n_matching -= len(self._matching.pop(target, ()))
         if matters and target in self.routes:
-            nodes = _best(self.index.serving(target))
+            nodes = self._choose(self.index.serving(target))
             if nodes:
                 self.routes[target] = self._make(target, nodes)
             else:
                 del self.routes[target]
+
+    def _choose(self, instances: tuple[Instance, ...], match: Match | None = None) -> list[str]:
+        return _best(instances, match) or [it.node for it in instances if self.is_last_resort(it)]
 
     def _make(self, target: str, nodes: list[str]) -> Route:
         # Turns begin elsewhere with each change, so that the first in order is not favoured.

@@ -228,9 +228,10 @@ class FunctionRoute:
             return
         self._looked_at = now
         self._node._check_running()
-        nodes = {it.node for it in self._node.reachable() if it.state != "draining"}
+        # A draining node still works for its own map, which could not finish otherwise.
+        nodes = {it.node for it in self._node.reachable() if it.me or it.state != "draining"}
         if instances := self._node._directory.index.serving(self._name):
-            nodes &= {it.node for it in instances if it.ready}
+            nodes &= {it.node for it in instances if it.ready or self._node._directory.is_last_resort(it)}
             if not nodes:
                 self._trouble = Unreachable("no instance is ready")
         for node in self._slots.keys() - nodes:

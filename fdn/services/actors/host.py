@@ -251,7 +251,8 @@ class ActorHost:
             message = f"the state of actor {declared.name}/{key} has version {version}, which no ready node has"
             self.note("state_unreadable", f"{declared.name}/{key}", message)
             raise VersionMismatch(message, hint=f"start a node whose class has version={version} or higher")
-        if without or declared.match is not None:
+        drains_alone = any(it.is_last_resort for it in self.peers.nodes(declared).values())
+        if without or (declared.match is not None and not drains_alone):
             wanted = f" and fits match={declared.match.text!r}" if declared.match else ""
             message = f"no {'other ' * bool(without)}ready node has the actor {declared.name}{wanted}"
             raise from_actor(NotFound(message, hint="`fdn members` shows each node's state and tags"))

@@ -248,7 +248,8 @@ class ActorsPart(Part):
                     score = 0 if match is None else match.score(tagged) if match.test(tagged) else -1
                     version = int(it.version) if it.version.isdecimal() else 0
                     is_suspect = it.status != "alive" or it.node in self._stuck
-                    facts = version, it.weight, score if it.ready else -1, is_suspect
+                    is_last_resort = score >= 0 and self.kernel.directory.is_last_resort(it)
+                    facts = version, it.weight, score if it.ready else -1, is_suspect, is_last_resort
                     nodes[it.node] = ActorNode(it.node, it.node_name, *facts)
             self._nodes[declared.name] = index.revision, nodes
         return nodes

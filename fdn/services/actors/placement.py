@@ -25,6 +25,7 @@ class ActorNode:
     Attributes:
         score: The number of the class's wishes that the node fulfils; -1 if the node must get no actor.
         is_suspect: Whether the node has stopped answering probes, or a hanging disk has blocked its loop.
+        is_last_resort: Whether it is this node, which drains, and fits the class's `match`.
     """
 
     node: str
@@ -33,6 +34,7 @@ class ActorNode:
     weight: int = 1
     score: int = 0
     is_suspect: bool = False
+    is_last_resort: bool = False
 
 
 def home_of(name: str, nodes: Collection[ActorNode]) -> str:
