@@ -61,6 +61,7 @@ from fdn.runtime.membership.machine_load import is_overloaded
 from fdn.runtime.membership.view import EMPTY_VIEW, View
 from fdn.runtime.parts.part_host import PartHost
 from fdn.scopes.context import get_scope
+from fdn.scopes.scope_blocks import warning_logs
 from fdn.settings import Settings
 from fdn.settings.journal import JournalSettings
 from fdn.transports.channel import Channel
@@ -193,7 +194,10 @@ class Assembly:
 
         self._loop_lag = data_side.lag
         metrics = settings.section("metrics")
-        self._recorder = Recorder(self._loop, metrics.targets_max if metrics.messages else 0, self._span_ring())
+        self._recorder = Recorder(
+            self._loop, metrics.targets_max if metrics.messages else 0, self._span_ring(), self._warnings
+        )
+        warning_logs.add(self._warnings)
         LOG_RING.hold(settings.section("debug").log_lines_max)
         GC.start()
         vouch, keys = (None, None) if self._access is None else (self._access.vouch, self._access.keyring)

@@ -40,6 +40,7 @@ from fdn.runtime.links.binding import advertised, bind_all
 from fdn.runtime.loops.fork import detach_loop, drop_inherited
 from fdn.runtime.membership.identity import establish
 from fdn.scopes.context import scope_var
+from fdn.scopes.scope_blocks import warning_logs
 from fdn.scopes.tracing import carry_through_executors
 from fdn.settings import Settings
 from fdn.transports.wire.handshake import Identity
@@ -224,6 +225,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
 
         Finally, the node hands waiting at-least-once messages to other members. It still handles late messages, such
         as a call that names it. If the node stops during such a call, the caller gets `Cancelled`.
+        The node's own work can call its services, actors and models until the end.
 
         Returns:
             A report of the stages. It is true if all work finished in time.
@@ -486,6 +488,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
                 has_node=bound is not target,
                 sheds=True,
                 learns_run_times=is_users,
+                warnings=self._warnings if is_users else None,
             )
         )
         self._own_services.begin(description, checks)
@@ -513,6 +516,13 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             await self._gateway.drain()
             await self._event_gateway.drain()
 
+        async def drain_handlers() -> None:
+            # Handlers of events and of casts may each leave work for the other kind.
+            await self._events.drain()
+            while self._dispatcher.unfinished or self._events.handling:
+                await self._dispatcher.drain()
+                await self._events.drain()
+
         async def leave() -> None:
             while self._data.links.queued():
                 await self._caller.pause(_FLUSH_PAUSE_S)
@@ -521,7 +531,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             Stage("members", tell_members, lambda: len(unaware)),
             Stage("calls", self._dispatcher.drain, lambda: self._dispatcher.unfinished),
             Stage("clients", drain_clients, lambda: self._gateway.count + self._event_gateway.publishing),
-            Stage("events", self._events.drain, lambda: self._events.handling),
+            Stage("events", drain_handlers, lambda: self._events.handling),
             Stage("deliveries", self._courier.drain, lambda: self._courier.unacked),
             Stage("sends", leave, self._data.links.queued),
         )
@@ -568,6 +578,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         """Close what was opened, last first; what does not end in time is reported and left behind."""
         self._state = "stopping"
         _running.discard(self)
+        warning_logs.discard(self._warnings)
         self._shut_verbs()
         ends_at = self._loop.time() + self.settings.stop_timeout_s
         while self._closers:

@@ -265,6 +265,8 @@ def _caller(
 
     def call(*arguments: Any, **keywords: Any) -> Awaitable[Any]:
         payload, items = method.pack(arguments, keywords)
+        if items is not None:  # `retry` and `policy` are for the other methods
+            return verbs.call(target, payload, returns=method.returns, timeout=timeout, items=items, **matching)
         return verbs.call(target, payload, returns=method.returns, timeout=timeout, retry=retry, items=items, **further)
 
     def stream(*arguments: Any, **keywords: Any) -> Any:

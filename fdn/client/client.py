@@ -225,6 +225,7 @@ class Client(ClientVerbs):
                 )
             )
             return result if convert is None else convert(result)
+        self._check_retry_of_items(target, retry)
         pending = await self._do(
             self._verbs.open(
                 target,
@@ -287,6 +288,7 @@ class Client(ClientVerbs):
         """
         wishes = meta_of(key, priority)
         if delivery is not None or id is not None or durable:
+            self._check_expiry(delivery)
             return await self._do(self._verbs.publish_surely(subject, payload, headers, wishes, delivery, id, durable))
         loop = self._bind() if self._core.stream_changes and not headers else None
         if loop is None or (pending := self._verbs.begin_storing(subject, payload, wishes)) is None:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from fdn.client.core import Core
 from fdn.client.environment import DEFAULT_CLUSTER, cluster_of, key_file_of, seeds_of, strict_of, warnings_off_of
+from fdn.client.scopes import has_own_expiry
 from fdn.client.verbs import Verbs
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bits, random_bytes
@@ -78,6 +79,19 @@ class Driver:
     @property
     def _warnings(self) -> "WarningLog":
         return self._verbs.warnings
+
+    def _check_retry_of_items(self, target: str, retry: object) -> None:
+        if getattr(retry, "attempts", retry):
+            self._report_ignored(f"the call of {target}", "retry= has no effect, because items cannot be sent twice")
+
+    def _check_expiry(self, delivery: str | None) -> None:
+        if delivery not in (None, "at_most_once") and has_own_expiry():
+            self._report_ignored(f"publish with delivery={delivery!r}", "fdn.deadline does not expire a client's event")
+
+    def _report_ignored(self, place: str, detail: str) -> None:
+        from fdn.warnings.messages import MESSAGE_OPTION_IGNORED
+
+        self._warnings.warn_or_refuse(MESSAGE_OPTION_IGNORED, place, detail)
 
     def _wall(self) -> float:
         """Return the seconds since 1970; for an in-memory cluster, by that cluster's clock."""

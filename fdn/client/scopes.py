@@ -15,7 +15,7 @@ from fdn.values.durations import Duration, to_seconds
 if TYPE_CHECKING:
     from fdn.scopes.context import Scope
 
-__all__ = ("handling", "meta_of", "remaining_s", "replied", "within_deadline")
+__all__ = ("handling", "has_own_expiry", "meta_of", "remaining_s", "replied", "within_deadline")
 
 _UNSCOPED = contextlib.nullcontext()
 
@@ -41,6 +41,12 @@ def meta_of(key: str | bytes | None, priority: int, match: str | None = None) ->
         if scope.tracestate:
             meta[Meta.TRACESTATE] = scope.tracestate
     return meta
+
+
+def has_own_expiry() -> bool:
+    """Return whether the running code is inside an `fdn.deadline` block."""
+    scope = _scope()
+    return scope is not None and scope.expires_at > 0
 
 
 def remaining_s(target: str) -> float | None:

@@ -182,6 +182,7 @@ class ClientSubscription(Generic[Decoded]):
         self._convert = convert
         self._inbox = inbox
         self._retries = retries
+        self._reported: object = None  # stands for the last event that a new loop has found unhandled
         self._current_task = sys.modules["asyncio"].current_task
         self._reader: asyncio.Task[Any] | None = None
         self._task: asyncio.Task[None] | None = None
@@ -201,6 +202,12 @@ class ClientSubscription(Generic[Decoded]):
         await self.close()
 
     def __aiter__(self) -> "ClientSubscription[Decoded]":
+        if self._inbox.unreported:
+            from fdn.messages.loop_check import report_new_loop
+
+            is_repeated = self._reported == self._inbox.unreported
+            self._reported = self._inbox.unreported
+            report_new_loop(self._client._warnings, self.pattern, is_repeated=is_repeated)
         return self
 
     async def __anext__(self) -> ClientEvent[Decoded]:

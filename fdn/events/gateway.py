@@ -314,6 +314,8 @@ class EventGateway:
                 meta[int(MetaKey.ATTEMPT)] = event.attempt - 1
             if reports and (receipt := subscription._take_receipt()) is not None:
                 meta[int(MetaKey.SEQUENCE)] = self._receipts_of(session, number).add(receipt)
+            elif subscription.queue:  # outside a group, no other subscriber could take the event over
+                subscription._warn_of_receipt("a client without the feature `handled`")
             if missed:
                 meta[int(MetaKey.MISSED)] = missed
             envelope = Envelope(Kind.EVENT, event.subject, number, 0, meta, event.payload)

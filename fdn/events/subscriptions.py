@@ -17,6 +17,7 @@ from fdn.errors import BadRequest, ConfigError
 from fdn.events.queue import Delivery, Dropped, EventQueue, Gap, OverflowPolicy
 from fdn.handlers.handler_tasks import loop_pass
 from fdn.messages.drops import EXPIRED
+from fdn.messages.loop_check import report_new_loop
 from fdn.messages.meters import Recorder
 from fdn.messages.observers import Observer, instant
 from fdn.messages.payloads import MISFITS, decode, open_parcel
@@ -30,6 +31,7 @@ from fdn.scopes.tracing import parse_trace, traceparent_of
 from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import MetaKey
 from fdn.values.durations import Duration, to_seconds
+from fdn.warnings.messages import DELIVERY_ENDS_EARLY
 
 __all__ = ("Event", "Subscription", "meta_to_forward", "policy_of", "wake")
 
@@ -141,6 +143,8 @@ class Subscription(Generic[I_co]):
     ) -> None:
         recorder = recorder or Recorder(loop)
         self._drops = recorder.drops
+        self._warnings = recorder.warnings
+        self._reported: object = None  # stands for the last event that a new loop has found unhandled
         self._meters = recorder.tables["event.in"]
         self.pattern = valid_pattern(pattern)
         self._meters.declare(self.pattern)
@@ -181,6 +185,10 @@ class Subscription(Generic[I_co]):
         await self.close()
 
     def __aiter__(self) -> "Subscription[I_co]":
+        if self._unhandled and (held := self._unhandled.get(asyncio.current_task())) is not None:
+            is_repeated = self._reported == held
+            self._reported = held
+            report_new_loop(self._warnings, self.pattern, is_repeated=is_repeated)
         return self
 
     async def __anext__(self) -> I_co:
@@ -265,6 +273,12 @@ class Subscription(Generic[I_co]):
     def _take_receipt(self) -> Receipt | None:
         """Take over the receipt of this task's last event. For readers that pass events on."""
         return self._unhandled.pop(asyncio.current_task(), None) if self._unhandled else None
+
+    def _warn_of_receipt(self, receiver: str) -> None:
+        """Warn if the last event needs a report of its handling. For readers that pass it on, and get no report."""
+        if self._unhandled:
+            detail = f"an event with delivery= counts as handled when it leaves for {receiver}"
+            self._warnings.warn(DELIVERY_ENDS_EARLY, f"the subscription to {self.pattern}", detail)
 
     async def close(self) -> None:
         """End the subscription, and notify the cluster. Repeated calls are harmless.

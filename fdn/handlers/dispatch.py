@@ -42,6 +42,7 @@ from fdn.runtime.data.data_plane import Handler, NoTicket, Origin, Ticket
 from fdn.scopes.context import Scope, end_deadline, lifted_with, new_span, new_trace, set_scope
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.runs import split_run
+from fdn.warnings.messages import DELIVERY_ENDS_EARLY
 
 __all__ = ("PING", "ClientForwarder", "DispatchStats", "Dispatcher")
 
@@ -355,6 +356,9 @@ class Dispatcher(QueuedJobs):
         if not inline and method.workers is not None and method.workers.full:
             return Outcome.FULL
         method.counts.casts += 1
+        if method.relay is not None:
+            detail = "a cast with delivery= counts as handled when it leaves for the client or the other cluster"
+            self.recorder.warnings.warn(DELIVERY_ENDS_EARLY, f"service {method.target}", detail)
         if inline:
             self._cast_inline(method, origin, envelope)
         elif method.has_streams:

@@ -18,6 +18,8 @@ from fdn.messages.rerun_pauses import valid_retries
 from fdn.runner.admission import CallAdmission
 from fdn.runner.runner import Runner
 from fdn.scopes.context import scope_var
+from fdn.warnings.log import WarningLog
+from fdn.warnings.messages import UNKNOWN_ARGUMENT
 
 if TYPE_CHECKING:
     from fdn.runner.place import Place
@@ -124,6 +126,9 @@ class Method:
         whole = function.func if isinstance(function, functools.partial) else function
         self.idempotent = bool(getattr(whole, _MARK, False))
         self.signature: Signature = signature_of(target, function, strict=False)
+        if service.warnings is not None:
+            report = functools.partial(service.warnings.warn_or_refuse, UNKNOWN_ARGUMENT, f"service {target}")
+            self.signature.report_unknown(report)
         is_plain = not (is_async_handler(function) or inspect.isasyncgenfunction(inspect.unwrap(whole)))
         self.place = service.place if is_plain else None
         self.admission = CallAdmission()
@@ -178,6 +183,7 @@ class Service:
         has_node: Whether `target` has got the node.
         sheds: Whether late calls are refused under overload.
         learns_run_times: Whether run times count in those refusals. The service of an actor leaves that to each key.
+        warnings: Is told of unknown arguments. fdn's own services have none, because newer peers may add fields.
 
     Raises:
         ConfigError: The name is not one, there is nothing to serve, or a handler's signature cannot be served.
@@ -202,6 +208,7 @@ class Service:
         has_node: bool = False,
         sheds: bool = False,
         learns_run_times: bool = True,
+        warnings: WarningLog | None = None,
     ) -> None:
         self.name = name if system else valid_name(name)
         self.system = system
@@ -225,6 +232,7 @@ class Service:
         self.runner = runner or Runner()
         self.has_node = has_node
         self.sheds = sheds
+        self.warnings = warnings
         self.learns_run_times = learns_run_times
         # A thread that outlives its call keeps its share of `concurrency`, because no further thread starts.
         self.place = _threads(self.runner, name, min(threads, concurrency)) if threads else None

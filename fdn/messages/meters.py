@@ -19,6 +19,7 @@ from fdn.messages.subject_shapes import SubjectShapes, has_digit
 from fdn.metrics.histogram import HistogramMetric
 from fdn.scopes.context import Scope, scope_var
 from fdn.transports.wire.envelope import Envelope
+from fdn.warnings.log import WarningLog
 
 __all__ = ("OTHER", "FoldedSubject", "Meter", "MeterTable", "Recorder", "RunTimer")
 
@@ -284,13 +285,21 @@ class Recorder(Observer):
     Args:
         targets_max: Targets recorded by name for each activity. 0 turns the recorder off.
         spans: Takes the span of each message.
+        warnings: The node's warnings, for the code that handles messages.
 
     Attributes:
         now: The loop's clock, without the method call around it where that is possible.
         drops: Takes the casts and events that this node drops, also while the recorder is off.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, targets_max: int = 0, spans: SpanRing | None = None) -> None:
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        targets_max: int = 0,
+        spans: SpanRing | None = None,
+        warnings: WarningLog | None = None,
+    ) -> None:
+        self.warnings = warnings or WarningLog()
         self.is_on = targets_max > 0
         self.spans = spans if spans is not None and self.is_on else SpanRing()
         self.now = _clock_of(loop)

@@ -18,8 +18,9 @@ from fdn.messages.completion import completing
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.models import decodable, load_model
 from fdn.scopes.context import Context
+from fdn.transports.borrowed import owned_parcel
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body, Parcel
-from fdn.transports.wire.envelope import NIL, Envelope
+from fdn.transports.wire.envelope import NIL, Envelope, Kind
 from fdn.values import annotations
 
 __all__ = (
@@ -42,6 +43,7 @@ __all__ = (
 
 _encoder = msgspec.msgpack.Encoder(enc_hook=encode_rest)
 PLAIN = msgspec.msgpack.Decoder(ext_hook=on_ext)  # of payloads that may be anything
+_outline = msgspec.msgpack.Decoder(dict[Any, msgspec.Raw] | list[msgspec.Raw])  # of several arguments
 # Types whose last value had large parts: looked through before anything of it is encoded, and so copied.
 _bulky: set[type] = set()
 _BULKY_MAX = 1024
@@ -109,11 +111,13 @@ def arrive(envelope: Envelope) -> None:
     """Give an envelope of ours that never leaves this node the form that it would have at the other side.
 
     An envelope with attachments gets a `meta`, as it would there, so code for messages without `meta` never meets
-    attachments.
+    attachments. A cast or event gets its own buffers, because its handler may keep them beyond the sender's `flush`.
     """
     body = envelope.body = NIL if envelope.body is None else wire(envelope.body)
-    if type(body) is Parcel and envelope.meta is None:
-        envelope.meta = {}
+    if type(body) is Parcel:
+        envelope.meta = envelope.meta or {}
+        if envelope.kind in (Kind.CAST, Kind.EVENT):
+            envelope.body = owned_parcel(body)
 
 
 def wire_size(body: Any) -> int:
@@ -225,6 +229,8 @@ class Signature:
         self._by_name: msgspec.msgpack.Decoder[Any] | None = None
         self._by_position: msgspec.msgpack.Decoder[Any] | None = None
         self._value: msgspec.msgpack.Decoder[Any] | None = None
+        self._exact: tuple[msgspec.msgpack.Decoder[Any], ...] = ()  # by name and by position; see `report_unknown`
+        self._checks = checks
         if len(taken) == 1:
             self._value = decoder(hints.get(taken[0].name, Any))
         elif taken:
@@ -249,8 +255,36 @@ class Signature:
                 raise BadRequest(f"{self._name} takes no payload", hint="call it without one")
             return ()
         is_array = 0x90 <= view[0] <= 0x9F or view[0] in (0xDC, 0xDD)
-        values = decode(body, self._by_position if is_array else self._by_name)
-        return tuple(getattr(values, name) for name in self.names)
+        lenient = self._by_position if is_array else self._by_name
+        try:
+            values = decode(body, self._exact[is_array] if self._exact else lenient)
+        except BadRequest:
+            if not self._exact or not (unknown := self._unknown_in(view)):
+                raise
+            values = decode(body, lenient)
+            self._on_unknown(f"the handler takes {', '.join(self.names)}, and ignores {unknown}")
+        return tuple([getattr(values, name) for name in self.names])
+
+    def report_unknown(self, on_unknown: Callable[[str], None]) -> None:
+        """Let `arguments` describe unknown arguments to `on_unknown`, which may raise.
+
+        A body without any is still decoded once, by a decoder that forbids them.
+        """
+        self._on_unknown = on_unknown
+        if self._by_name is not None and self._by_position is not None:
+            self._exact = tuple(
+                decoder_of(_closed(it.type), checks=self._checks) for it in (self._by_name, self._by_position)
+            )
+
+    def _unknown_in(self, encoded: memoryview) -> str:
+        """Name the arguments that have no parameter, without their values. Return an empty text if there is none."""
+        try:
+            given = _outline.decode(encoded)
+        except MISFITS:
+            return ""
+        if isinstance(given, list):
+            return f"{len(given) - len(self.names)} further argument(s)" if len(given) > len(self.names) else ""
+        return ", ".join(repr(name) for name in given if name not in self.names)
 
     def adapt(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """`function`, or one around it, that takes the arguments by position and the context by keyword."""
@@ -310,6 +344,10 @@ def _needs_keywords(parameters: Mapping[str, inspect.Parameter], asides: Collect
             raise TypeError(f"its parameter {name!r} cannot be given by keyword; remove the / after it")
     behind = list(parameters)[len(parameters) - len(asides) :]
     return inspect.Parameter.KEYWORD_ONLY in kinds or bool(set(behind) - set(asides))
+
+
+def _closed(struct: Any) -> Any:
+    return msgspec.defstruct(struct.__name__, (), bases=(struct,), forbid_unknown_fields=True)
 
 
 def _struct(name: str, taken: list[inspect.Parameter], hints: Mapping[str, Any], array_like: bool) -> Any:

@@ -8,8 +8,10 @@ the outer values, so that every context that still holds the scope stops passing
 import asyncio
 import contextlib
 import contextvars
+import functools
 import gc
 import inspect
+import os
 import sys
 import types
 import weakref
@@ -17,8 +19,14 @@ from typing import Any
 
 import msgspec
 
-__all__ = ("ScopeBlock",)
+from fdn.values.text import split_list
+from fdn.warnings.log import WarningLog
+from fdn.warnings.messages import BLOCK_LOSES_CONTEXT
 
+__all__ = ("ScopeBlock", "warning_logs")
+
+# Of the running nodes. A block belongs to no node, so it warns on each of them.
+warning_logs: weakref.WeakSet[WarningLog] = weakref.WeakSet()
 _innermost: contextvars.ContextVar["ScopeBlock | None"] = contextvars.ContextVar("fdn_block", default=None)
 
 
@@ -48,7 +56,21 @@ class ScopeBlock:
                 self._variable.reset(self._tokens[0])
                 _innermost.reset(self._tokens[1])
                 self._is_open, self._watches = False, []
+        elif self._is_open and exception[0] is not GeneratorExit and self._has_lost_context():
+            _warn_of_lost_context(sys._getframe(1))
         self._revoke()
+
+    def _has_lost_context(self) -> bool:
+        """Return whether a thread ends the block in a foreign context, and not merely out of order."""
+        if asyncio._get_running_loop() is not None:
+            return False
+        innermost = _innermost.get()
+        try:
+            _innermost.reset(self._tokens[1])
+        except ValueError:
+            return True
+        _innermost.set(innermost)
+        return False
 
     def _revoke(self) -> None:
         if not self._is_open:
@@ -62,6 +84,19 @@ class ScopeBlock:
                 msgspec.structs.force_setattr(scope, name, getattr(self._outer, name))
         if self._parent is not None:
             self._parent._revoked_within = scopes
+
+
+def _warn_of_lost_context(frame: types.FrameType) -> None:
+    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith(("fdn.", "contextlib")):
+        frame = frame.f_back
+    place = f"the block in {frame.f_code.co_qualname} ({frame.f_code.co_filename}:{frame.f_lineno})"
+    for warnings in list(warning_logs) or [_warnings_without_node()]:
+        warnings.warn(BLOCK_LOSES_CONTEXT, place, "its headers, deadline or trace have not applied after its yield")
+
+
+@functools.cache
+def _warnings_without_node() -> WarningLog:
+    return WarningLog(off=split_list(os.environ.get("FDN_WARNINGS_OFF", "")))
 
 
 def _open_block(block: ScopeBlock | None) -> ScopeBlock | None:

@@ -174,6 +174,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
                 )
             )
             return result if convert is None else convert(result)
+        self._check_retry_of_items(target, retry)
         pending = self._do(
             self._verbs.open(
                 target,
@@ -220,6 +221,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         """Blocking form of `fdn.Client.publish`: publish an event to all subscribers of `subject`."""
         wishes = meta_of(key, priority)
         if delivery is not None or id is not None or durable:
+            self._check_expiry(delivery)
             return self._do(self._verbs.publish_surely(subject, payload, headers, wishes, delivery, id, durable))
         self._do(self._verbs.publish(subject, payload, headers, wishes))
         return None

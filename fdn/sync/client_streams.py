@@ -169,6 +169,7 @@ class ClientSubscription(Generic[Decoded]):
         self._convert = convert
         self._inbox = inbox
         self._retries = retries
+        self._reported: object = None  # stands for the last event that a new loop has found unhandled
         self._reader = 0  # the id of the thread that has read last
         if handler is not None:
             name = f"fdn-client-{self.pattern}"
@@ -186,6 +187,12 @@ class ClientSubscription(Generic[Decoded]):
         self.close()
 
     def __iter__(self) -> "ClientSubscription[Decoded]":
+        if self._inbox.unreported:
+            from fdn.messages.loop_check import report_new_loop
+
+            is_repeated = self._reported == self._inbox.unreported
+            self._reported = self._inbox.unreported
+            report_new_loop(self._client._warnings, self.pattern, is_repeated=is_repeated)
         return self
 
     def __next__(self) -> ClientEvent[Decoded]:

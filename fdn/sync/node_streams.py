@@ -19,6 +19,7 @@ from fdn.errors import BadRequest, Error
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription, meta_to_forward
 from fdn.failures import log_failure
+from fdn.messages.loop_check import report_new_loop
 from fdn.messages.receipt import Receipt
 from fdn.runner.threads import WorkerThreads
 from fdn.sync.reruns import call_with_retries
@@ -89,6 +90,7 @@ class NodeSubscription(Generic[T]):
         self._receipt: Receipt | None = None  # of the event that the reader has taken last
         self._receipts: dict[Receipt, None] = {}  # of all fetched, unhandled events; belongs to the loop
         self._retries = retries
+        self._reported: object = None  # stands for the last event that a new loop has found unhandled
         self._reader = 0  # the id of the thread that has read last
         if handler is not None:
             name = f"fdn-sync-{subscription.pattern}"
@@ -106,6 +108,10 @@ class NodeSubscription(Generic[T]):
         self.close()
 
     def __iter__(self) -> "NodeSubscription[T]":
+        if self._receipt is not None:
+            is_repeated = self._reported == self._receipt
+            self._reported = self._receipt
+            report_new_loop(self._subscription._warnings, self.pattern, is_repeated=is_repeated)
         return self
 
     def __next__(self) -> Event[T] | Gap:

@@ -13,13 +13,16 @@ from fdn.handlers.injection import given
 from fdn.handlers.pools import handler_pool
 from fdn.messages.interceptors import Outgoing, compose_send
 from fdn.messages.observers import observed, observed_eagerly
-from fdn.messages.payloads import PLAIN, decoder_for
+from fdn.messages.payloads import PLAIN, decoder_for, signature_of
 from fdn.messages.published import Published
 from fdn.messages.subjects import valid_event_id
 from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
+from fdn.runtime.diagnostics.call_site import call_site
+from fdn.transports.borrowed import in_sockets
 from fdn.values.durations import Duration, to_seconds
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
 from fdn.verbs.work import WorkVerbs
+from fdn.warnings.messages import BUFFER_IN_USE, MESSAGE_OPTION_IGNORED
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -28,6 +31,8 @@ if TYPE_CHECKING:
     from fdn.services.streams.consumers.subscription import DurableSubscription
 
 __all__ = ("EventVerbs",)
+
+_SOCKET_PAUSE_S = 0.001
 
 
 class EventVerbs(WorkVerbs):
@@ -151,6 +156,8 @@ class EventVerbs(WorkVerbs):
     async def flush(self, timeout: Duration | None = None) -> int:
         """Wait until every message sent with `delivery=` is acknowledged or abandoned.
 
+        Afterwards, the sender may change the arrays and buffers of all earlier casts and events, except shared arrays.
+
         Args:
             timeout: The time limit. None uses `calls.timeout_s`.
 
@@ -163,7 +170,19 @@ class EventVerbs(WorkVerbs):
         """
         timeout = check_timeout(timeout)
         self._check_running()
-        return await self._courier.flush(timeout)
+        ends_at = self._courier.ends_at(self.settings.calls.timeout_s if timeout is None else timeout)
+        for link in self._data.links.every():
+            link.copy_borrowed()  # a slow receiver must not make this sender wait
+        lent = in_sockets()
+        given_up = await self._courier.flush(timeout)
+        while lent := [buffer for buffer in lent if buffer() is not None]:
+            if self._loop.time() >= ends_at:
+                self._warnings.warn(
+                    BUFFER_IN_USE, f"flush{call_site()}", f"{len(lent)} buffer(s) have not left in time"
+                )
+                break
+            await self._caller.pause(_SOCKET_PAUSE_S)
+        return given_up
 
     @overload
     async def subscribe(
@@ -301,6 +320,8 @@ class EventVerbs(WorkVerbs):
             handler = given(pooled.front(), self._injected)
         elif handler is not None:
             handler = self._runner.on_loop("subscription", pattern, handler, has_node=False)
+        if handler is not None and payload is not None:
+            self._check_payload_option(pattern, handler, payload)
         made: Subscription[Any] | DurableSubscription[Any]
         if durable or since is not None or backoff is not None:
             made = await self._subscribe_durably(
@@ -336,6 +357,12 @@ class EventVerbs(WorkVerbs):
         if pool:
             self._pools.close_with(made, pooled)
         return made
+
+    def _check_payload_option(self, pattern: str, handler: Callable[..., Any], payload: Any) -> None:
+        declared = signature_of(f"of {pattern}", handler).single
+        if declared is None or declared.type != decoder_for(payload).type:
+            detail = "payload= has no effect, because the handler's annotation selects the type"
+            self._warnings.warn_or_refuse(MESSAGE_OPTION_IGNORED, f"the subscription to {pattern}", detail, ConfigError)
 
     async def _subscribe_durably(
         self, pattern: str, handler: Any, timeout: Duration | None, **options: Any

@@ -26,6 +26,7 @@ from fdn.scopes.scope_blocks import ScopeBlock
 from fdn.settings.policy import Policy
 from fdn.values.durations import Duration, to_seconds
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
+from fdn.warnings.messages import MESSAGE_OPTION_IGNORED
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -172,12 +173,15 @@ class RequestVerbs(Assembly):
         options = self._no_options
         if key is not None or priority is not None or when_full is not None or match is not None:
             options = send_options(key, priority, None, when_full, self.settings.data.when_full, match)
-        if headers:
-            if items is not None:
-                return with_headers(headers, self._call_with_items, target, payload, decoder, timeout, items, options)
-            return with_headers(headers, self._send_call, target, payload, timeout, decoder, tries, options, policy)
         if items is not None:
+            if policy is not None or (tries is not None and tries.attempts):
+                detail = "retry= and policy= have no effect, because items cannot be sent twice"
+                self._warnings.warn_or_refuse(MESSAGE_OPTION_IGNORED, f"the call of {target}", detail)
+            if headers:
+                return with_headers(headers, self._call_with_items, target, payload, decoder, timeout, items, options)
             return self._call_with_items(target, payload, decoder, timeout, items, options)
+        if headers:
+            return with_headers(headers, self._send_call, target, payload, timeout, decoder, tries, options, policy)
         if policy is not None:
             return self._send_call(target, payload, timeout, decoder, tries, options, policy)
         call = self._call

@@ -259,7 +259,7 @@ class Courier:
         Raises:
             DeadlineExceeded: Some have not acknowledged in time; the message names them.
         """
-        ends_at = self._ends_at(self._timeout_s if timeout_s is None else timeout_s)
+        ends_at = self.ends_at(self._timeout_s if timeout_s is None else timeout_s)
         try:
             async with asyncio.timeout_at(ends_at):
                 await self.drain()
@@ -488,7 +488,8 @@ class Courier:
             nodes=sorted(by),
         )
 
-    def _ends_at(self, timeout_s: float) -> float:
+    def ends_at(self, timeout_s: float) -> float:
+        """Return the loop time at which a wait with this timeout ends, within the deadline of the running code."""
         scope = scope_var.get()
         ends_at = self._loop.time() + timeout_s
         return min(ends_at, scope.deadline_at) if scope is not None and scope.deadline_at else ends_at

@@ -376,6 +376,7 @@ class FederationLink:
                 if isinstance(event, Gap):
                     self._report_lost(pattern, "the events come too fast", event.count)
                     continue
+                events._warn_of_receipt(f"cluster {self.cluster}")
                 try:
                     await self._pass_event(event)
                 except Error as error:

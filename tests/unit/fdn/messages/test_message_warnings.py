@@ -1,0 +1,131 @@
+"""The warnings about calls and events: each fires for its mistake, and for no correct look-alike."""
+
+import asyncio
+import contextlib
+import contextvars
+import threading
+from collections.abc import AsyncIterator
+
+import pytest
+
+import fdn
+import fdn.sync
+from fdn.testing import Cluster, virtual
+
+STRICT = pytest.mark.parametrize("strict", [False, True])
+
+
+@contextlib.contextmanager
+def reported(caplog, id, strict=False):
+    """Expect one refusal under `strict`, and one warning otherwise. No warning may precede the block."""
+    assert "fdn warning" not in caplog.text
+    with pytest.raises(fdn.Error, match=f"strict refuses {id}") if strict else contextlib.nullcontext():
+        yield
+    assert caplog.text.count(f"[fdn warning {id}]") == (not strict)
+    assert "secret" not in caplog.text
+    caplog.clear()
+
+
+@STRICT
+@pytest.mark.parametrize("payload", [{"tenant": "a", "dryrun": "secret"}, ["a", False, "secret"]])
+@virtual
+async def test_an_unknown_argument_of_a_service(strict, payload, caplog):
+    runs = []
+
+    def purge(tenant: str, dry_run: bool = False) -> None:
+        runs.append(dry_run)
+
+    async with Cluster(1, strict=strict) as cluster, cluster.client() as client:
+        cluster[0].serve("purge", purge)
+        await client.serve("on_client", purge)
+        await client.call("purge", {"tenant": "a", "dry_run": True})
+        await client.call("purge", ["a", True])
+        for target, refused in (("purge", {"tenant": 1}), ("purge", {"tenat": "a"}), ("on_client", payload)):
+            with pytest.raises(fdn.BadRequest, match="tenant"):
+                await client.call(target, refused)
+        with reported(caplog, "unknown_argument", strict):
+            await client.call("purge", payload)
+        assert runs == [True, True, *([] if strict else [False])]
+
+
+@STRICT
+@virtual
+async def test_options_without_an_effect(strict, caplog):
+    async def count(items: AsyncIterator[int]) -> int:
+        return len([item async for item in items])
+
+    def typed(number: int) -> None: ...
+
+    async with Cluster(1, strict=strict) as cluster, cluster.client(strict=strict) as client:
+        cluster[0].serve("count", count)
+        for caller in (cluster[0], client):
+            await caller.call("count", items=[1], retry=0)
+            with reported(caplog, "message_option_ignored", strict):
+                assert await caller.call("count", items=[1], retry=2) == 1
+        await cluster[0].subscribe("a", typed, payload=int)
+        with reported(caplog, "message_option_ignored", strict):
+            await cluster[0].subscribe("a", lambda number: None, payload=int)
+        await client.publish("a", 1, delivery="at_least_once")
+        with reported(caplog, "message_option_ignored", strict), fdn.deadline(1):
+            await client.publish("a", 1, delivery="at_least_once")
+
+
+@pytest.mark.parametrize("sender", [0, 1])
+@virtual
+async def test_an_acknowledged_cast_to_a_clients_service(sender, caplog):
+    async with Cluster(2) as cluster, cluster.client(0) as client:
+        await client.serve("mail", lambda: None)
+        await cluster[sender].cast("mail")
+        await asyncio.sleep(0.1)
+        with reported(caplog, "delivery_ends_early"):
+            await cluster[sender].cast("mail", confirm=True)
+
+
+@STRICT
+@virtual
+async def test_a_new_loop_after_an_unhandled_event(strict, caplog):
+    async with Cluster(1, strict=strict) as cluster, cluster.client(strict=strict) as client:
+        for reader in (cluster[0], client):
+            async with await reader.subscribe("jobs", queue="workers") as events:
+                for delivery in ("at_most_once", "at_least_once", "at_least_once"):
+                    await cluster[0].publish("jobs", delivery=delivery)
+                await anext(aiter(events))
+                await anext(aiter(events))
+                events.mark_handled()
+                await anext(aiter(events))
+                with reported(caplog, "loop_acknowledges", strict):
+                    aiter(events)
+                aiter(events)
+                caplog.clear()
+
+
+def test_a_new_blocking_loop_after_an_unhandled_event(caplog):
+    with fdn.sync.Node(bind="tcp://127.0.0.1:0", stateless=True) as node, fdn.sync.Client(node.endpoint) as client:
+        for reader in (node, client):
+            with reader.subscribe("jobs", queue=f"group{id(reader)}") as events:
+                node.publish("jobs", delivery="at_least_once")
+                assert iter(events).next(10)
+                with reported(caplog, "loop_acknowledges"):
+                    iter(events)
+
+
+@virtual
+async def test_a_block_whose_steps_run_in_copies_of_the_context(caplog):
+    def dependency():
+        with fdn.headers({"tenant": "secret"}):
+            yield
+
+    def interleave(run):
+        def steps():
+            for generator in [dependency(), dependency()] * 2:
+                run(generator)
+
+        thread = threading.Thread(target=steps)
+        thread.start()
+        thread.join(10)
+
+    async with Cluster(1):
+        interleave(lambda generator: next(generator, None))
+        with reported(caplog, "block_loses_context"):
+            interleave(lambda generator: contextvars.copy_context().run(next, generator, None))
+            assert "dependency" in caplog.text

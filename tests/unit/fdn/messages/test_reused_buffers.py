@@ -1,0 +1,134 @@
+"""A buffer that is refilled for each message arrives with the content that it had for that message."""
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import AsyncIterator
+
+import numpy
+import pytest
+
+import fdn
+from fdn.settings import DataSettings
+from fdn.testing import Cluster, virtual
+from fdn.transports.borrowed import lend_to_socket
+
+NUMBERS = list(range(8))
+FORMS = {"array": lambda it: numpy.frombuffer(it, "u1"), "bytearray": lambda it: it, "memoryview": memoryview}
+
+
+def filler(form="array", size=100_000):
+    memory = bytearray(size)
+
+    def fill(number: int):
+        memory[:] = bytes([number]) * size
+        return {"image": FORMS[form](memory)}
+
+    return fill
+
+
+def numbers(messages):
+    return [int(message["image"][-1]) for message in messages]
+
+
+class Waiting(fdn.Interceptor):
+    async def on_dispatch(self, incoming, proceed):
+        result = await proceed(incoming)
+        await asyncio.sleep(0.01)
+        return result
+
+
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("interceptors", [[], [Waiting()]])
+@virtual
+async def test_replies_and_items_arrive_as_they_were_given(form, interceptors):
+    fill = filler(form)
+    app = fdn.App(interceptors=interceptors)
+    app.service("plain")(fill)
+
+    @app.service("awaited")
+    async def awaited(number: int):
+        return fill(number)
+
+    @app.service("film")
+    async def film():
+        for number in NUMBERS:
+            yield fill(number)
+
+    @app.service("upload")
+    async def upload(items: AsyncIterator[dict]):
+        return numbers([item async for item in items])
+
+    @app.model("model", batch_max=1)
+    class Model:
+        async def run(self, inputs: list[int]) -> list[dict]:
+            return [fill(inputs[0])]
+
+    async with Cluster() as cluster:
+        callers = await cluster.start("n1", app), await cluster.start("n2"), cluster.client()
+        await callers[2].serve("on_client", awaited)
+        for caller in callers:
+            for target in ("plain", "awaited", "model", "on_client"):
+                assert numbers(await asyncio.gather(*(caller.call(target, it) for it in NUMBERS))) == NUMBERS, target
+            assert numbers([item async for item in caller.stream("film")]) == NUMBERS
+            assert await caller.call("upload", items=film()) == NUMBERS
+
+
+@pytest.mark.parametrize("size", [100, 100_000])
+@virtual
+async def test_a_threads_reply_is_fixed_before_the_thread_does_anything_else(size):
+    fill = filler(size=size)
+
+    class Refilling(fdn.Interceptor):
+        @contextlib.contextmanager
+        def on_run(self, run):
+            yield
+            assert threading.current_thread() is not threading.main_thread()
+            fill(9)
+
+    app = fdn.App(interceptors=[Refilling()])
+    app.service("render", threads=2)(fill)
+    async with Cluster(1, app=app) as cluster:
+        assert numbers([await cluster[0].call("render", 1)]) == [1]
+
+
+@pytest.mark.parametrize("verb", ["cast", "publish"])
+@virtual
+async def test_a_sender_may_refill_after_flush_however_slow_the_receiver_is(verb):
+    kept = []
+
+    async def keep(message):
+        await asyncio.sleep(6 if not kept else 0)
+        kept.append(message)
+
+    async with Cluster(2, data=DataSettings(credit_bytes=65_536)) as cluster:
+        cluster[0].serve("frames", keep, concurrency=1)
+        await cluster[0].subscribe("frames", keep)
+        for sender in (cluster[0], cluster[1]):
+            for options, size in (({}, 100_000), ({"priority": 1}, 100_000), ({"key": "k"}, 1_500_000)):
+                fills = filler(size=size), filler()  # a small message follows a transfer of its key
+                for number in NUMBERS:
+                    await getattr(sender, verb)("frames", fills[number % 2](number), **options)
+                    await sender.flush()
+                await asyncio.sleep(7)
+                assert numbers(kept) == NUMBERS, (sender, options)
+                kept.clear()
+
+
+@virtual
+async def test_flush_waits_for_a_socket_and_warns_at_its_timeout(caplog):
+    async with Cluster(1) as cluster:
+        socket = [lend_to_socket(memoryview(bytearray(1)))]
+        await cluster[0].flush(0.01)
+        assert "buffer_in_use" in caplog.text
+        asyncio.get_running_loop().call_later(0.05, socket.clear)
+        await cluster[0].flush()
+        assert not socket
+
+
+@virtual
+async def test_requests_and_read_only_replies_are_not_copied():
+    image = numpy.zeros(100_000, "u1")
+    async with Cluster(1) as cluster:
+        cluster[0].serve("echo", lambda received: received)
+        assert numpy.shares_memory(await cluster[0].call("echo", image), image)
