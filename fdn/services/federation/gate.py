@@ -76,7 +76,8 @@ class ReverseGateway:
         options = self._enter(target, meta, left_s)
         with self._ours():
             if isinstance(meta, dict) and meta.get(_IS_CAST):
-                return await self._here.caller.cast_with(target, payload, options)
+                await self._here.caller.cast_with(target, payload, options)
+                return None
             return await self._here.caller.call(target, payload, left_s, PLAIN, _ONCE, options)
 
     async def converse(

@@ -64,7 +64,7 @@ _WORK: Final[_Table] = {
     "calls_retried_total": ("calls.retried", "Retries of outgoing calls."),
     "calls_running": ("dispatch.running", "Incoming calls that are not answered yet."),
     "mailbox_messages": ("dispatch.queued", "Calls and casts that wait in mailboxes."),
-    "messages_dropped_total": ("dispatch.dropped", "Accepted casts and events that were dropped; see the log."),
+    "dropped_messages_total": ("dispatch.dropped", "Accepted casts and events that were dropped; see the log."),
     "events_pending": ("events.pending", "Events that wait in subscriptions."),
     "events_dropped_total": ("events.dropped", "Events dropped by full subscriptions."),
     "events_expired_total": ("events.expired", "Events whose deadline had passed."),

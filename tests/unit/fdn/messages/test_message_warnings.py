@@ -10,6 +10,7 @@ import pytest
 
 import fdn
 import fdn.sync
+from fdn.scopes.scope_blocks import warning_logs
 from fdn.testing import Cluster, virtual
 
 STRICT = pytest.mark.parametrize("strict", [False, True])
@@ -124,6 +125,7 @@ async def test_a_block_whose_steps_run_in_copies_of_the_context(caplog):
         thread.start()
         thread.join(10)
 
+    warning_logs.clear()  # of the nodes that other tests have killed
     async with Cluster(1):
         interleave(lambda generator: next(generator, None))
         with reported(caplog, "block_loses_context"):

@@ -127,4 +127,5 @@ def test_expired_and_denied_messages_reach_no_handler(has_receipt, deadline_at, 
     assert DeliveryIntake._take(intake, mock.Mock(deadline_at=deadline_at)).name == outcome
     assert intake.expired == expired
     assert receipt.handled.call_count == expired * has_receipt
-    assert intake._events.mock_calls == intake._dispatcher.mock_calls == []
+    assert intake._events.recorder.drops.report.call_count == expired
+    assert intake._events.take.mock_calls == intake._dispatcher.mock_calls == []
