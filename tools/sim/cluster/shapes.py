@@ -24,8 +24,11 @@ _STATE_NODES: Final = {1: 2, 2: 1.5, 3: 13, 4: 1.5, 5: 1.5, 6: 0.2, 7: 0.3}  # w
 _PROMOTION_S: Final = 10.0  # after which a new node votes
 _GOODBYE_S: Final = 1.0  # in which a goodbye arrives, or is lost
 _RETIRE_S: Final = 15.0
-_LATE_S: Final = 0.3  # twice this delay fits into the timeout of the shortest lease's renewal
-_MUTE_S_MIN: Final = 2.5  # outlasts the shortest lease
+_HOLDER_WAIT_S: Final = 1.0
+_USUAL_TTL_S: Final = 2.0
+# Shares of a lease's `ttl`. Their sum stays below the timeout of a renewal, which is a third.
+_DEAF_SHARE: Final = 0.24
+_STALE_SHARE: Final = 0.08
 _SLOW_TIMERS: Final[Mapping[str, Any]] = {"heartbeat_interval_s": 0.25, "election_timeout_s": 0.75}
 
 
@@ -295,19 +298,25 @@ class ShapeNemesis(Nemesis):
     async def late_answers(self, blow: Blow) -> None:
         """Hold back the answers to a process, make it mute, and then let the answers arrive. They are stale by then."""
         cluster = self.cluster
-        holders = [it.host for it in cluster.world.holders if it.is_alive]
-        one = self._choose(blow, holders or self._hosts())
+        if not cluster.world.holders:
+            await blow.wait(_HOLDER_WAIT_S)
+        if self._is_recent("late_answers", 0):  # its end would heal this fault's links
+            raise Skipped
+        ttls_s = {holder.host: ttl_s for holder, ttl_s in cluster.world.holders if holder.is_alive}
+        # A deaf node still sends its renewals. A deaf client waits for its last answer, so it seldom gets a stale one.
+        one = self._choose(blow, [it for it in self._nodes() if it in ttls_s] or [*ttls_s] or self._hosts())
+        ttl_s = ttls_s.get(one, _USUAL_TTL_S)
         others = [it for it in self._hosts() if it != one]
         self._note(blow, one, peers=others)
         self._on_links(blow, lambda mine, other: cluster.cut(other, mine, one_way=True), [one], others)
-        await blow.wait(_LATE_S)
+        await blow.wait(_DEAF_SHARE * ttl_s)
         for other in others:
             cluster.cut(one, other)
-        await blow.wait(_LATE_S)
+        await blow.wait(_STALE_SHARE * ttl_s)
         for other in others:
             cluster.network.heal(one, other)  # no frame passes before the next line
             cluster.cut(one, other, one_way=True)
-        await blow.wait(max(_MUTE_S_MIN, blow.plan.for_s))
+        await blow.wait(ttl_s)
 
     async def _has_consensus(self, name: str) -> bool:
         has_consensus = await super()._has_consensus(name)

@@ -121,7 +121,7 @@ class World:
         is_faultless: True in a seed that has no fault at any time.
         is_plain: True if the workloads must draw only short handlers, undos that succeed, and few uses of clients.
         muted_at: The machines whose messages reach no other node now, each with the beginning of that state.
-        holders: The processes that hold a lease now. A fault may aim at them.
+        holders: The processes that hold a lease now, each with its `ttl`. A fault may aim at them.
         is_busy: True until the faults heal.
         history: A record for `tools.sim.linearizability`.
         wall: Returns the true wall clock, in seconds since 1970.
@@ -146,7 +146,7 @@ class World:
         self.is_faultless = False
         self.is_plain = False
         self.muted_at: dict[str, float] = {}
-        self.holders: list[Process] = []
+        self.holders: list[tuple[Process, float]] = []
         self.is_busy = True
         self.history = History(self)
         self.acknowledged = 0

@@ -159,7 +159,7 @@ class Leases(Workload):
         self.world.note(f"granted {tenure}")
         self.check_grant(tenure)
         self.granted.append(tenure)
-        self.world.holders.append(tenure.process)
+        self.world.holders.append((tenure.process, self.ttl_s))
         self._watch(tenure)
 
     def _watch(self, tenure: Tenure) -> None:
@@ -175,7 +175,7 @@ class Leases(Workload):
             else:
                 asyncio.get_running_loop().call_later(_WATCH_S, self._watch, tenure)
                 return
-        world.holders.remove(process)
+        world.holders.remove((process, self.ttl_s))
 
     def check_grant(self, tenure: Tenure) -> None:
         """Compare a new holder with the present and the earlier holders."""

@@ -52,6 +52,7 @@ class Calls(Workload):
     """A request is its number in the ledger. Every node serves, with few slots in some seeds."""
 
     NAME = "calls"
+    PROBLEMS = ("code_warning:delivery_ends_early",)  # for a cast with `delivery=` to a client
     RARE = (
         "calls: a retry ran a call twice",
         "calls: a call without an answer ran",
