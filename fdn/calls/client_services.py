@@ -331,13 +331,20 @@ class ClientServices:
         meta = {int(MetaKey.ORIGIN): job.origin.peer}
         if (scope := current_scope()) is not None and scope.trace_id:
             meta[int(MetaKey.PARENT_SPAN)] = scope.parent_id
+        is_call = isinstance(job, CallJob) and job.sender is not None
         while True:
-            provider = await self._pick(served, envelope.to)
+            try:
+                provider = await self._pick(served, envelope.to)
+            except NotFound as gone:
+                if is_call:
+                    raise
+                self._dispatcher.recorder.drops.report("cast", envelope.to, gone.message)
+                return None
             provider.running += 1
             try:
                 if not await self._takes_it(served, provider):
                     continue
-                if isinstance(job, CallJob) and job.sender is not None:
+                if is_call:
                     answer = await self._pass_on(provider, job, meta)
                     provider.liveness.heard_at = self._loop.time()
                     return answer

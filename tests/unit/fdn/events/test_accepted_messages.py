@@ -169,6 +169,24 @@ async def test_a_stop_logs_each_unfinished_message(verb, stopped, caplog):
 
 
 @virtual
+async def test_casts_that_wait_for_a_departing_client_count_as_dropped(caplog):
+    async def work(seconds):
+        await asyncio.sleep(seconds)
+
+    async with Cluster(1) as cluster, cluster.client() as client:
+        service = await client.serve("work", work, concurrency=1)
+        call = asyncio.ensure_future(cluster[0].call("work", 4))
+        await asyncio.sleep(1)
+        await cluster[0].cast("work", 0)
+        await asyncio.sleep(1)
+        await service.withdraw()
+        await asyncio.gather(call, return_exceptions=True)
+        await asyncio.sleep(1)
+        assert (await cluster[0].stats()).dispatch.dropped == dropped(caplog, "work") == 1
+        assert "Traceback" not in caplog.text
+
+
+@virtual
 async def test_a_client_logs_the_casts_that_its_handler_does_not_finish(caplog):
     async def work(seconds):
         await asyncio.sleep(1 / seconds)
