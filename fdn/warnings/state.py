@@ -1,10 +1,12 @@
 """The warnings about streams and shared state."""
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from fdn.errors import Conflict
 from fdn.warnings.kinds import WarningKind
-from fdn.warnings.log import WarningLog
+
+if TYPE_CHECKING:
+    from fdn.warnings.log import WarningLog
 
 __all__ = (
     "DEAD_LETTER_WITHOUT_PAYLOAD",
@@ -86,7 +88,7 @@ OUTBOX_NAME_SHARED: Final = WarningKind(
 )
 
 
-def report_reused_id(warnings: WarningLog, subject: str) -> None:
+def report_reused_id(warnings: "WarningLog", subject: str) -> None:
     """Report `EVENT_ID_REUSED` on a node or client. `strict` raises `Conflict`, since the event has had no effect."""
     detail = "the stream drops the event as a duplicate, because another subject has used its id"
     warnings.warn_or_refuse(EVENT_ID_REUSED, f"publish to {subject}", detail, Conflict)
