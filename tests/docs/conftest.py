@@ -37,6 +37,7 @@ class Stage:
             "PYTHONPATH": str(folder) if installed else f"{ROOT}:{folder}",
             "PYTHONUNBUFFERED": "1",
             "PYTEST_PLUGINS": "fdn.testing.plugin",  # as it is where fdn is installed
+            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",  # a reader lacks the suite's plugins, which are slow to import
             "XDG_CONFIG_HOME": str(folder / "config"),
         }
         self._strictness = Strictness(folder)

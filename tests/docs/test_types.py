@@ -34,23 +34,26 @@ WITH_PROGRAMS = [document for document in DOCUMENTS if "spec" not in document.pa
 
 @pytest.fixture(scope="module")
 def complaints(tmp_path_factory: pytest.TempPathFactory, mypy_options) -> list[str]:
-    """All lines that mypy prints. Documents without a file name in common are looked at together: to start it anew for
-    each would be most of the work.
-    """
+    """All lines that mypy prints. Each document is a package, so that one run can check their equal file names."""
     pytest.importorskip("mypy")
-    together: list[Programs] = []
+    files: Programs = {}
     for document in WITH_PROGRAMS:
-        mine = programs(document)
-        others = next((others for others in together if not others.keys() & mine.keys()), None)
-        if others is None:
-            together.append(mine)
-        else:
-            others.update(mine)
-    return [line for each in together for line in _mypy(each, tmp_path_factory.mktemp("programs"), mypy_options)]
+        package, mine = package_of(document), programs(document)
+        modules = "|".join(name.removesuffix(".py") for name in mine)
+        files[f"{package}/__init__.py"] = ""
+        for name, text in mine.items():
+            text = re.sub(rf"(?m)^( *)from ({modules}) import", r"\1from .\2 import", text)
+            files[f"{package}/{name}"] = re.sub(rf"(?m)^( *)import ({modules})\b", r"\1from . import \2", text)
+    return _mypy(files, tmp_path_factory.mktemp("programs"), mypy_options)
+
+
+def package_of(document: Path) -> str:
+    return re.sub(r"\W", "_", name_of(document))
 
 
 def _mypy(files: Programs, folder: Path, options: list[str]) -> list[str]:
     for name, text in files.items():
+        (folder / name).parent.mkdir(exist_ok=True)
         (folder / name).write_text(text, encoding="utf-8")
     mypy = [sys.executable, "-m", "mypy", *options]
     done = subprocess.run(
@@ -68,8 +71,7 @@ def _mypy(files: Programs, folder: Path, options: list[str]) -> list[str]:
 
 @pytest.mark.parametrize("document", WITH_PROGRAMS, ids=name_of)
 def test_programs_are_well_typed(document: Path, complaints: list[str]):
-    texts = programs(document)
-    assert not [line for line in complaints if line.partition(":")[0] in texts]
+    assert not [line for line in complaints if line.partition("/")[0] == package_of(document)]
 
 
 def test_mypy_reports_twenty_misuses_and_finds_no_any_in_a_correct_program(tmp_path, mypy_options):
@@ -84,5 +86,5 @@ def test_mypy_reports_twenty_misuses_and_finds_no_any_in_a_correct_program(tmp_p
 
 
 def test_nothing_else_is_complained_of(complaints: list[str]):
-    known = {name for document in WITH_PROGRAMS for name in programs(document)}
-    assert not [line for line in complaints if line.partition(":")[0] not in known]
+    known = {*map(package_of, WITH_PROGRAMS)}
+    assert not [line for line in complaints if line.partition("/")[0] not in known]

@@ -4,6 +4,7 @@
 Only that command runs the README's example, from the wheel and from the checkout's git URL.
 """
 
+import importlib.util
 import json
 import os
 import re
@@ -67,7 +68,10 @@ class Environment:
         )
 
     def pip(self, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
-        return self.run(sys.executable, "-m", "pip", "--python", self.bin / "python", *arguments)
+        """Run this interpreter's pip as `pip --python` does, but without its first process."""
+        return self.run(
+            "python", Path(importlib.util.find_spec("pip").origin).with_name("__pip-runner__.py"), *arguments
+        )
 
 
 @pytest.fixture(scope="module")
@@ -144,7 +148,8 @@ def test_command_works_when_installed(installed: Environment):
     assert installed.run("fdn", "--help").returncode == 0
     done = installed.run("fdn", "version", "--json")
     assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout)["fdn"] in str(installed.pip("show", "fdn-cluster").stdout)
+    code = "from importlib.metadata import version; print(version('fdn-cluster'))"
+    assert installed.run("python", "-c", code).stdout.strip() == json.loads(done.stdout)["fdn"]
 
 
 def test_pytest_finds_the_plugin_when_installed(installed: Environment):

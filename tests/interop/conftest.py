@@ -1,6 +1,8 @@
 """Programs in other languages beside a cluster of real nodes that the tests of a file share."""
 
 import contextlib
+import fcntl
+import json
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
@@ -16,16 +18,23 @@ StartPeer = Callable[..., Peer]
 
 
 @pytest.fixture(scope="session")
-def prepared(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Sequence[str | Path]]:
-    """How to start the program of a language; skips the test when it cannot run here."""
-    commands: dict[str, Sequence[str | Path]] = {}
+def prepared(
+    tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config
+) -> Callable[[str], Sequence[str | Path]]:
+    """How to start the program of a language; skips the test when it cannot run here. All workers share one build."""
+    own = tmp_path_factory.getbasetemp()
+    builds = (own.parent if hasattr(pytestconfig, "workerinput") else own) / "peers"
 
     def prepare(language: str) -> Sequence[str | Path]:
         if why_not(language):
             pytest.skip(why_not(language))
-        if language not in commands:
-            commands[language] = LANGUAGES[language].prepare(tmp_path_factory.mktemp(language))
-        return commands[language]
+        (folder := builds / language).mkdir(parents=True, exist_ok=True)
+        command = folder / "command.json"
+        with (folder / "lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if not command.exists():
+                command.write_text(json.dumps([*map(str, LANGUAGES[language].prepare(folder))]))
+        return json.loads(command.read_text())
 
     return prepare
 

@@ -62,7 +62,9 @@ def _c(folder: Path) -> Sequence[str | Path]:
 
 def _java(folder: Path) -> Sequence[str | Path]:
     sources = sorted((HERE / "java").glob("*.java"))
-    _build("javac", "-Xlint:all", "-Werror", "-cp", components.JEROMQ, "-d", folder, *sources)
+    _build(
+        "javac", "-J-XX:TieredStopAtLevel=1", "-Xlint:all", "-Werror", "-cp", components.JEROMQ, "-d", folder, *sources
+    )
     return ("java", "-XX:TieredStopAtLevel=1", "-cp", f"{folder}:{components.JEROMQ}", "Peer", "why_not")
 
 

@@ -33,7 +33,7 @@ def assert_passes(*script):
 
 
 def test_stored_data_opens_whole(tmp_path):
-    copy = shutil.copytree(HERE, tmp_path / "released")
+    copy = shutil.copytree(HERE, tmp_path / "released", ignore=shutil.ignore_patterns("[0-9a-f]" * 8, "__pycache__"))
     subprocess.run(["tar", "-xf", "stored.tar.xz"], cwd=copy, check=True, timeout=60)
     assert_passes(copy / "open_stored.py")
 

@@ -113,8 +113,9 @@ def interfaces():
 
 
 @pytest.fixture(scope="module")
-def shop():
-    with ProcessCluster(faults=True) as cluster:
+def shop(pytestconfig):
+    """Only a long test cuts a link, so only then does the nodes' traffic pass through the proxy."""
+    with ProcessCluster(faults=pytestconfig.getoption("--long")) as cluster:
         (cluster.folder / "fdn.toml").write_text(SETTINGS)
         (cluster.folder / "tokens").write_text("".join(f"{role} {role} {token}\n" for role, token in TOKENS.items()))
         cluster.start(2, app="tools.docs.shop_app:whole")
