@@ -161,7 +161,7 @@ class Model:
                     yield schedule.due_at, (3, 0), self._fire, (title, id, schedule)
 
     def _fire(self, title: str, id: str, schedule: _Schedule) -> None:
-        """Submit one task for all due runs. A task that is ready, and has never begun, stands for them."""
+        """Submit one task for all due runs. A task that was ready then, and can still begin, stands for them."""
         last_runs = self.names[title].last_runs
         last = last_runs.get(id)
         if last is None or last.state in ENDED:
@@ -171,8 +171,13 @@ class Model:
             named_at = schedule.due_at if self.now < schedule.due_at + life_s else latest_at
             stored = self.submit(title, f"{id}@{int(named_at)}", schedule.call, scheduled_at=latest_at)
             task = last_runs[id] = self.names[title].tasks[stored]
-            task.was_held_up = schedule.is_held_up
-        elif last.state != "waiting" or last.has_begun or last.expires_at <= self.now:
+            task.was_held_up = schedule.is_held_up or schedule.due_at < self.now
+        elif (
+            last.state != "waiting"
+            or last.has_begun
+            or last.entered_at > schedule.due_at
+            or last.expires_at <= self.now
+        ):
             schedule.is_held_up = True
             return
         schedule.is_held_up = False
