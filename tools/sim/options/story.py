@@ -15,11 +15,11 @@ from tools.sim.options.worlds import World
 
 __all__ = ("Story",)
 
-_STEPS: Final = 20
+_STEPS: Final = 24
+_BLACKOUT_STEP: Final = 21  # late, when schedules and waiting tasks have gathered
 _SETTLE_S: Final = 0.003
 _PHASE_S: Final = 0.0371  # each step begins this much later in its tick, so that its timers meet no other step's
 _LARGE_VERSION: Final = 3
-_BLACKOUT_EVERY: Final = 5
 _GROUP_SIZES: Final = (3, 3, 12)  # the ids of the largest group sort differently as texts
 _Step = Callable[[str], Awaitable[None]]  # takes a task's name
 
@@ -39,8 +39,6 @@ class Story:
         self._tasks = world.tasks
         share = rng.choice((0.15, 0.3, 0.5))
         self._features = [it for it in FEATURES if it != "blackout" and rng.random() < share]
-        if seed % _BLACKOUT_EVERY == 1:  # no draw, so that the seeds of the tests keep their stories
-            self._features.append("blackout")
         self._names = ["a", "b"] if "shared" in self._features else ["a"]
         self._kind = rng.choice(KINDS)
         self._options = {name: draw_options(rng, self._features) for name in self._names}
@@ -67,13 +65,14 @@ class Story:
         await self._start_worker()
         tick = 0
         for step in range(1, _STEPS + 1):
-            await self._compare(is_whole=step % 6 == 0)
+            await self._compare(is_whole=step % 6 == 0 or step == _BLACKOUT_STEP)
             tick += self._rng.choice((0, 0, 0, 1, 1, 3))
             while (wait_s := began_at + tick * TICK_S + step * _PHASE_S - self._world.wall()) < 0:
                 tick += 1
             await asyncio.sleep(wait_s - _SETTLE_S)
             await self._compare(is_whole=False)
-            await self._draw_step()(self._rng.choice(self._names))
+            act = self._blackout if step == _BLACKOUT_STEP else self._draw_step()
+            await act(self._rng.choice(self._names))
         await self._compare(is_whole=True)
 
     async def _compare(self, *, is_whole: bool) -> None:

@@ -31,7 +31,7 @@ NOON = datetime.datetime(2030, 1, 31, 12, tzinfo=datetime.UTC)
 
 
 @pytest.mark.long(keep_one_in=8)
-@pytest.mark.parametrize("seed", [*range(1, 16), 256, 276, 912, 873005, 901359, 970254, 974983])
+@pytest.mark.parametrize("seed", [*range(1, 16), 34, 912, 873005, 901359, 970254, 974983])
 def test_the_product_does_what_the_model_says(seed):
     assert play_seed(seed).difference == ""
 
