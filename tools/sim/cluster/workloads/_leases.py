@@ -159,8 +159,9 @@ class Leases(Workload):
         self.world.note(f"granted {tenure}")
         self.check_grant(tenure)
         self.granted.append(tenure)
-        self.world.holders.append((tenure.process, self.ttl_s))
-        self._watch(tenure)
+        if not self.world.is_plain:  # further timers would change the order of simultaneous ones
+            self.world.holders.append((tenure.process, self.ttl_s))
+            self._watch(tenure)
 
     def _watch(self, tenure: Tenure) -> None:
         """Compare the state of a hold with the faults, again and again until its end."""
