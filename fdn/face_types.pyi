@@ -2245,6 +2245,6 @@ class BlockingTaskGroup(Generic[_R__]):
     def results(self, timeout: Duration | None = ...) -> list[_R__]:
         """Wait until all tasks have ended, and return their results in the order of submission."""
     def cancel(self) -> int:
-        """Cancel the unfinished tasks, and return their number."""
+        """Cancel the unfinished tasks, and return their number. A task with another submitter's merge goes on."""
     def retry(self) -> int:
         """Run the failed tasks again, and return their number."""

@@ -336,7 +336,7 @@ PARTS: Final = [
                 "part.": "TasksPart",
                 "decisions.misfits.": "parking",
                 "face.": "call_types decorator.declare_with decorator.options_of signature.TaskSignature",
-                "face.definition.": "TaskDefinition define_task definition_of valid_task_name",
+                "face.definition.": "TaskDefinition define_task definition_of is_limited_task valid_task_name",
                 "face.submission.": "new_task new_task_id read_call valid_task_id",
                 "worker.": "execution held_runs runner running",
             }.items()

@@ -41,6 +41,7 @@ def connected(invocation: Invocation, *, reconnect: bool = False) -> Iterator["C
     from fdn.sync import Client
 
     settings = invocation.load().settings
+    strictness = {name: value for name in ("strict", "warnings_off") if (value := getattr(settings, name))}
     targets = settings.join or (default_target(),)
     give_up_at = time.monotonic() + invocation.timeout_s
     failures: list[Error] = []
@@ -55,8 +56,7 @@ def connected(invocation: Invocation, *, reconnect: bool = False) -> Iterator["C
             timeout=max(share_s, 0.01),
             reconnect=reconnect,
             key_file=settings.key_file,
-            strict=settings.strict,
-            warnings_off=settings.warnings_off,
+            **strictness,
         )
         try:
             client.connect()

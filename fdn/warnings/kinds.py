@@ -39,7 +39,7 @@ def kinds_of(area: str) -> list[WarningKind]:
     return sorted(kind for kind in declared if isinstance(kind, WarningKind))
 
 
-def checked_ids(given: str | Iterable[str]) -> tuple[str, ...]:
+def checked_ids(given: object) -> tuple[str, ...]:
     """Return the entries of `warnings_off` in the spelling of the ids. A text holds ids between commas.
 
     Raises:

@@ -33,9 +33,7 @@ from fdn.services.actors.messages import (
     pack,
 )
 from fdn.services.actors.replies import KeptReplies
-from fdn.warnings.work import (
-    ALARM_REPLACED,
-)
+from fdn.warnings.work import ALARM_REPLACED
 
 if TYPE_CHECKING:
     from fdn.services.actors.host import ActorHost

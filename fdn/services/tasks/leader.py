@@ -30,10 +30,7 @@ from fdn.services.tasks.values import too_large
 from fdn.services.tasks.worker.deadlocks import trace_waits
 from fdn.warnings import WarningKind
 from fdn.warnings.log import WarningLog
-from fdn.warnings.work import (
-    EXPIRED_TASK_RETRIED,
-    SIGNAL_ID_REUSED,
-)
+from fdn.warnings.work import EXPIRED_TASK_RETRIED, SIGNAL_ID_REUSED
 
 if TYPE_CHECKING:
     from fdn.services.partitions.tenant import Table

@@ -12,9 +12,7 @@ import msgspec
 
 from fdn.errors import Conflict, DeadlineExceeded, Error, NoQuorum
 from fdn.warnings.log import WarningLog
-from fdn.warnings.work import (
-    DUE_RUN_DROPPED,
-)
+from fdn.warnings.work import DUE_RUN_DROPPED
 
 if TYPE_CHECKING:
     from fdn.coordination.key_value.kv import Guarding, Kv

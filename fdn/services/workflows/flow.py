@@ -76,7 +76,7 @@ class Flow:
         workflow: TaskDefinition,
         workers: StepWorkers | None,
         supply: Callable[[type], object],
-        is_constrained: bool,
+        is_constrained: bool = True,
     ) -> None:
         self.id, self.name = replay.id, replay.name
         self._replay, self._workflow, self._workers, self._supply = replay, workflow, workers, supply

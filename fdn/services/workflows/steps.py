@@ -17,9 +17,7 @@ from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition, define_task, is_limited_task
 from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.worker.execution import limits_of
-from fdn.warnings.work import (
-    STEP_IGNORES_LIMITS,
-)
+from fdn.warnings.work import STEP_IGNORES_LIMITS
 
 if TYPE_CHECKING:
     from fdn.services.tasks.worker.runner import RunnerHost

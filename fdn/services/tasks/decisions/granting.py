@@ -17,12 +17,7 @@ from fdn.services.tasks.records import QueuePolicy, TaskRecord
 from fdn.services.tasks.requests import ENDED, STATES
 from fdn.services.tasks.schedules import first_due
 from fdn.services.tasks.settings import TaskSettings
-from fdn.warnings.work import (
-    DUE_RUN_DROPPED,
-    SCHEDULE_STOPPED,
-    UNIQUE_KEY_CHANGED,
-    WORKFLOW_CONCURRENCY,
-)
+from fdn.warnings.work import DUE_RUN_DROPPED, SCHEDULE_STOPPED, UNIQUE_KEY_CHANGED, WORKFLOW_CONCURRENCY
 
 __all__ = ("STEP_MAX", "Granter", "Puller")
 

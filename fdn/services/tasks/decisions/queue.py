@@ -30,9 +30,7 @@ from fdn.services.tasks.schedules import AHEAD_S
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.values import outline_of
 from fdn.warnings import WarningKind
-from fdn.warnings.work import (
-    TASK_ID_REUSED,
-)
+from fdn.warnings.work import TASK_ID_REUSED
 
 __all__ = ("TaskQueue",)
 

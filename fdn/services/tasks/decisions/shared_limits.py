@@ -18,9 +18,7 @@ from fdn.services.tasks.decisions.rows import PendingRows
 from fdn.services.tasks.messages import AskCredits, GiveCredits, ToTaskLeader
 from fdn.services.tasks.records import QueuePolicy, ShareRow, end_of
 from fdn.warnings import WarningKind
-from fdn.warnings.work import (
-    SHARED_LIMIT_DIFFERS,
-)
+from fdn.warnings.work import SHARED_LIMIT_DIFFERS
 
 __all__ = ("SharedLimits", "settle_share", "take_credits")
 

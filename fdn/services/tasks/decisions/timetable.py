@@ -15,9 +15,7 @@ from fdn.services.tasks.records import QueuePolicy, TaskRecord, stamp_of
 from fdn.services.tasks.requests import ENDED, NewSchedule, NewTask
 from fdn.services.tasks.schedules import AHEAD_S, bounded_due, first_due, last_due, next_due, run_id
 from fdn.services.tasks.settings import TaskSettings
-from fdn.warnings.work import (
-    DUE_RUN_DROPPED,
-)
+from fdn.warnings.work import DUE_RUN_DROPPED
 
 __all__ = ("StoredSchedule", "Timetable", "timing_of")
 

@@ -37,9 +37,7 @@ from fdn.services.tasks.requests import (
 )
 from fdn.services.tasks.values import pack_value
 from fdn.values.durations import Duration, to_seconds
-from fdn.warnings.work import (
-    SIGNAL_ID_REUSED,
-)
+from fdn.warnings.work import SIGNAL_ID_REUSED
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
