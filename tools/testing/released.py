@@ -16,12 +16,24 @@ __all__ = ("run",)
 
 _DIFFERENCES: Final = "tests/released/differences.py"
 _PLUGIN: Final = "expected_differences"
-# These tests judge the release's repository: its tools, layout, prose and generated pages.
-_OF_THE_REPOSITORY: Final = ("tests/docs/", "tests/house/", "tests/released/", "tests/unit/tools/")
+# These tests judge the release's repository: its tools, prose and generated pages, and the homes of its modules.
+_OF_THE_REPOSITORY: Final = (
+    "tests/docs/",
+    "tests/house/",
+    "tests/released/",
+    "tests/unit/tools/",
+    "tests/integration/parts/test_notes.py",
+    "tests/unit/fdn/test_init.py",
+)
 _SNIPPETS: Final = tuple(
     f"tests/docs/test_{name}.py" for name in ("first_service", "readme", "runbooks", "snippets", "tutorial")
 )
-_INSTALLED: Final = (Path(".venv"), NODE_FOLDER / "node_modules", TYPESCRIPT_FOLDER / "node_modules")
+_INSTALLED: Final = (
+    Path(".venv"),
+    Path(".mypy_cache"),
+    NODE_FOLDER / "node_modules",
+    TYPESCRIPT_FOLDER / "node_modules",
+)
 
 
 def run(root: Path, commit: str, pytest: Sequence[str]) -> int:
@@ -35,7 +47,8 @@ def run(root: Path, commit: str, pytest: Sequence[str]) -> int:
         print(f"{_DIFFERENCES} lists the tests that must fail, because they hold a wrong result", flush=True)
         _put_in_product(root, tree)
         others = {file.relative_to(tree).as_posix() for file in tree.glob("tests/**/test_*.py")} - set(files)
-        command = [*pytest, "-p", _PLUGIN, *(f"--ignore={file}" for file in sorted(others))]
+        release = subprocess.check_output(["git", "rev-parse", f"{commit}^{{commit}}"], cwd=root, text=True).strip()
+        command = [*pytest, "-p", _PLUGIN, f"--release={release}", *(f"--ignore={file}" for file in sorted(others))]
         with subprocess.Popen(command, cwd=tree, env=os.environ | {"PYTHONPATH": str(tree)}) as process:
             try:
                 return process.wait()

@@ -53,12 +53,15 @@ def test_only_public_tests_judge_todays_product(
 ):
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     plugin = "tests/released/differences.py"
-    differences = (pytestconfig.rootpath / plugin).read_text() + f"DIFFERENCES = {{'wrong': {listed}}}\n"
+    differences = (pytestconfig.rootpath / plugin).read_text()
     for name, text in (FILES | {plugin: differences}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     for command in ("init", "add .", "-c user.name=test -c user.email=test@example.com commit -m release"):
         subprocess.run(["git", *command.split()], cwd=tmp_path, check=True, capture_output=True)
+    commit = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=tmp_path, text=True)[:8]
+    by_release = {commit: {"wrong": listed}, "other": {"wrong": ["test_a.py::test_documented_class"]}}
+    (tmp_path / plugin).write_text(f"{differences}DIFFERENCES = {by_release}\n")
     (tmp_path / "fdn/__init__.py").write_text(product)
     (tmp_path / "fdn/inner.py").write_text("Node = 1\n")
     assert released.run(tmp_path, "HEAD", [sys.executable, "-m", "pytest", "-q"]) == status
