@@ -24,5 +24,7 @@ NIL = msgspec.Raw(b"\xc0")
     ],
 )
 def test_a_message_has_the_specified_form_and_may_grow(message, wire):
-    assert msgspec.msgpack.encode(message) == msgspec.msgpack.encode(wire)
+    # A struct of 16 fields has a wide map header, also if it omits most fields. MessagePack allows both headers.
+    compact = msgspec.msgpack.encode(msgspec.msgpack.decode(msgspec.msgpack.encode(message)))
+    assert compact == msgspec.msgpack.encode(wire)
     assert msgspec.msgpack.decode(msgspec.msgpack.encode([*wire, "new"]), type=messages.StreamMessage) == message
