@@ -36,8 +36,10 @@ def measure(root: Path, command: Sequence[str]) -> int:
         status = subprocess.call(command, cwd=root, env=os.environ | {"COVERAGE_PROCESS_START": str(settings)})
         # A module that no test imports counts too.
         modules = [str(file.relative_to(root)) for package in _PACKAGES for file in (root / package).rglob("*.py")]
-        for step in (["combine"], ["json", "--ignore-errors", "-o", _REPORT, *modules]):
-            subprocess.run([command[0], "-m", "coverage", *step, "-q", f"--rcfile={settings}"], cwd=root, check=True)
+        for step, *arguments in (["combine"], ["json", "--ignore-errors", "-o", _REPORT, *modules]):
+            subprocess.run(
+                [command[0], "-m", "coverage", step, "-q", f"--rcfile={settings}", *arguments], cwd=root, check=True
+            )
     print(f"\n{'package':<28}{'lines':>8}{'covered':>9}")
     for package, (covered, lines) in by_package(json.loads((root / _REPORT).read_bytes())["files"]).items():
         below = f"  below {_TARGET:.0%}" if covered < _TARGET * lines else ""

@@ -18,10 +18,17 @@ RECORDED = [
 
 
 def test_no_work_grows_with_idle_things_or_since_its_record():
+    check_work("task-names", ["idle", "operation"], 10)
+
+
+def test_an_events_work_grows_neither_with_idle_groups_nor_since_its_record():
+    check_work("groups", ["operation"], 8)
+
+
+def check_work(dimension, phases, size):
     # A new process, because other tests import libraries, such as OpenTelemetry, that give a node more work.
     with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as fresh:
-        rows = fresh.submit(compare, "task-names", ["idle", "operation"], 10).result()
-        rows += fresh.submit(compare, "groups", ["operation"], 8).result()
+        rows = fresh.submit(compare, dimension, phases, size).result()
     mark_regressions(rows, RECORDED if sys.version_info < (3, 12) else [])
     assert [row for row in rows if row["verdict"] or row["at_n"] < 1000] == []
 
