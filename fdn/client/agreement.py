@@ -294,6 +294,7 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         retries = subscription_retries(retries, handler)
         convert = None if payload is None else converter(payload)
         inbox = await resolved(self._do(self._verbs.subscribe(pattern, queue, timeout)))
+        inbox.has_handler = handler is not None
         return self._SUBSCRIPTION(self, inbox, handler, retries, convert)
 
     async def ping(self, channel: str = "data", timeout: Duration | None = None) -> float:

@@ -194,6 +194,7 @@ class Core(Owner):
             pending.fail(error)
         self._calls.clear()
         for inbox in self._inboxes.values():
+            self._drops.report("event", inbox.pattern, _CLOSED, inbox.count_unhandled())
             inbox.close()
         self._inboxes.clear()
         self._end_jobs()

@@ -102,6 +102,7 @@ class Inbox:
         unaware: Names of the members that had not confirmed by then.
         error: Why it ended, once it has.
         signal: Fires when any of these changes, and for each event.
+        has_handler: Whether a handler reads the events. A program that iterates decides itself when to stop.
         unreported: Number of the at-least-once event that the reader has taken and not reported, or 0.
     """
 
@@ -114,6 +115,7 @@ class Inbox:
         self.unaware: tuple[str, ...] = ()
         self.error: Error | None = None
         self.closed = False
+        self.has_handler = False
         self.unreported = 0
         self.signal = Signal()
         self._waiting: collections.deque[ClientEvent] = collections.deque()
@@ -122,6 +124,10 @@ class Inbox:
     def __len__(self) -> int:
         """Events to read."""
         return len(self._waiting)
+
+    def count_unhandled(self) -> int:
+        """Count the events that wait for a handler. The node gives a numbered event back to its group."""
+        return sum(not event._number for event in self._waiting) if self.has_handler else 0
 
     def on_confirmed(self, unaware: Any) -> None:
         """The node has answered."""
