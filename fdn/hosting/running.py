@@ -13,6 +13,7 @@ A signal before the node has started gives up the start, and exits with 130.
 import asyncio
 import contextlib
 import dataclasses
+import errno
 import logging
 import os
 import signal
@@ -68,6 +69,7 @@ def run_node(
     """
     restarter = RESTARTERS[node] = restarter or ProcessRestarter(may_exec=False)
     status = run_loop(_Process(node, on_ready, on_hangup, say).run())
+    _leave_closed_terminal()
     if not restarter.is_wanted:
         return status
     try:
@@ -239,6 +241,21 @@ class _Process:
             )
         for part, counters in stats.items():
             _log.info("state: counters of %s", part, extra=counters)
+
+
+def _leave_closed_terminal() -> None:
+    """Discard the buffered output for a closed terminal. Python would fail to flush it, and exit with status 120."""
+    for stream in (sys.__stdout__, sys.__stderr__):
+        if stream is None:
+            continue
+        try:
+            stream.flush()
+        except ValueError:  # the program has closed or detached the stream
+            pass
+        except OSError as error:  # Python reports each other failure at the exit
+            if error.errno == errno.EIO:
+                with open(os.devnull, "wb") as null:
+                    os.dup2(null.fileno(), stream.fileno())
 
 
 def _is_terminal_there() -> bool:

@@ -179,6 +179,7 @@ def test_an_app_ends_with_its_terminal_unless_nohup_is_asked_for(nohup: bool) ->
         stdin=terminal,
         stdout=subprocess.PIPE,
         stderr=terminal,
+        env=os.environ | {"PYTHONUNBUFFERED": ""},  # as in a user's shell
         start_new_session=True,
         preexec_fn=settle,  # no thread holds a lock here that it would need
     )
