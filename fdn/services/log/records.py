@@ -113,7 +113,7 @@ class StreamPolicy(msgspec.Struct, frozen=True):
 
 
 class AppDeclaration(msgspec.Struct, frozen=True):
-    """What one app has declared of a stream. `options` holds the name and the value of each stated option."""
+    """One app's declaration of a stream. `options` holds the name and the value of each stated option."""
 
     app: str
     subjects: tuple[str, ...] = ()
