@@ -61,6 +61,7 @@ __all__ = (
     "WorkerDied",
     "WorkerTimeout",
     "from_wire",
+    "is_outage",
     "may_have_run",
     "raised_by_handler",
     "retry_needs_s",
@@ -294,6 +295,11 @@ _BY_WIRE_CODE: Final[Mapping[str, type[Error]]] = {
         WorkerTimeout,
     )
 }
+
+
+def is_outage(error: BaseException | None) -> bool:
+    """Return whether an error means "try again": the same request may succeed later, but it may also have run."""
+    return isinstance(error, Error) and (error.transient or isinstance(error, DeadlineExceeded))
 
 
 def may_have_run(error: E) -> E:

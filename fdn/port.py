@@ -1,7 +1,7 @@
 """Typed system requests, and the port that sends them. A handle that is written over a port works on all four faces.
 
 ```python
-@request("fdn.notes.get", Permission("read", "notes/{name}"))
+@request("fdn.notes.get", Permission("read", "notes/{name}"), "read")
 class GetNote(Request[str]):
     name: str
 
@@ -9,24 +9,35 @@ class GetNote(Request[str]):
 text = await port.ask(GetNote("todo"))
 ```
 
-On the wire, a request is its name and a map of its fields. This module is not public API.
+On the wire, a request is its name and a map of its fields. Its declaration says how it may be repeated:
+
+    read           It changes nothing.
+    idempotent     A second copy changes nothing more, and gets an equally good answer.
+    deduplicated   It carries an id, by which the receiver recognises a copy.
+    never          A second copy could act twice, or undo another caller's later change.
+
+A handle has no retry loop. It uses `Port.ask`, `Port.watch`, or `fdn.repetition.repeat` with the port as its clock.
+This module is not public API.
 """
 
 import abc
 import functools
+import math
 import time
 import typing
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, Self
 
 import msgspec
 
-from fdn.errors import BadRequest, Error
+from fdn.errors import BadRequest, Error, Unreachable, is_outage
 from fdn.parts import Permission
+from fdn.repetition import repeat
+from fdn.values.backoff import Backoff
 from fdn.values.durations import Duration, to_seconds
 from fdn.warnings.log import WarningLog
 
-__all__ = ("A", "Port", "Request", "plain", "request")
+__all__ = ("A", "Port", "Repetition", "Request", "plain", "request")
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
@@ -37,6 +48,12 @@ else:
 
     A = TypeVar("A", covariant=True)
 
+Repetition = Literal["read", "idempotent", "deduplicated", "never"]
+_TRIES_MAX: Final = 4  # of a lost request, so that a request which kills its node spares the other nodes
+_LOST_PAUSE_S: Final = 0.05
+_WAIT_S: Final = 20.0  # of one long poll
+_OUTAGE_S: Final = 60.0  # that a long poll outlasts
+_POLL_BACKOFF: Final = Backoff(0.05, 0.25)
 _Kind = TypeVar("_Kind", bound="type[Request[Any]]")
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
@@ -51,6 +68,7 @@ class Request(msgspec.Struct, Generic[A], omit_defaults=True):
 
     NAME: ClassVar[str]
     PERMISSION: ClassVar[Permission]
+    REPETITION: ClassVar[Repetition]
     IS_AUDITED: ClassVar[bool]
     TRUSTS_OWN_NODE: ClassVar[bool]
 
@@ -120,19 +138,29 @@ def _refuse_unknown(name: str, given: Any, read: Any, spared: str = "") -> None:
 
 
 def request(
-    name: str, permission: Permission, *, audited: bool = False, trusts_own_node: bool = False
+    name: str,
+    permission: Permission,
+    repetition: Repetition = "never",
+    *,
+    audited: bool = False,
+    trusts_own_node: bool = False,
 ) -> Callable[[_Kind], _Kind]:
     """Declare a subclass of `Request`.
 
     Args:
         name: The name on the wire. It begins with the prefix in the part's entry.
         permission: The access rule that a requester needs in a cluster with keys.
+        repetition: How the port may repeat the request.
         audited: Write the request to the audit log also when it is allowed.
         trusts_own_node: Skip the permission when a node's own handle sends the request.
     """
 
     def declare(kind: _Kind) -> _Kind:
-        kind.NAME, kind.PERMISSION, kind.IS_AUDITED, kind.TRUSTS_OWN_NODE = name, permission, audited, trusts_own_node
+        kind.NAME = name
+        kind.PERMISSION = permission
+        kind.REPETITION = repetition
+        kind.IS_AUDITED = audited
+        kind.TRUSTS_OWN_NODE = trusts_own_node
         return kind
 
     return declare
@@ -145,10 +173,12 @@ class Port(abc.ABC):
 
     Attributes:
         blocks: Whether the face is blocking. If it is not, a handle may also use the running event loop.
+        reconnects: Whether the face goes on with another node after it has lost one.
         warnings: The warnings of the node or client.
     """
 
     blocks = True
+    reconnects = False
 
     def __init__(self, warnings: WarningLog | None = None) -> None:
         self.warnings = warnings or WarningLog()
@@ -160,8 +190,81 @@ class Port(abc.ABC):
         return handle
 
     async def ask(self, request: Request[A], timeout: Duration | None = None) -> A:
-        """Send a request, and return its answer. A `timeout` of None uses the face's default."""
-        return request.read_answer(await self.send(request.NAME, request.to_payload(), to_seconds("timeout", timeout)))
+        """Send a request, and return its answer. A `timeout` of None uses the face's default.
+
+        A request that is lost with a client's node goes to the next node, if its declaration allows that.
+        All attempts share the time limit. An error that a node reports is an answer, and is raised at once.
+        """
+        timeout_s = to_seconds("timeout", timeout)
+        payload = request.to_payload()
+        if request.REPETITION == "never" or not self.reconnects:
+            return request.read_answer(await self.send(request.NAME, payload, timeout_s))
+        self.declare_repeated(request.NAME)
+        limit_s = timeout_s or self.timeout_s
+        ends_at = self.steady() + limit_s
+
+        def shorten(error: Error) -> None:
+            nonlocal timeout_s
+            timeout_s = max(_LOST_PAUSE_S, ends_at - self.steady() - _LOST_PAUSE_S)
+
+        answer = await repeat(
+            lambda: self.send(request.NAME, payload, timeout_s),
+            _LOST_PAUSE_S,
+            when=_is_lost,
+            limit_s=limit_s,
+            tries_max=_TRIES_MAX,
+            on_retry=shorten,
+            is_read=request.REPETITION == "read",
+            clock=self,
+        )
+        return request.read_answer(answer)
+
+    async def watch(
+        self,
+        poll: Callable[[float], Request[A]],
+        until: Callable[[A], object] = bool,
+        *,
+        timeout_s: float = math.inf,
+        wait_s: float = _WAIT_S,
+        outage_s: float = _OUTAGE_S,
+        when: Callable[[Error], object] = is_outage,
+    ) -> A:
+        """Send long polls until an answer satisfies `until`, or `timeout_s` has passed. Return the last answer.
+
+        Args:
+            poll: Makes a repeatable request that waits at its receiver for at most the given seconds.
+            until: Gets each answer. It may advance a cursor that `poll` reads.
+            timeout_s: Even 0 gets one answer.
+            wait_s: The longest wait of one poll.
+            outage_s: How long the polls may keep failing, from the first failure. Then the last error is raised.
+            when: Returns whether an error deserves another poll.
+        """
+        ends_at = self.steady() + timeout_s
+        gives_up_at = left_s = math.inf
+
+        async def ask_once() -> A:
+            nonlocal left_s
+            left_s = max(0.0, ends_at - self.steady())
+            return await self.ask(poll(min(wait_s, left_s)), min(wait_s, left_s) + self.timeout_s)
+
+        def outlasts(error: Error) -> object:
+            nonlocal gives_up_at
+            gives_up_at = min(gives_up_at, self.steady() + outage_s, ends_at)
+            return when(error) and self.steady() < gives_up_at
+
+        while True:
+            answer = await repeat(ask_once, _POLL_BACKOFF, when=outlasts, is_read=True, clock=self)
+            if until(answer) or left_s <= wait_s:
+                return answer
+            gives_up_at = math.inf
+
+    def may_recover(self, error: Error) -> bool:
+        """Return whether an error is an outage, and the face has not lost its only node. Endless waits use it."""
+        return is_outage(error)
+
+    def is_closed(self) -> bool:
+        """Return whether the user has closed the client."""
+        return False
 
     @abc.abstractmethod
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
@@ -199,6 +302,11 @@ class Port(abc.ABC):
     def node_timeout_s(self, timeout_s: float | None = None) -> float:
         """Return the time that a node may spend on a request, so that its error arrives within `timeout_s`."""
         return self.timeout_s if timeout_s is None else timeout_s
+
+
+def _is_lost(error: Error) -> bool:
+    """Return whether a client's connection has ended under a request."""
+    return isinstance(error, Unreachable) and not error.node and not error.retryable
 
 
 def plain(value: Any) -> Any:

@@ -4,6 +4,7 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
 from fdn.client.verbs import node_timeout_s, resolved
+from fdn.errors import Error, Unreachable, is_outage
 from fdn.port import Port
 
 if TYPE_CHECKING:
@@ -19,6 +20,7 @@ class ClientPort(Port):
         super().__init__(client._warnings)
         self.client = client
         self.blocks = client._BLOCKS
+        self.reconnects = client._core.reconnects
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
         return await resolved(self.client.call(name, payload, timeout=timeout_s, channel="coordination"))
@@ -36,6 +38,12 @@ class ClientPort(Port):
 
     def declare_repeated(self, name: str) -> None:
         self.client._core.failover.repeated.add(name)
+
+    def may_recover(self, error: Error) -> bool:
+        return is_outage(error) and (self.reconnects or not isinstance(error, Unreachable))
+
+    def is_closed(self) -> bool:
+        return self.client._verbs.closed
 
     def wall(self) -> float:
         return self.client._wall()

@@ -1,0 +1,111 @@
+"""The one retry loop. `Port.ask` and `Port.watch` use it, and so does every attempt that is no single request.
+
+Invariants:
+
+- Only an `fdn.Error` is repeated. A bug or a cancellation ends the loop at once.
+- The caller gets the last attempt's error, because that error names the cause.
+- Once an attempt may have run, no later error says that nothing was done.
+- No attempt begins without time to finish, because its bare timeout would hide the cause.
+
+This module is not public API.
+"""
+
+import math
+from collections.abc import Awaitable, Callable
+from typing import Final, Protocol, TypeVar
+
+from fdn.errors import BadRequest, Conflict, Error, NotFound, is_outage, may_have_run
+from fdn.values.backoff import Backoff
+
+__all__ = ("Clock", "any_error", "repeat")
+
+_T = TypeVar("_T")
+_BACKOFF: Final = Backoff(0.1, 1.0)
+
+
+class Clock(Protocol):
+    """Measures and waits. Each `Port` is a clock."""
+
+    def steady(self) -> float:
+        """Return monotonic seconds."""
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait."""
+
+    def is_closed(self) -> bool:
+        """Return whether the user has closed the face. Another attempt would connect a closed client again."""
+
+
+class _LoopClock:
+    """The running event loop. A blocking client imports this module, and must not load asyncio."""
+
+    def steady(self) -> float:
+        import asyncio
+
+        return asyncio.get_running_loop().time()
+
+    async def sleep(self, seconds: float) -> None:
+        import asyncio
+
+        await asyncio.sleep(seconds)
+
+    def is_closed(self) -> bool:
+        return False
+
+
+_LOOP: Final = _LoopClock()
+
+
+def any_error(error: Error) -> bool:
+    """Accept every error. Pass it as `when` for background work, which has no caller to tell."""
+    return True
+
+
+async def repeat(
+    attempt: Callable[[], Awaitable[_T]],
+    pause: Backoff | float = _BACKOFF,
+    *,
+    when: Callable[[Error], object] = is_outage,
+    limit_s: float = math.inf,
+    tries_max: float = math.inf,
+    on_retry: Callable[[Error], object] | None = None,
+    is_read: bool = False,
+    clock: Clock = _LOOP,
+) -> _T:
+    """Await `attempt()` until it succeeds, and return its result.
+
+    Args:
+        attempt: It must be harmless to run twice.
+        pause: The seconds between two attempts, growing or fixed.
+        when: Returns whether an error deserves another attempt.
+        limit_s: No attempt begins later than this. The limit does not interrupt an attempt.
+        tries_max: The maximum number of attempts.
+        on_retry: Gets each error that another attempt follows, before the pause.
+        is_read: The attempt changes nothing, so no error is marked as `may_have_run`.
+        clock: A handle passes its port. The default is the running event loop.
+    """
+    ends_at = clock.steady() + limit_s
+    was_begun = False
+    failures = 0
+    while True:
+        try:
+            return await attempt()
+        except Error as error:
+            failures += 1
+            pause_s = pause.pause_s(failures) if isinstance(pause, Backoff) else pause
+            goes_on = when(error) and failures < tries_max and clock.steady() + 2 * pause_s < ends_at
+            if goes_on:
+                if on_retry is not None:
+                    on_retry(error)
+                await clock.sleep(pause_s)
+            if not goes_on or clock.is_closed():
+                if was_begun and not is_read:
+                    may_have_run(error)
+                raise
+            was_begun = was_begun or not _did_nothing(error)
+
+
+def _did_nothing(error: Error) -> bool:
+    if "maybe_carried_out" in error.facts:
+        return not error.facts["maybe_carried_out"]
+    return error.retryable or isinstance(error, BadRequest | Conflict | NotFound)
