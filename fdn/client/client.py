@@ -13,7 +13,6 @@ import os
 import threading
 import weakref
 from collections.abc import (
-    AsyncGenerator,
     AsyncIterable,
     AsyncIterator,
     Callable,
@@ -29,14 +28,14 @@ from fdn.client.alarms import Alarms, delay_s
 from fdn.client.core import StartJob, Stop
 from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import converter
-from fdn.client.environment import DEFAULT_CLUSTER, NO_KEY
+from fdn.client.jobs import feed, serve_job
 from fdn.client.pending import Pending
 from fdn.client.scopes import handling, meta_of, replied, within_deadline
 from fdn.client.serving import ClientJob
-from fdn.client.streams import ClientService, ClientStream, ClientSubscription, end_task
-from fdn.client.verbs import END, Steps, resolved
+from fdn.client.streams import ClientService, ClientStream, ClientSubscription, end_task, load_asyncio
+from fdn.client.verbs import END, Steps
 from fdn.client.wires import Wires
-from fdn.errors import ConfigError, Error, may_have_run, raised_by_handler
+from fdn.errors import Error, raised_by_handler
 from fdn.parts import TASK_WORKER, resolve
 from fdn.values.durations import Duration
 
@@ -90,20 +89,11 @@ class Client(ClientVerbs):
         key_file: The path of the secret key, or empty.
     """
 
-    _STREAM, _SUBSCRIPTION = ClientStream, ClientSubscription
+    _STREAM = ClientStream
+    _SUBSCRIPTION = ClientSubscription
     _BLOCKS = False
 
-    def __init__(
-        self,
-        *seeds: str,
-        cluster: str | None = DEFAULT_CLUSTER,
-        timeout: Duration = 5.0,
-        reconnect: bool = True,
-        key_file: str | None = NO_KEY,
-        strict: bool | None = None,
-        warnings_off: Iterable[str] | None = None,
-    ) -> None:
-        super().__init__(seeds, cluster, timeout, reconnect, key_file, strict, warnings_off)
+    def _set_up(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._alarms: Alarms  # of the loop
         self._jobs: dict[ClientJob, asyncio.Task[None]] = {}
@@ -225,24 +215,13 @@ class Client(ClientVerbs):
                 )
             )
             return result if convert is None else convert(result)
-        self._check_retry_of_items(target, retry)
-        pending = await self._do(
-            self._verbs.open(
-                target,
-                payload,
-                timeout=timeout,
-                headers=headers,
-                streams_reply=False,
-                streams_request=True,
-                wishes=wishes,
-            )
-        )
-        feed = self._feed(pending, items)
+        pending = await self._do(self._opening_call(target, payload, timeout, headers, retry, wishes))
+        feeding = self._feed(pending, items)
         try:
             result = await self._do(self._verbs.answer(pending))
             return result if convert is None else convert(result)
         finally:
-            await end_task(feed)
+            await end_task(feeding)
             self._forget(pending)
 
     async def cast(
@@ -335,22 +314,7 @@ class Client(ClientVerbs):
             ConfigError: The handler or an option is invalid.
             Conflict: This client already serves `name`.
         """
-        from fdn.client.handlers import Handler
-
-        bound = Handler(name, handler)
-        if bound.takes_items and not bound.is_async:
-            raise ConfigError(f"handler {name} takes a stream", hint="make it an `async def` with an AsyncIterator")
-        service = await self._do(
-            self._verbs.serve(
-                name,
-                version=version,
-                capabilities=capabilities,
-                concurrency=concurrency,
-                takes_items=bound.takes_items,
-                handler=bound,
-            )
-        )
-        return ClientService(self, service)
+        return ClientService(self, await self._do(self._serving(name, handler, version, capabilities, concurrency)))
 
     async def work(self, task: Callable[..., Any]) -> ClientService:
         """Run a function with `@app.task` for the cluster, until `withdraw`. The connected node fetches the tasks.
@@ -404,6 +368,8 @@ class Client(ClientVerbs):
             steps.close()
             self._pump_soon()
 
+    _finish = _do
+
     def _now(self, act: Callable[..., T], *arguments: Any) -> T:
         """Run an operation that needs no waiting."""
         try:
@@ -413,8 +379,8 @@ class Client(ClientVerbs):
 
     def _bind(self) -> asyncio.AbstractEventLoop:
         if self._pid != os.getpid():
-            raise Error("this client was made before a fork", hint="make a new one in the child")
-        loop: asyncio.AbstractEventLoop = _asyncio().get_running_loop()
+            self._check_process()
+        loop: asyncio.AbstractEventLoop = load_asyncio().get_running_loop()
         if loop is not self._loop:
             if self._loop is not None:
                 raise Error("this client belongs to another event loop", hint="make one for each loop")
@@ -469,6 +435,11 @@ class Client(ClientVerbs):
         if self._loop is not None and not self._loop.is_closed():
             self._loop.remove_reader(descriptor)
 
+    def _abandon(self, stream: Pending) -> None:
+        """Forget a stream from its finalizer, which may run on another thread."""
+        if self._loop is not None and not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self._forget, stream)
+
     # -- handlers
 
     def _run(self, effect: StartJob) -> None:
@@ -477,7 +448,7 @@ class Client(ClientVerbs):
         handler: Handler = job.service.handler
         if handler.is_async or handler.is_generator or handler.wraps_async:
             with handling(job.meta, job.deadline_at):
-                task = self._loop.create_task(self._serve(handler, job), name=f"fdn-client-{job.service.name}")
+                task = self._loop.create_task(serve_job(self, job), name=f"fdn-client-{job.service.name}")
             self._jobs[job] = task
             task.add_done_callback(lambda _: self._on_done(job))
             return
@@ -500,18 +471,6 @@ class Client(ClientVerbs):
         if task is not None:
             task.cancel()
 
-    async def _serve(self, handler: Handler, job: ClientJob) -> None:
-        try:
-            answer = handler.call(job, self._requests(job) if handler.takes_items else None)
-            if handler.is_generator:
-                await self._serve_items(job, answer)
-                self._now(self._core.end_reply, job, self._clock())
-            else:
-                self._now(self._core.reply, job, await resolved(answer), self._clock())
-                replied()
-        except BaseException as error:
-            self._now(self._core.fail, job, self._failure(error), self._clock())
-
     def _failure(self, error: BaseException) -> BaseException:
         """Return what a handler raised, as its caller should see it. Raise what is meant for the task or process."""
         from fdn.exits import ends_task
@@ -519,15 +478,6 @@ class Client(ClientVerbs):
         if ends_task(error):
             raise error
         return raised_by_handler(error)
-
-    async def _serve_items(self, job: ClientJob, generator: Any) -> None:
-        try:
-            async with contextlib.aclosing(_each(generator)) as each:
-                async for item in each:
-                    if not await self._do(self._verbs.put_reply(job, item)):
-                        return
-        finally:
-            await _close(generator)
 
     async def _requests(self, job: ClientJob) -> AsyncIterator[Any]:
         while (item := await self._do(self._verbs.next_request(job))) is not END:
@@ -537,30 +487,7 @@ class Client(ClientVerbs):
 
     def _feed(self, pending: Pending, items: Iterable[Any] | AsyncIterable[Any]) -> asyncio.Task[None]:
         assert self._loop is not None
-        return self._loop.create_task(self._feed_all(pending, items), name="fdn-client-items")
-
-    async def _feed_all(self, pending: Pending, items: Iterable[Any] | AsyncIterable[Any]) -> None:
-        try:
-            async with contextlib.aclosing(_each(items)) as each:
-                async for item in each:
-                    if not await self._do(self._verbs.put_item(pending, item)):
-                        return
-        except Exception as error:  # of whatever produces the items: both sides hear of it
-            self._now(self._core.end_items, pending, error)
-            self._now(pending.fail, may_have_run(error) if isinstance(error, Error) else _failed_items(error))
-        else:
-            self._now(self._core.end_items, pending)
-
-    def _forget(self, pending: Pending) -> None:
-        self._now(self._verbs.forget, pending)
-
-
-@functools.cache
-def _asyncio() -> Any:
-    """Import asyncio at the first use. An import statement would cost a microsecond in every verb."""
-    import asyncio
-
-    return asyncio
+        return self._loop.create_task(feed(self, pending, items), name="fdn-client-items")
 
 
 def _wake(woken: asyncio.Future[None]) -> None:
@@ -573,28 +500,6 @@ def _terminate(loop: asyncio.AbstractEventLoop, context: Any) -> asyncio.Future[
     from fdn.transports.offload import EXECUTOR
 
     return loop.run_in_executor(EXECUTOR, context.term)
-
-
-async def _each(items: Iterable[Any] | AsyncIterable[Any]) -> AsyncGenerator[Any, None]:
-    if isinstance(items, AsyncIterable):
-        async for item in items:
-            yield item
-    else:
-        for item in items:
-            yield item
-
-
-async def _close(generator: Any) -> None:
-    if isinstance(generator, AsyncIterable):
-        await generator.aclose()  # type: ignore[attr-defined]
-    else:
-        generator.close()
-
-
-def _failed_items(error: Exception) -> Error:
-    failure = Error(f"the items could not be produced: {type(error).__name__}: {error}")
-    failure.__cause__ = error
-    return failure
 
 
 @atexit.register

@@ -2,13 +2,24 @@
 
 import os
 import time
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Collection, Iterable
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.client.core import Core
-from fdn.client.environment import DEFAULT_CLUSTER, cluster_of, key_file_of, seeds_of, strict_of, warnings_off_of
+from fdn.client.environment import (
+    DEFAULT_CLUSTER,
+    NO_KEY,
+    cluster_of,
+    key_file_of,
+    seeds_of,
+    strict_of,
+    warnings_off_of,
+)
+from fdn.client.pending import Pending, ReplyStream
 from fdn.client.scopes import has_own_expiry
-from fdn.client.verbs import Verbs
+from fdn.client.serving import ClientJob, ServedName
+from fdn.client.verbs import Steps, Verbs
+from fdn.errors import ConfigError, Error, raised_by_handler
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bits, random_bytes
 
@@ -18,29 +29,32 @@ if TYPE_CHECKING:
 
 __all__ = ("Driver", "converter")
 
+_T = TypeVar("_T")
+
 
 class Driver:
     """A client that has yet to be told how to wait: on asyncio (`fdn.Client`), or in threads (`fdn.sync.Client`).
 
-    Args:
-        seeds: Coordination endpoints; none reads the environment.
-        cluster: The cluster's name; None reads the environment.
-        timeout: Seconds for the handshake, and for verbs that are given no timeout.
-        reconnect: Whether to go on when the node is lost.
-        key_file: Our secret key, or empty; None reads the environment.
-        strict: Whether to refuse instead of warning; None reads the environment.
-        warnings_off: The ids of unwanted warnings; None reads the environment.
+    Those two classes document the arguments.
     """
 
     _BLOCKS = False
 
+    if TYPE_CHECKING:  # each client provides these
+
+        def _do(self, steps: Steps[Any]) -> Any: ...
+        def _now(self, act: Callable[..., _T], *arguments: Any) -> _T: ...
+        def _requests(self, job: ClientJob) -> Any: ...
+        def _feed(self, pending: Pending, items: Any) -> Any: ...
+        def _abandon(self, stream: ReplyStream) -> None: ...
+
     def __init__(
         self,
-        seeds: tuple[str, ...],
-        cluster: str | None,
-        timeout: Duration,
-        reconnect: bool,
-        key_file: str | None = "",
+        *seeds: str,
+        cluster: str | None = DEFAULT_CLUSTER,
+        timeout: Duration = 5.0,
+        reconnect: bool = True,
+        key_file: str | None = NO_KEY,
         strict: bool | None = None,
         warnings_off: Iterable[str] | None = None,
     ) -> None:
@@ -75,14 +89,60 @@ class Driver:
         if may_be_default and cluster != DEFAULT_CLUSTER:  # a program's own `fdn.Node()` reads no variable
             self._core.connection.other_cluster = str(DEFAULT_CLUSTER)
         self._verbs = Verbs(self._core, self._clock, chance, timeout, self._is_strict, self._warnings_off)
+        self._set_up()
+
+    def _set_up(self) -> None:
+        """Make the wires, and the state with which this client waits."""
 
     @property
     def _warnings(self) -> "WarningLog":
         return self._verbs.warnings
 
-    def _check_retry_of_items(self, target: str, retry: object) -> None:
+    async def _finish(self, steps: Steps[_T]) -> _T:
+        """Run a verb to its end, in a coroutine that serves both clients. Only the asyncio client suspends."""
+        result: _T = self._do(steps)
+        return result
+
+    def _forget(self, pending: Pending) -> None:
+        self._now(self._core.forget, pending)
+
+    def _failure(self, error: BaseException) -> BaseException:
+        """Return what a handler raised, as its caller should see it."""
+        return raised_by_handler(error)
+
+    def _check_process(self) -> None:
+        if self._pid != os.getpid():
+            raise Error("this client was made before a fork", hint="make a new one in the child")
+
+    def _opening_call(
+        self, target: str, payload: Any, timeout: Duration | None, headers: Any, retry: object, wishes: dict[int, Any]
+    ) -> Steps[Pending]:
+        """Return the steps that send a call with a request stream."""
         if getattr(retry, "attempts", retry):
             self._report_ignored(f"the call of {target}", "retry= has no effect, because items cannot be sent twice")
+        return self._verbs.open(
+            target, payload, timeout=timeout, headers=headers, streams_reply=False, streams_request=True, wishes=wishes
+        )
+
+    def _serving(
+        self, name: str, function: Callable[..., Any], version: str, capabilities: Collection[str], concurrency: int
+    ) -> Steps[ServedName]:
+        """Check a handler, and return the steps that offer it."""
+        from fdn.client.handlers import Handler
+
+        handler = Handler(name, function)
+        if self._BLOCKS and handler.is_async:
+            raise ConfigError(f"handler {name} is an `async def`", hint="serve it with fdn.Client, or make it a `def`")
+        if not self._BLOCKS and handler.takes_items and not handler.is_async:
+            raise ConfigError(f"handler {name} takes a stream", hint="make it an `async def` with an AsyncIterator")
+        return self._verbs.serve(
+            name,
+            version=version,
+            capabilities=capabilities,
+            concurrency=concurrency,
+            takes_items=handler.takes_items,
+            handler=handler,
+        )
 
     def _check_expiry(self, delivery: str | None) -> None:
         if delivery not in (None, "at_most_once") and has_own_expiry():

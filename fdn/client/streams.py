@@ -1,35 +1,42 @@
-"""The handles that an asyncio client returns: services, streamed replies and subscriptions."""
+"""The handles that an asyncio client returns: services, streamed replies and subscriptions.
 
+The blocking client's handles derive from the two base classes here, and wrap `ClientStream`.
+"""
+
+import functools
 import sys
-from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterable, Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic
 
 from fdn.client.decoded import Decoded
+from fdn.client.event_reader import EventReader
 from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
-from fdn.client.scopes import handling
 from fdn.client.serving import ServedName
 from fdn.client.verbs import END, FOREVER, Steps
-from fdn.errors import Error
-from fdn.messages.rerun_pauses import rerun_pauses
+from fdn.errors import BadRequest
 from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
     import asyncio
 
-    from fdn.client.client import Client
+    from fdn.client.driver import Driver
 
-__all__ = ("ClientService", "ClientStream", "ClientSubscription", "end_task")
+__all__ = (
+    "BaseService",
+    "BaseSubscription",
+    "ClientService",
+    "ClientStream",
+    "ClientSubscription",
+    "end_task",
+    "load_asyncio",
+)
 
 
-class ClientService:
-    """A service of a client. It serves until `withdraw`.
+class BaseService:
+    """The members of a client's service that do not wait."""
 
-    Attributes:
-        name: The name that callers use.
-    """
-
-    def __init__(self, client: "Client", service: ServedName) -> None:
+    def __init__(self, client: "Driver", service: ServedName) -> None:
         self.name = service.name
         self._client = client
         self._service = service
@@ -37,16 +44,24 @@ class ClientService:
     def __repr__(self) -> str:
         return f"<service {self.name!r} running={self.running}>"
 
+    @property
+    def running(self) -> int:
+        """The number of running calls."""
+        return self._service.running
+
+
+class ClientService(BaseService):
+    """A service of a client. It serves until `withdraw`.
+
+    Attributes:
+        name: The name that callers use.
+    """
+
     async def __aenter__(self) -> "ClientService":
         return self
 
     async def __aexit__(self, *exception: object) -> None:
         await self.withdraw()
-
-    @property
-    def running(self) -> int:
-        """The number of running calls."""
-        return self._service.running
 
     async def withdraw(self) -> None:
         """Stop accepting calls, and let running calls finish. Repeated calls are harmless."""
@@ -62,7 +77,7 @@ class ClientService:
         Raises:
             Error: The node ended the service, or the client lost the node and has `reconnect=False`.
         """
-        await self._client._do(self._client._verbs.ended(self._service))
+        await self._client._finish(self._client._verbs.ended(self._service))
 
 
 class ClientStream(Generic[Decoded]):
@@ -77,7 +92,7 @@ class ClientStream(Generic[Decoded]):
 
     def __init__(
         self,
-        client: "Client",
+        client: "Driver",
         opening: Steps[Pending],
         items: Iterable[Any] | AsyncIterable[Any] | None,
         timeout: Duration | None,
@@ -91,7 +106,7 @@ class ClientStream(Generic[Decoded]):
         self._items = items
         self._timeout = timeout
         self._stream: ReplyStream | None = None
-        self._feed: asyncio.Task[None] | None = None
+        self._feed: asyncio.Task[None] | None = None  # a thread ends by itself with the call
         self._closed = False
 
     def __repr__(self) -> str:
@@ -116,7 +131,7 @@ class ClientStream(Generic[Decoded]):
             item: Decoded = client._now(client._core.take_item, stream)
             return item
         try:
-            item = await client._do(client._verbs.next_item(stream, self._timeout))
+            item = await client._finish(client._verbs.next_item(stream, self._timeout))
             if self._convert is not None and item is not END:
                 return self._convert(item)
         except BaseException:
@@ -135,24 +150,20 @@ class ClientStream(Generic[Decoded]):
     async def aclose(self) -> None:
         """Close the stream, and stop its handler. Repeated calls are harmless."""
         self._closed = True
-        self._forget()
+        if self._stream is not None:
+            self._client._forget(self._stream)
         if self._feed is not None:
             await end_task(self._feed)
             self._feed = None
 
     def __del__(self) -> None:
-        loop = self._client._loop
-        if not self._closed and self._stream is not None and loop is not None and not loop.is_closed():
-            loop.call_soon_threadsafe(self._client._forget, self._stream)  # abandoned, perhaps on another thread
-
-    def _forget(self) -> None:
-        if self._stream is not None:
-            self._client._forget(self._stream)
+        if not self._closed and self._stream is not None:
+            self._client._abandon(self._stream)
 
     async def _begin(self) -> ReplyStream | None:
         if self._opening is not None and not self._closed:
             opening, self._opening = self._opening, None
-            stream = await self._client._do(opening)
+            stream = await self._client._finish(opening)
             assert isinstance(stream, ReplyStream)
             self._stream = stream
             if self._items is not None:
@@ -160,17 +171,12 @@ class ClientStream(Generic[Decoded]):
         return self._stream
 
 
-class ClientSubscription(Generic[Decoded]):
-    """A client's subscription. Iteration waits for each event, and ends when a task calls `close`.
-
-    Attributes:
-        pattern: The subject or pattern.
-        queue: The consumer group, or empty.
-    """
+class BaseSubscription(EventReader[ClientEvent[Decoded]]):
+    """The members of a client's subscription that do not wait."""
 
     def __init__(
         self,
-        client: "Client",
+        client: "Driver",
         inbox: Inbox,
         handler: Callable[[ClientEvent], Any] | None,
         retries: int = 0,
@@ -181,17 +187,57 @@ class ClientSubscription(Generic[Decoded]):
         self._client = client
         self._convert = convert
         self._inbox = inbox
-        self._retries = retries
-        self._reported: object = None  # stands for the last event that a new loop has found unhandled
-        self._current_task = sys.modules["asyncio"].current_task
-        self._reader: asyncio.Task[Any] | None = None
-        self._task: asyncio.Task[None] | None = None
-        if handler is not None:
-            assert client._loop is not None
-            self._task = client._loop.create_task(self._handle_all(handler), name=f"fdn-client-{self.pattern}")
+        self._begin_handling(handler, retries)
 
     def __repr__(self) -> str:
         return f"<subscription {self.pattern!r} queue={self.queue!r} pending={len(self._inbox)}>"
+
+    @property
+    def unaware(self) -> tuple[str, ...]:
+        """The names of the members that had not confirmed the subscription when `subscribe` returned."""
+        return self._inbox.unaware
+
+    def mark_handled(self) -> None:
+        """Report the last event as handled without requesting the next one."""
+        self._client._now(self._client._core.report_handled, self._inbox)
+
+    def _check_new_loop(self) -> None:
+        if self._inbox.unreported:
+            self._report_new_loop(self._client._warnings, self._inbox.unreported)
+
+    def _reading(self, timeout_s: float) -> Steps[ClientEvent | None]:
+        """Report the last event, and return the next one. Log and drop events of another type than `payload=`."""
+        client, inbox = self._client, self._inbox
+        until = client._clock() + timeout_s
+        client._core.report_handled(inbox)
+        while isinstance(event := (yield from client._verbs.next_event(inbox, until)), ClientEvent):
+            try:
+                return event if self._convert is None else event._changed(payload=self._convert(event.payload))
+            except BadRequest as misfit:
+                client._core.warn(f"dropped an event of {event.subject}: {misfit.message}")
+                client._core.report_handled(inbox)
+        return None
+
+    def _unsubscribe(self) -> None:
+        self._client._now(self._client._core.unsubscribe, self._inbox)
+
+    def _meta_of(self, event: ClientEvent) -> Mapping[int, Any]:
+        return event._traced
+
+    def _retried(self, event: ClientEvent) -> ClientEvent:
+        return event._retried()
+
+
+class ClientSubscription(BaseSubscription[Decoded]):
+    """A client's subscription. Iteration waits for each event, and ends when a task calls `close`.
+
+    Attributes:
+        pattern: The subject or pattern.
+        queue: The consumer group, or empty.
+    """
+
+    _reader: "asyncio.Task[Any] | None" = None  # the task that has read last
+    _task: "asyncio.Task[None] | None" = None
 
     async def __aenter__(self) -> "ClientSubscription[Decoded]":
         return self
@@ -202,24 +248,14 @@ class ClientSubscription(Generic[Decoded]):
         await self.close()
 
     def __aiter__(self) -> "ClientSubscription[Decoded]":
-        if self._inbox.unreported:
-            from fdn.messages.loop_check import report_new_loop
-
-            is_repeated = self._reported == self._inbox.unreported
-            self._reported = self._inbox.unreported
-            report_new_loop(self._client._warnings, self.pattern, is_repeated=is_repeated)
+        self._check_new_loop()
         return self
 
     async def __anext__(self) -> ClientEvent[Decoded]:
-        event = await self._next(FOREVER)
+        event = await self._read()
         if event is None:
             raise StopAsyncIteration
         return event
-
-    @property
-    def unaware(self) -> tuple[str, ...]:
-        """The names of the members that had not confirmed the subscription when `subscribe` returned."""
-        return self._inbox.unaware
 
     async def next(self, timeout: Duration) -> ClientEvent[Decoded] | None:
         """Return the next event, or None after `timeout`.
@@ -227,14 +263,13 @@ class ClientSubscription(Generic[Decoded]):
         Raises:
             Error: The node ended the subscription, or the client lost the node and has `reconnect=False`.
         """
-        timeout = to_seconds("timeout", timeout, required=True)
-        return await self._next(self._client._clock() + timeout)
+        return await self._read(to_seconds("timeout", timeout, required=True))
 
     async def close(self) -> None:
         """End the subscription. This task's last event counts as handled, unless an exception is under way."""
         if sys.exception() is None:
             self._mark_own()
-        self._client._now(self._client._core.unsubscribe, self._inbox)
+        self._unsubscribe()
         if self._task is not None:
             await end_task(self._task)
 
@@ -242,66 +277,41 @@ class ClientSubscription(Generic[Decoded]):
         """Alias of `close`, for `contextlib.aclosing`."""
         await self.close()
 
-    def mark_handled(self) -> None:
-        """Report the last event as handled without requesting the next one."""
-        self._client._now(self._client._core.report_handled, self._inbox)
-
     def _mark_own(self) -> None:
         """Report the last event, unless another task may still work on it, or has failed on it."""
         reader = self._reader
         if reader is None or not self._inbox.unreported:
             return
-        if reader is self._current_task() or (reader.done() and not reader.cancelled() and not reader.exception()):
+        has_succeeded = reader.done() and not reader.cancelled() and not reader.exception()
+        if has_succeeded or reader is load_asyncio().current_task():
             self.mark_handled()
 
-    async def _next(self, until: float) -> ClientEvent | None:
-        self._reader = self._current_task()
+    async def _read(self, timeout_s: float = FOREVER) -> ClientEvent | None:
+        self._reader = load_asyncio().current_task()
         if self._inbox.unreported:
             self.mark_handled()
-        if self._convert is not None:
-            return await self._client._do(self._client._verbs.next_typed(self._inbox, until, self._convert))
-        if len(self._inbox):
+        if self._convert is None and len(self._inbox):
             return self._inbox.take()
-        found = await self._client._do(self._client._verbs.next_event(self._inbox, until))
-        return found if isinstance(found, ClientEvent) else None
+        return await self._client._finish(self._reading(timeout_s))
 
-    async def _handle_all(self, handler: Callable[[ClientEvent], Any]) -> None:
-        import logging
+    async def _pause(self, seconds: float) -> None:
+        await load_asyncio().sleep(seconds)
 
+    def _start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        self._task = load_asyncio().create_task(work(), name=f"fdn-client-{self.pattern}")
+
+    def _ends_task(self, error: BaseException) -> bool:
         from fdn.exits import ends_task
-        from fdn.failures import log_failure
 
-        log = logging.getLogger(__name__)
-        try:
-            async for event in self:
-                try:
-                    with handling(event._traced):
-                        await _run_handler(handler, event, self._retries)
-                except BaseException as error:
-                    if ends_task(error):
-                        raise
-                    log_failure(log, error, "the handler of %s failed", self.pattern)
-        except Error as error:
-            log.error("the subscription to %s has ended: %s", self.pattern, error)
+        return ends_task(error)
 
 
-async def _run_handler(handler: Callable[[ClientEvent], Any], event: ClientEvent, retries: int) -> None:
-    pauses = rerun_pauses(retries)
-    while True:
-        try:
-            done = handler(event)
-            if isinstance(done, Awaitable):
-                await done
-            return
-        except BaseException as error:
-            import asyncio
+@functools.cache
+def load_asyncio() -> Any:
+    """Import asyncio at the first use. An import statement would cost a microsecond in every verb."""
+    import asyncio
 
-            from fdn.exits import ends_task
-
-            if ends_task(error) or (pause_s := next(pauses, None)) is None:
-                raise
-        await asyncio.sleep(pause_s)
-        event = event._retried()
+    return asyncio
 
 
 async def end_task(task: "asyncio.Task[None]") -> None:

@@ -7,7 +7,7 @@ the middle is closed, and cleans up behind itself.
 
 import contextlib
 import functools
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from fdn.client.codec import Meta, encode, headers_of, valid_target
@@ -261,10 +261,6 @@ class Verbs:
             return False
         self.core.send_item(pending, body)
         return True
-
-    def forget(self, pending: Pending) -> None:
-        """Abandon a call whose caller no longer waits."""
-        self.core.forget(pending)
 
     # -- events
 
@@ -523,39 +519,11 @@ class Verbs:
             yield Wait(inbox.signal, until)
         return self.core.take_event(inbox)
 
-    def next_typed(self, inbox: Inbox, until: float, convert: Callable[[Any], Any]) -> Steps[ClientEvent | None]:
-        """Return the next event whose payload `convert` accepts. Log and drop the other events."""
-        while isinstance(event := (yield from self.next_event(inbox, until)), ClientEvent):
-            try:
-                return event._changed(payload=convert(event.payload))
-            except BadRequest as misfit:
-                self.core.warn(f"dropped an event of {event.subject}: {misfit.message}")
-                self.core.report_handled(inbox)
-        return None
-
     # -- services
 
-    def serve(
-        self,
-        name: str,
-        *,
-        version: str,
-        capabilities: Collection[str],
-        concurrency: int,
-        takes_items: bool,
-        handler: Any,
-    ) -> Steps[ServedName]:
-        """Offer a name; return when the node does."""
-        service = ServedName(
-            name,
-            self.core.new_number(),
-            version=version,
-            capabilities=capabilities,
-            concurrency=concurrency,
-            takes_items=takes_items,
-            handler=handler,
-        )
-        return (yield from self.offer(service))
+    def serve(self, name: str, **options: Any) -> Steps[ServedName]:
+        """Offer a name with the options of `ServedName`. Return when the node has accepted it."""
+        return (yield from self.offer(ServedName(name, self.core.new_number(), **options)))
 
     def offer(self, service: ServedName) -> Steps[ServedName]:
         """Return when the node has accepted a service or a worker."""

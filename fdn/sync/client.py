@@ -20,14 +20,13 @@ from fdn.client.agreement import AgreeingDriver, ClientVerbs
 from fdn.client.core import StartJob, Stop
 from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import converter
-from fdn.client.environment import DEFAULT_CLUSTER, NO_KEY
+from fdn.client.jobs import Items, feed, send_items, serve_job
 from fdn.client.pending import Pending, ReplyStream
-from fdn.client.scopes import handling, meta_of, replied, within_deadline
+from fdn.client.scopes import handling, meta_of, within_deadline
 from fdn.client.serving import ClientJob
 from fdn.client.signals import Wait
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.client.wires import Wires
-from fdn.errors import ConfigError, Error, may_have_run, raised_by_handler
 from fdn.parts import TASK_WORKER, resolve
 from fdn.runner.lending import holding_var, wait_in_slices
 from fdn.runner.threads import WorkerThreads
@@ -87,19 +86,10 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
     """
 
     _BLOCKS = True
-    _STREAM, _SUBSCRIPTION = ClientStream, ClientSubscription
+    _STREAM = ClientStream
+    _SUBSCRIPTION = ClientSubscription
 
-    def __init__(
-        self,
-        *seeds: str,
-        cluster: str | None = DEFAULT_CLUSTER,
-        timeout: Duration = 5.0,
-        reconnect: bool = True,
-        key_file: str | None = NO_KEY,
-        strict: bool | None = None,
-        warnings_off: Iterable[str] | None = None,
-    ) -> None:
-        super().__init__(seeds, cluster, timeout, reconnect, key_file, strict, warnings_off)
+    def _set_up(self) -> None:
         self._lock = threading.Lock()  # around everything below, and the core
         self._watched: set[int] = set()
         self._watch_changes = 0
@@ -174,24 +164,13 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
                 )
             )
             return result if convert is None else convert(result)
-        self._check_retry_of_items(target, retry)
-        pending = self._do(
-            self._verbs.open(
-                target,
-                payload,
-                timeout=timeout,
-                headers=headers,
-                streams_reply=False,
-                streams_request=True,
-                wishes=wishes,
-            )
-        )
+        pending = self._do(self._opening_call(target, payload, timeout, headers, retry, wishes))
         try:
-            self._feed(pending, items)
+            run_at_once(lambda: send_items(self, pending, items))
             result = self._do(self._verbs.answer(pending))
             return result if convert is None else convert(result)
         finally:
-            self._now(self._verbs.forget, pending)
+            self._forget(pending)
 
     def cast(
         self,
@@ -239,22 +218,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
 
         Annotate a parameter as `Iterator` for a request stream.
         """
-        from fdn.client.handlers import Handler
-
-        bound = Handler(name, handler)
-        if bound.is_async:
-            raise ConfigError(f"handler {name} is an `async def`", hint="serve it with fdn.Client, or make it a `def`")
-        service = self._do(
-            self._verbs.serve(
-                name,
-                version=version,
-                capabilities=capabilities,
-                concurrency=concurrency,
-                takes_items=bound.takes_items,
-                handler=bound,
-            )
-        )
-        return ClientService(self, service)
+        return ClientService(self, self._do(self._serving(name, handler, version, capabilities, concurrency)))
 
     def work(self, task: Callable[..., Any]) -> ClientService:
         """Blocking form of `fdn.Client.work`. The function runs on a thread, and stops only by `is_cancelled`."""
@@ -379,10 +343,6 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         self._watched.discard(descriptor)
         self._watch_changes += 1
 
-    def _check_process(self) -> None:
-        if self._pid != os.getpid():
-            raise Error("this client was made before a fork", hint="make a new one in the child")
-
     def _end(self) -> Waiter | None:
         """Under the lock: give everything up; what is left is the thread, which ends soon."""
         self._verbs.closed = True
@@ -426,30 +386,9 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
 
         def serve() -> None:
             with handling(effect.job.meta, effect.job.deadline_at):
-                self._serve(effect.job)
+                run_at_once(lambda: serve_job(self, effect.job))
 
         self._workers.submit(serve)
-
-    def _serve(self, job: ClientJob) -> None:
-        handler = job.service.handler
-        try:
-            answer = handler.call(job, self._requests(job))
-            if handler.is_generator:
-                self._serve_items(job, answer)
-                self._now(self._core.end_reply, job, time.monotonic())
-            else:
-                self._now(self._core.reply, job, answer, time.monotonic())
-                replied()
-        except BaseException as error:  # SystemExit, too: it would end this thread, and be no answer
-            self._now(self._core.fail, job, raised_by_handler(error), time.monotonic())
-
-    def _serve_items(self, job: ClientJob, generator: Any) -> None:
-        try:
-            for item in generator:
-                if not self._do(self._verbs.put_reply(job, item)):
-                    return
-        finally:
-            generator.close()
 
     def _requests(self, job: ClientJob) -> Iterator[Any]:
         while (item := self._do(self._verbs.next_request(job))) is not END:
@@ -457,25 +396,8 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
 
     # -- request streams
 
-    def _feed(self, pending: Pending, items: Iterable[Any]) -> None:
-        try:
-            for item in items:
-                if not self._do(self._verbs.put_item(pending, item)):
-                    return
-        except BaseException as error:
-            self._now(self._core.end_items, pending, may_have_run(error))
-            raise
-        self._now(self._core.end_items, pending)
-
-    def _feed_aside(self, stream: ReplyStream, items: Iterable[Any]) -> None:
-        try:
-            self._feed(stream, items)
-        except Error as error:
-            self._now(stream.fail, error)
-        except Exception as error:  # of whatever produces the items
-            failure = Error(f"the items could not be produced: {type(error).__name__}: {error}")
-            failure.__cause__ = error
-            self._now(stream.fail, failure)
+    def _feed(self, pending: Pending, items: Items) -> None:
+        self._in_background(lambda: feed(self, pending, items))
 
 
 add_blocking_forms(Client, ClientVerbs, Client._forward, functools.cached_property, of="fdn.Client")

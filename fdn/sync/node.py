@@ -384,6 +384,11 @@ class Node(BlockingNodeVerbs):
             future.cancel()  # an interrupt or the timeout: the caller no longer waits
             raise
 
+    def _do_unless_stopped(self, make: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Release something on the loop. A stopped node has released everything."""
+        if self._loop is not None and not self._loop.is_closed():
+            self._do(make)
+
     def _forward(self, name: str, verb: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         if "items" in options:
             options["items"] = self._items(options["items"])

@@ -5,24 +5,19 @@ import collections
 import concurrent.futures
 import contextlib
 import functools
-import logging
-import sys
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
 from fdn.calls.streams import Stream
-from fdn.client.scopes import handling
 from fdn.errors import BadRequest, Error
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription, meta_to_forward
-from fdn.failures import log_failure
-from fdn.messages.loop_check import report_new_loop
 from fdn.messages.receipt import Receipt
 from fdn.runner.threads import WorkerThreads
-from fdn.sync.reruns import call_with_retries
+from fdn.sync.readers import BlockingReader, BlockingStream
 from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
@@ -31,50 +26,28 @@ if TYPE_CHECKING:
 __all__ = ("NodeStream", "NodeSubscription", "aside")
 
 T = TypeVar("T")
-_log = logging.getLogger(__name__)
 _EVENTS_AT_ONCE_MAX: Final = 256  # fetched by one visit to the loop
 _END: Final = object()
 
 
-class NodeStream(Generic[T]):
+class NodeStream(BlockingStream[T]):
     """A streamed reply to a blocking node. Use `with` or `close()` to stop the remote generator early."""
 
     def __init__(self, node: "Node", stream: Stream[T]) -> None:
-        self._node = node
-        self._stream = stream
+        super().__init__(stream, node._do, node._do_unless_stopped)
 
     def __repr__(self) -> str:
         return f"<blocking {self._stream!r}>"
 
-    def __enter__(self) -> "NodeStream[T]":
-        self._node._do(self._stream.__aenter__)
-        return self
 
-    def __exit__(self, *exception: object) -> None:
-        self.close()
-
-    def __iter__(self) -> "NodeStream[T]":
-        return self
-
-    def __next__(self) -> T:
-        async def read() -> Any:
-            return await anext(self._stream, _END)
-
-        item = self._node._do(read)
-        if item is _END:
-            raise StopIteration
-        return item  # type: ignore[no-any-return]  # what `anext` gives unless it is `_END`
-
-    def close(self) -> None:
-        """Close the stream, and stop its handler. Repeated calls are harmless."""
-        if self._node._loop is not None and not self._node._loop.is_closed():
-            self._node._do(self._stream.aclose)
-
-
-class NodeSubscription(Generic[T]):
+class NodeSubscription(BlockingReader[Event[T] | Gap]):
     """A blocking node's subscription. It yields events and gaps until it is closed or the node stops.
 
     Read it from one thread. Any thread may close it.
+
+    Attributes:
+        pattern: The subject or pattern.
+        queue: The consumer group, or empty.
     """
 
     def __init__(
@@ -84,51 +57,17 @@ class NodeSubscription(Generic[T]):
         handler: Callable[[Event[Any] | Gap], Any] | None,
         retries: int = 0,
     ) -> None:
+        self.pattern = subscription.pattern
+        self.queue = subscription.queue
         self._node = node
         self._subscription = subscription
         self._fetched: collections.deque[tuple[Event[T] | Gap, Receipt | None]] = collections.deque()
         self._receipt: Receipt | None = None  # of the event that the reader has taken last
         self._receipts: dict[Receipt, None] = {}  # of all fetched, unhandled events; belongs to the loop
-        self._retries = retries
-        self._reported: object = None  # stands for the last event that a new loop has found unhandled
-        self._reader = 0  # the id of the thread that has read last
-        if handler is not None:
-            name = f"fdn-sync-{subscription.pattern}"
-            threading.Thread(target=self._handle_all, args=(handler,), name=name, daemon=True).start()
+        self._begin_handling(handler, retries)
 
     def __repr__(self) -> str:
         return f"<blocking {self._subscription!r}>"
-
-    def __enter__(self) -> "NodeSubscription[T]":
-        return self
-
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if error is None and self._reader == threading.get_ident():
-            self.mark_handled()
-        self.close()
-
-    def __iter__(self) -> "NodeSubscription[T]":
-        if self._receipt is not None:
-            is_repeated = self._reported == self._receipt
-            self._reported = self._receipt
-            report_new_loop(self._subscription._warnings, self.pattern, is_repeated=is_repeated)
-        return self
-
-    def __next__(self) -> Event[T] | Gap:
-        event = self._next(None)
-        if event is None:
-            raise StopIteration
-        return event
-
-    @property
-    def pattern(self) -> str:
-        """Subject or pattern."""
-        return self._subscription.pattern
-
-    @property
-    def queue(self) -> str:
-        """The consumer group, or empty."""
-        return self._subscription.queue
 
     @property
     def unaware(self) -> tuple[str, ...]:
@@ -142,20 +81,33 @@ class NodeSubscription(Generic[T]):
             raise BadRequest(f"timeout={timeout!r}", hint="expected seconds, not below 0")
         return self._next(timeout)
 
-    def close(self) -> None:
-        """End the subscription. This thread's last event counts as handled, unless an exception is under way."""
-        if sys.exception() is None and self._reader == threading.get_ident():
-            self.mark_handled()
-        self._fetched.clear()
-        if self._node._loop is not None and not self._node._loop.is_closed():
-            self._node._do(self._close)
-
     def mark_handled(self) -> None:
         """Report the last event as handled without requesting the next one."""
         receipt, self._receipt = self._receipt, None
         if receipt is not None and self._node._loop is not None:
             with contextlib.suppress(RuntimeError):  # the node has stopped
                 self._node._loop.call_soon_threadsafe(self._on_handled, receipt)
+
+    def _check_new_loop(self) -> None:
+        if self._receipt is not None:
+            self._report_new_loop(self._subscription._warnings, self._receipt)
+
+    def _unsubscribe(self) -> None:
+        self._fetched.clear()
+        self._node._do_unless_stopped(self._close)
+
+    def _meta_of(self, event: Event[T] | Gap) -> Mapping[int, Any]:
+        return {} if isinstance(event, Gap) else meta_to_forward(event)
+
+    def _retried(self, event: Event[T] | Gap) -> Event[T] | Gap:
+        if isinstance(event, Gap):
+            return event
+        return msgspec.structs.replace(event, redelivered=True, attempt=event.attempt + 1)
+
+    async def _read(self) -> Event[T] | Gap | None:
+        with contextlib.suppress(Error):  # the node has stopped, which is no failure of the handler's loop
+            return self._next()
+        return None
 
     def _on_handled(self, receipt: Receipt) -> None:
         if receipt in self._receipts:
@@ -168,7 +120,7 @@ class NodeSubscription(Generic[T]):
             receipt.give_back()
         await self._subscription.close()
 
-    def _next(self, timeout: float | None) -> Event[T] | Gap | None:
+    def _next(self, timeout: float | None = None) -> Event[T] | Gap | None:
         self._reader = threading.get_ident()
         while True:
             if self._receipt is not None:
@@ -201,23 +153,6 @@ class NodeSubscription(Generic[T]):
             receipt.begun = False  # until the reader's thread takes the event
             self._receipts[receipt] = None
         self._fetched.append((event, receipt))
-
-    def _handle_all(self, handler: Callable[[Event[Any] | Gap], Any]) -> None:
-        try:
-            for event in self:
-                try:
-                    with handling({} if isinstance(event, Gap) else meta_to_forward(event)):
-                        call_with_retries(handler, event, self._retries, _retried)
-                except BaseException as error:  # `sys.exit()` would end this thread, and the subscription with it
-                    log_failure(_log, error, "the handler of %s failed", self.pattern)
-        except Error as error:
-            _log.debug("the subscription to %s has ended: %s", self.pattern, error)
-
-
-def _retried(event: Event[Any] | Gap) -> Event[Any] | Gap:
-    if isinstance(event, Gap):
-        return event
-    return msgspec.structs.replace(event, redelivered=True, attempt=event.attempt + 1)
 
 
 async def aside(items: Iterator[Any]) -> AsyncIterator[Any]:

@@ -5,7 +5,7 @@ from fdn.client.driver import Driver
 
 
 def test_what_is_known_before_it_is_connected():
-    driver = Driver(("tcp://127.0.0.1:1", "tcp://127.0.0.1:2"), "fdn", 5.0, reconnect=True)
+    driver = Driver("tcp://127.0.0.1:1", "tcp://127.0.0.1:2")
     assert (driver.endpoint, driver.connections, driver.timeout) == ("tcp://127.0.0.1:1", 0, 5.0)
     driver.timeout = 2.0
     assert driver._verbs.timeout_s == 2.0
@@ -13,4 +13,4 @@ def test_what_is_known_before_it_is_connected():
 
 def test_it_needs_somebody_to_talk_to():
     with pytest.raises(fdn.BadRequest, match="needs an address"):
-        Driver((), "fdn", 5.0, reconnect=True)
+        Driver()

@@ -1,5 +1,4 @@
 import asyncio
-import contextlib
 import gc
 from typing import Any
 from unittest import mock
@@ -8,8 +7,8 @@ import pytest
 
 import fdn
 from fdn.client.inbox import ClientEvent
-from fdn.client.streams import ClientStream, _run_handler
-from fdn.testing import virtual
+from fdn.client.streams import ClientStream
+from fdn.testing import Cluster, virtual
 from tests.unit.fdn.client.asking import hears, run
 from tests.unit.fdn.client.fake_node import (
     CANCEL,
@@ -116,6 +115,8 @@ def test_a_handler_of_events(node: FakeNode, caplog: pytest.LogCaptureFixture):
 @virtual
 async def test_a_handler_is_rerun_until_it_succeeds_or_retries_end(retries):
     handler = mock.Mock(side_effect=[KeyError("first"), KeyError("second"), None])
-    with pytest.raises(KeyError, match="second") if retries == 1 else contextlib.nullcontext():
-        await _run_handler(handler, mock.Mock(), retries)
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await client.subscribe("a", handler, retries=retries)
+        await cluster[0].publish("a")
+        await asyncio.sleep(10)
     assert handler.call_count == min(retries + 1, 3)

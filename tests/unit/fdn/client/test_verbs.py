@@ -247,7 +247,7 @@ def test_a_stream_fails_behind_what_came(world: World):
     with pytest.raises(fdn.Unreachable, match="was lost"):
         world.run(world.verbs.next_item(stream, None)).value()
     assert isinstance(stream, ReplyStream)
-    world.verbs.forget(stream)
+    world.verbs.core.forget(stream)
 
 
 def test_items_of_the_caller_keep_to_the_window(world: World):

@@ -1,0 +1,93 @@
+"""What the subscriptions of both clients and of the blocking node share: the loop that runs a handler.
+
+The loop is a coroutine. An asyncio client runs it in a task. A blocking class runs it on a thread, where it never
+suspends. A failed handler ends neither the loop nor the subscription.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from fdn.client.scopes import handling
+from fdn.errors import Error
+from fdn.messages.rerun_pauses import rerun_pauses
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+    from logging import Logger
+
+    from fdn.warnings.log import WarningLog
+
+__all__ = ("EventReader",)
+
+_Event = TypeVar("_Event")
+
+
+class EventReader(Generic[_Event]):
+    """The base of a subscription. One subclass provides the events, and one the way to wait."""
+
+    _BLOCKS = False
+    _reported: object = None  # stands for the last event that a new loop has found unhandled
+
+    if TYPE_CHECKING:
+        pattern: str
+
+        # The source of the events provides these.
+        def mark_handled(self) -> None: ...
+        def _meta_of(self, event: _Event) -> Mapping[int, Any]: ...
+        def _retried(self, event: _Event) -> _Event: ...
+
+        # Tasks or threads provide these.
+        async def _read(self) -> _Event | None: ...
+        async def _pause(self, seconds: float) -> None: ...
+        def _start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None: ...
+        def _ends_task(self, error: BaseException) -> bool: ...
+
+    @property
+    def _log(self) -> "Logger":
+        import logging  # here, because it would slow the start of a script
+
+        return logging.getLogger(type(self).__module__)
+
+    def _report_new_loop(self, warnings: "WarningLog", unhandled: object) -> None:
+        from fdn.messages.loop_check import report_new_loop
+
+        is_repeated = self._reported == unhandled
+        self._reported = unhandled
+        report_new_loop(warnings, self.pattern, is_repeated=is_repeated)
+
+    def _begin_handling(self, handler: Callable[[Any], Any] | None, retries: int) -> None:
+        if handler is not None:
+            self._handler = handler
+            self._retries = retries
+            self._start(self._handle_all)
+
+    async def _handle_all(self) -> None:
+        try:
+            while (event := await self._read()) is not None:
+                await self._handle(event)
+        except Error as error:
+            self._log.error("the subscription to %s has ended: %s", self.pattern, error)
+
+    async def _handle(self, event: _Event) -> None:
+        """Run the handler until it returns, or has used up its retries."""
+        pauses = rerun_pauses(self._retries)
+        with handling(self._meta_of(event)):
+            while True:
+                try:
+                    done = self._handler(event)
+                    if not self._BLOCKS and isinstance(done, Awaitable):
+                        await done
+                    return
+                except BaseException as error:  # `sys.exit()` would end the loop, and the subscription with it
+                    if self._ends_task(error):
+                        raise
+                    if (pause_s := next(pauses, None)) is None:
+                        self._log_failure(error)
+                        return
+                await self._pause(pause_s)
+                event = self._retried(event)
+
+    def _log_failure(self, error: BaseException) -> None:
+        from fdn.failures import log_failure
+
+        log_failure(self._log, error, "the handler of %s failed", self.pattern)

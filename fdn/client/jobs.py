@@ -1,0 +1,81 @@
+"""Runs a client's handlers, and sends its request streams.
+
+Both clients use these coroutines. They wait only through `Driver._finish`, so on the blocking client they never
+suspend. User code runs between two steps of a verb, and so never under that client's lock.
+"""
+
+import contextlib
+import functools
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterable
+from typing import Any, TypeAlias
+
+from fdn.client.driver import Driver
+from fdn.client.pending import Pending
+from fdn.client.scopes import replied
+from fdn.client.serving import ClientJob
+from fdn.client.verbs import Steps, resolved
+from fdn.errors import Error, may_have_run
+
+__all__ = ("Items", "feed", "send_items", "serve_job")
+
+Items: TypeAlias = Iterable[Any] | AsyncIterable[Any]
+
+
+async def serve_job(client: Driver, job: ClientJob) -> None:
+    """Run the handler of a job, and answer with its result, its items or its error."""
+    handler, core = job.service.handler, client._core
+    try:
+        answer = handler.call(job, client._requests(job) if handler.takes_items else None)
+        if handler.is_generator:
+            try:
+                await _put_all(client, answer, functools.partial(client._verbs.put_reply, job))
+            finally:
+                await resolved(answer.aclose() if hasattr(answer, "aclose") else answer.close())
+            client._now(core.end_reply, job, client._clock())
+        else:
+            client._now(core.reply, job, answer if client._BLOCKS else await resolved(answer), client._clock())
+            replied()
+    except BaseException as error:  # SystemExit, too: the caller needs an answer
+        client._now(core.fail, job, client._failure(error), client._clock())
+
+
+async def send_items(client: Driver, pending: Pending, items: Items) -> None:
+    """Send a request stream. If `items` raises, tell the handler, and raise that error."""
+    try:
+        if await _put_all(client, items, functools.partial(client._verbs.put_item, pending)):
+            client._now(client._core.end_items, pending)
+    except BaseException as error:
+        if client._BLOCKS or isinstance(error, Exception):  # a task is cancelled only together with its call
+            client._now(client._core.end_items, pending, may_have_run(error))
+        raise
+
+
+async def feed(client: Driver, pending: Pending, items: Items) -> None:
+    """Send a request stream in the background. If `items` raises, the call fails."""
+    try:
+        await send_items(client, pending, items)
+    except Error as error:
+        client._now(pending.fail, error)
+    except Exception as error:
+        failure = Error(f"the items could not be produced: {type(error).__name__}: {error}")
+        failure.__cause__ = error
+        client._now(pending.fail, failure)
+
+
+async def _put_all(client: Driver, items: Items, put: Callable[[Any], Steps[bool]]) -> bool:
+    """Send each item. Return False as soon as the receiver wants no more."""
+    async with contextlib.aclosing(_each(items, client._BLOCKS)) as each:
+        async for item in each:
+            if not await client._finish(put(item)):
+                return False
+    return True
+
+
+async def _each(items: Any, blocks: bool) -> AsyncGenerator[Any, None]:
+    # Some objects iterate in both ways, such as Django's query sets.
+    if isinstance(items, AsyncIterable) and not blocks:
+        async for item in items:
+            yield item
+    else:
+        for item in items:
+            yield item

@@ -1,0 +1,92 @@
+"""The bases of the streamed replies and subscriptions of both blocking classes."""
+
+import sys
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+
+from fdn.client.event_reader import EventReader
+from fdn.sync.blocking import Run, run_at_once
+
+__all__ = ("BlockingReader", "BlockingStream")
+
+T = TypeVar("T")
+
+
+class BlockingStream(Generic[T]):
+    """The blocking form of a streamed reply. `run` runs its coroutines, and `run_close` runs its `aclose`."""
+
+    def __init__(self, stream: Any, run: Run, run_close: Run) -> None:
+        self._stream = stream
+        self._run = run
+        self._run_close = run_close
+
+    def __enter__(self) -> Self:
+        self._run(self._stream.__aenter__)
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> T:
+        try:
+            item: T = self._run(self._stream.__anext__)
+        except StopAsyncIteration:
+            raise StopIteration from None
+        return item
+
+    def close(self) -> None:
+        """Close the stream, and stop its handler. Repeated calls are harmless."""
+        self._run_close(self._stream.aclose)
+
+
+class BlockingReader(EventReader[T]):
+    """A subscription that a thread reads. Only that thread's `close` reports its last event as handled."""
+
+    _BLOCKS = True
+    _reader = 0  # the id of the thread that has read last
+
+    if TYPE_CHECKING:
+
+        def _next(self, timeout: float | None = None) -> T | None: ...
+        def _check_new_loop(self) -> None: ...
+        def _unsubscribe(self) -> None: ...
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is None and self._reader == threading.get_ident():
+            self.mark_handled()
+        self.close()
+
+    def __iter__(self) -> Self:
+        self._check_new_loop()
+        return self
+
+    def __next__(self) -> T:
+        if (event := self._next()) is None:
+            raise StopIteration
+        return event
+
+    def close(self) -> None:
+        """End the subscription. This thread's last event counts as handled, unless an exception is under way."""
+        if sys.exception() is None and self._reader == threading.get_ident():
+            self.mark_handled()
+        self._unsubscribe()
+
+    async def _read(self) -> T | None:
+        return self._next()
+
+    async def _pause(self, seconds: float) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251
+
+    def _start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        threading.Thread(target=run_at_once, args=(work,), name=f"fdn-sync-{self.pattern}", daemon=True).start()
+
+    def _ends_task(self, error: BaseException) -> bool:
+        return False  # no signal and no cancellation reaches a handler's thread
