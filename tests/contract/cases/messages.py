@@ -1,0 +1,123 @@
+"""Calls, streams, casts, events and services."""
+
+import inspect
+from contextlib import aclosing
+
+import pytest
+
+import fdn
+from tests.contract.app import Point, Shapes
+from tests.contract.forms import PATIENCE_S, Inbox, resolved
+
+
+async def case_members_are_listed(api, scene):
+    for verb in (api.members, api.reachable, api.neighbours):
+        listing = verb()
+        scene.differs("`members`, `reachable`, `neighbours` and `serve` need `await`", inspect.isawaitable(listing))
+        assert {"n1", "n2"} - {api.node_name} <= {member.node_name for member in await resolved(listing)}
+    members = await resolved(api.members())
+    assert (api.node_name, api.node_id) in [(member.name, member.node_id) for member in members]
+    assert "<td>n2</td>" in members._repr_html_()
+    assert "://" in api.endpoint
+    scene.differs("`id` is the `node_id`", api.id == api.node_id)
+    member = () if scene.is_client else ("n1",)
+    assert await api.ping(*member, timeout=PATIENCE_S) >= 0
+
+
+async def case_messages_take_headers_and_match(api, scene):
+    ids = {member.name: member.node_id for member in await resolved(api.members())}
+    async with await api.subscribe(scene.name, payload=str) as events:
+        for node in ("n1", "n2", "n2", "n1"):
+            options = {"match": f"zone={node}", "headers": {"a": "b"}}
+            assert await api.call("shapes.about", **options) == [node, {"a": "b"}]
+            assert [item async for item in api.stream("shapes.about", **options)] == [[node, {"a": "b"}]]
+            assert await api.cast("shapes.tell", scene.name, **options) is None
+            event = await events.next(PATIENCE_S)
+            assert (event.payload, event.headers, event.node_name, event.node_id) == (node, {"a": "b"}, node, ids[node])
+    assert (await api.call("shapes.about"))[1] == {}
+
+
+async def case_replies_have_the_wanted_type(api, scene):
+    assert await api.call("shapes.point", 1) == {"x": 1, "y": b""}
+    assert await api.call("shapes.point", 1, returns=Point, retry=fdn.Retry(retries=1)) == Point(1)
+    assert await api.call("shapes.total", items=range(4)) == 6
+    assert [it async for it in api.stream("shapes.points", 2, returns=Point)] == [Point(0), Point(1)]
+    async with aclosing(api.stream("shapes.points", 100, returns=Point)) as points:
+        assert await anext(points) == Point(0)
+    assert await api.proxy(Shapes, "shapes").point(3) == Point(3)
+    assert [it async for it in api.proxy(Shapes, "shapes").points(1)] == [Point(0)]
+
+
+async def case_failed_calls_and_streams_raise_alike(api, scene):
+    for error, target, payload, options in [
+        (fdn.BadRequest, "shapes.point", "text", {}),
+        (fdn.BadRequest, "shapes.point", 1, {"returns": int}),
+        (fdn.BadRequest, "shapes.point", 1, {"match": "zone=="}),
+        (fdn.BadRequest, "shapes.point", 1, {"headers": {"a": 1}}),
+        (fdn.BadRequest, "shapes.point", 1, {"timeout": "soon"}),
+        (fdn.NotFound, "shapes.point", 1, {"match": "zone=moon"}),
+        (fdn.NotFound, "shapes.absent", None, {}),
+        (fdn.RemoteError, "shapes.fail", None, {}),
+        (fdn.DeadlineExceeded, "shapes.hang", None, {"timeout": "20ms"}),
+    ]:
+        with pytest.raises(error):
+            await api.call(target, payload, **options)
+        with pytest.raises(error):
+            await anext(api.stream(target, payload, **options))
+    with pytest.raises(fdn.BadRequest) as remote:
+        await api.call("shapes.point@n2", "text")
+    assert remote.value.node_name == "n2"
+    assert remote.value.node_id.startswith("n2")
+
+
+async def case_a_cast_to_no_service(api, scene):
+    raised = False
+    try:
+        await api.cast(scene.name)
+    except fdn.NotFound:
+        raised = True
+    scene.differs("`cast` to no service raises `NotFound`", raised)
+
+
+async def case_a_subscription_yields_events_of_its_type(api, scene):
+    async with await api.subscribe(f"{scene.name}.*", payload=str) as events:
+        assert (events.pattern, events.queue) == (f"{scene.name}.*", "")
+        await api.publish(f"{scene.name}.a", 7)  # dropped: not a str
+        receivers = await api.publish(f"{scene.name}.b", "text", headers={"c": "d"})
+        scene.differs("`publish` returns", {1: "the number of receiving nodes"}.get(receivers, receivers))
+        abandoned = await api.flush()
+        scene.differs("`flush` returns", {0: "the number of abandoned messages"}.get(abandoned, abandoned))
+        event = await anext(events)
+        assert (event.subject, event.payload, event.headers) == (f"{scene.name}.b", "text", {"c": "d"})
+        assert await events.next(0.001) is None
+    assert [event async for event in events] == []
+
+
+async def case_a_subscription_runs_its_handler(api, scene):
+    inbox = Inbox()
+
+    async def handler(value):
+        inbox.put(value)
+
+    async with await api.subscribe(scene.name, handler):
+        await api.publish(scene.name, 7)
+        value = await inbox.get()
+    assert getattr(value, "payload", value) == 7
+    scene.differs("A handler of `subscribe` receives", "the payload" if value == 7 else type(value).__name__)
+
+
+async def case_a_served_function_answers(api, scene):
+    async def twice(cents: int):
+        return [2 * cents, (await api.call("shapes.about"))[1]]
+
+    service = await resolved(api.serve(scene.name, twice))
+    scene.differs("`serve` returns", service and type(service).__name__)
+    cents, headers = await api.call(scene.name, 50, headers={"tenant": "a"})
+    assert cents == 100
+    scene.differs("A call in a handler forwards the incoming headers", headers == {"tenant": "a"})
+    refused = False
+    try:
+        await api.call(scene.name, "fifty")
+    except fdn.BadRequest:
+        refused = True
+    scene.differs("A service refuses a value of the wrong plain type", refused)
