@@ -20,7 +20,6 @@ class Shop(fdn.Config):
     batch: int = 16
 
 
-@app.service("shapes")
 class Shapes:
     def __init__(self, node: fdn.Node):
         self._node = node
@@ -52,6 +51,12 @@ class Shapes:
 
     async def batch(self) -> int:
         return self._node.config(Shop).now.batch
+
+
+@app.lifespan
+async def serve_shapes(node: fdn.Node):
+    node.serve("shapes", Shapes, labels={"zone": node.name})
+    yield
 
 
 @app.task

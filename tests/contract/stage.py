@@ -77,7 +77,7 @@ def running_cluster():
     async def start():
         asyncio.get_running_loop().set_exception_handler(lambda _, fault: faults.append(fault))
         for name in ("n1", "n2", "n3"):
-            await cluster.start(name, tags={"zone": name})
+            await cluster.start(name)
         await cluster.settle()
         await cluster[0].kv.put("founded", "")
         await cluster.advance(12)  # the learners become voters

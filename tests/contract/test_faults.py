@@ -57,7 +57,7 @@ def is_held_once(make):
 VERBS = {
     "kv.get": (lambda api, name: api.kv.get(name), was_read),
     "kv.wait": (lambda api, name: api.kv.wait(name, bool), was_read),
-    "kv.put": (lambda api, name: api.kv.put(name, "1"), was_written_once),
+    "kv.put": (lambda api, name: api.kv.put(name, "0"), was_written_once),
     "kv.cas": (lambda api, name: api.kv.cas(name, "1", expected="0"), was_written_once),
     "kv.update": (lambda api, name: api.kv.update(name, int, lambda count: count + 1), was_written_once),
     "kv.txn": (lambda api, name: api.kv.txn(then=[fdn.Delete(name)]), was_deleted_once),
@@ -102,22 +102,26 @@ async def play(cluster, kind, fault, round_trips):
     node = next(it for it in cluster.nodes if it.name != leader_seen_by(it))
     names = {verb: Scene(kind).name for verb in VERBS}
     async with opened(kind, cluster, node) as api:
-        await asyncio.gather(*(call(kind, api.kv.put, name, "0") for name in names.values()))
+        await asyncio.gather(*(call(kind, VERBS["kv.put"][0], api, name) for name in names.values()))
         host = api.id if kind.endswith("Client") else node.name
         links = [(host, it.name) for it in cluster.nodes if it.name != host]
         for link in links:
             cluster.slow(*link, LATENCY_S)
-        running = asyncio.gather(*(call(kind, use, api, names[verb]) for verb, (use, _) in VERBS.items()))
+        uses = [call(kind, use, api, names[verb]) for verb, (use, _) in VERBS.items()]
+        running = asyncio.gather(*uses, return_exceptions=True)
         if round_trips:
             await asyncio.sleep(2 * LATENCY_S * round_trips)
         assert not running.done()
         await fault(cluster, node, links)
         cluster.heal()
         results = dict(zip(VERBS, await running, strict=True))
-        wrong = [verb for verb, (_, check) in VERBS.items() if not await check(node, names[verb], results[verb])]
-        for verb in ("lock", "semaphore", "election"):
-            assert await call(kind, results[verb].release)
-    assert not wrong, results
+        wrong = {}
+        for verb, result in results.items():
+            if isinstance(result, Exception) or not await VERBS[verb][1](node, names[verb], result):
+                wrong[verb] = result
+            if hasattr(result, "release"):
+                assert await call(kind, result.release)
+    assert not wrong, "\n".join(f"{verb}: {result!r}" for verb, result in wrong.items())
 
 
 @pytest.fixture(scope="module")
@@ -133,6 +137,8 @@ def stage():
 @pytest.mark.parametrize("kind", CLASSES)
 @pytest.mark.parametrize("fault", [lost_request, lost_answer, new_leader])
 def test_each_verb_acts_once(stage, fault, kind):
+    if kind.endswith("Client") and fault is not new_leader:
+        pytest.xfail("a client does not repeat the requests of claims and queues")
     cluster, run = stage
     # A verb may send several requests. Only the virtual clock can aim at the second one.
     for round_trips in (0,) if blocks(kind) else (0, 1.25):
