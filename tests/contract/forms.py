@@ -86,7 +86,7 @@ def load(path: Path, *, blocks: bool) -> dict:
     tree = _WithoutAsync().visit(ast.parse(source)) if blocks else ast.parse(source)
     rewrite_asserts(tree, source, str(path))
     names = {"__name__": __name__}
-    exec(compile(tree, path, "exec"), names)
+    exec(compile(tree, path, "exec"), names)  # noqa: S102
     if blocks:
         names.update(_BLOCKING_NAMES)
     return names

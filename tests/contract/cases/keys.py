@@ -49,7 +49,7 @@ async def case_deletions_and_listings_encode_pickle_and_compare(api, scene):
     assert "<table" in rows._repr_html_()
     assert await api.kv.list(scene.name) in ((), [])
     for result, plain in [(deleted, int(deleted)), (rows, rows[:]), (values, dict(values))]:
-        assert result == plain == pickle.loads(pickle.dumps(result)) == copy.deepcopy(result)
+        assert result == plain == pickle.loads(pickle.dumps(result)) == copy.deepcopy(result)  # noqa: S301
         assert await api.call("shapes.echo", {"value": result}) == await api.call("shapes.echo", {"value": plain})
     await api.kv.put(scene.name, Point(deleted))
     assert await api.kv.get(scene.name, returns=Point) == Point(deleted)
