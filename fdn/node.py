@@ -18,6 +18,7 @@ from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
 from fdn.assembly import TransportFactory
+from fdn.background import done_within
 from fdn.coordination.founding.joiners import joiners_of, shows_joiners
 from fdn.declarations import AppContents, DeclaredSubscription, streams_of, with_streams
 from fdn.errors import ConfigError, Error, Overloaded
@@ -565,10 +566,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
     async def _stop(self) -> None:
         if self._state == "running" and self._conflict is None:  # a duplicate must not announce that the member leaves
             await self.drain()
-            try:
-                async with asyncio.timeout(self.settings.stop_timeout_s):
-                    await self._lifespans.leave()
-            except TimeoutError:
+            if not await done_within(self.settings.stop_timeout_s, self._lifespans.leave()):
                 _log.error("a lifespan did not exit within stop_timeout_s=%g", self.settings.stop_timeout_s)
             await self._parts.leave()
             await self._host.call(lambda: self._control.leave("stopped"))

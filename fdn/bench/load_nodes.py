@@ -6,6 +6,7 @@ import time
 from typing import Any, Final
 
 from fdn.app import App
+from fdn.background import cancel_all
 from fdn.bench.kv_nodes import settings_of
 from fdn.bench.nodes import CLUSTER, run_loop
 from fdn.bench.open_loop import offer, poisson
@@ -105,9 +106,7 @@ class _Calls:
 
         bulk = asyncio.create_task(send_bulk()) if bulk_to else None
         offered = await offer(request, poisson(rate, seconds, self._rng))
-        if bulk is not None:
-            bulk.cancel()
-            await asyncio.gather(bulk, return_exceptions=True)
+        await cancel_all(bulk)
         return {
             "cpu_s": time.process_time() - cpu_s,  # of all threads
             "elapsed_s": time.monotonic() - started_at,

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from fdn.app import App
+from fdn.background import TaskSet
 from fdn.bench.metronome import Metronome
 from fdn.bench.nodes import CLUSTER, run_loop
 from fdn.bench.worker import exchange, orders_on_loop
@@ -182,7 +183,7 @@ async def _round_trips(node: Node, peer: str, metronome: Metronome) -> dict[str,
     round_trips: list[tuple[float, float]] = []
     unanswered = 0
     ended = asyncio.Event()
-    under_way: set[asyncio.Task[None]] = set()
+    under_way = TaskSet()
 
     async def one(due_at: float) -> None:
         nonlocal unanswered
@@ -199,9 +200,7 @@ async def _round_trips(node: Node, peer: str, metronome: Metronome) -> dict[str,
             ended.set()
             return
         for due_at in ticks:
-            task = loop.create_task(one(due_at))
-            under_way.add(task)
-            task.add_done_callback(under_way.discard)
+            under_way.keep(loop.create_task(one(due_at)))
 
     loop.add_reader(metronome.fileno(), on_ticks)
     await ended.wait()

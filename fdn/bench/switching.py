@@ -15,6 +15,7 @@ from typing import Any, Final
 import psutil
 
 import fdn
+from fdn.background import cancel_all
 from fdn.node import Node
 from fdn.settings import OverlaySettings
 
@@ -159,9 +160,7 @@ async def switch_under_traffic(
                 found = {"topology": ended["topology"], "took_s": round(took_s, 3), "why_not": ended["why_not"]}
                 switches.append({"asked": topology, **found, "neighbours": neighbours})
     finally:
-        for sender in senders:
-            sender.cancel()
-        await asyncio.gather(*senders, return_exceptions=True)
+        await cancel_all(*senders)
     await traffic.come_to_rest()
     return {
         "sent": sum(traffic.sent.values()),

@@ -15,6 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn._dataclass import dataclass
+from fdn.background import cancel_all
 from fdn.blobs.holdings import OUTLINE_PIECES_MAX, BlobRead, OutlineOf, Stat
 from fdn.errors import BadRequest, Conflict, Corrupt, Denied, Error, NotFound
 from fdn.messages.blob_outline import DIGEST_BYTES, Buffer, Outline, digest
@@ -152,9 +153,7 @@ class BlobFetch:
                 self._fetcher.bytes += len(piece)
                 yield piece
         finally:
-            for task in asked:
-                task.cancel()
-            await asyncio.gather(*asked, return_exceptions=True)
+            await cancel_all(*asked)
 
     async def _piece(self, outline: Outline, index: int) -> Buffer:
         offset, length = outline.span(index)

@@ -26,6 +26,7 @@ from typing import Any, Final, TextIO
 
 import msgspec
 
+from fdn.background import cancel_all
 from fdn.calls.retry import Retry
 from fdn.client.client import Client
 from fdn.demo.indexer import FileSource, Indexed, Sum
@@ -210,9 +211,7 @@ class Demonstration:
         try:
             await asyncio.gather(*workers)
         finally:
-            for worker in workers:
-                worker.cancel()
-            await asyncio.gather(*workers, return_exceptions=True)
+            await cancel_all(*workers)
 
     async def _work(self) -> None:
         while self._queue:

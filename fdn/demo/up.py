@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Final
 
+from fdn.background import cancel_all
 from fdn.demo.show import APP, Demonstration
 from fdn.errors import Error
 from fdn.hosting.processes.cluster import DRIVER, ClusterPlan, LocalCluster, LocalNode, describe_end
@@ -188,9 +189,7 @@ async def _keep(order: UpOptions, cluster: LocalCluster, voice: ClusterReporter)
         voice.note("every node has ended")
         return 1
     finally:
-        for task in (look, *tends):
-            task.cancel()
-        await asyncio.gather(look, *tends, return_exceptions=True)
+        await cancel_all(look, *tends)
 
 
 async def _tend(order: UpOptions, cluster: LocalCluster, node: LocalNode, voice: ClusterReporter) -> None:

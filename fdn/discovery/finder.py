@@ -11,6 +11,7 @@ import random
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
 
+from fdn.background import cancel_all, done_within
 from fdn.discovery.desired import Desired
 from fdn.discovery.strategies import make_strategy, sources_of
 from fdn.discovery.strategy import Found, LookFailed, Strategy, Surroundings
@@ -80,10 +81,7 @@ class Finder:
             As `ControlPlane.join`, but no answer is not an error, because one node has to be the first.
         """
         self._tasks = [self._loop.create_task(self._follow(*each)) for each in self._strategies.items()]
-        try:
-            async with asyncio.timeout(self._may_be_alone_s):
-                await self._all_heard.wait()
-        except TimeoutError:
+        if not await done_within(self._may_be_alone_s, self._all_heard.wait()):
             _log.warning("no answer yet from %s", ", ".join(sorted(self._silent)))
         self._is_started = True
         nodes = self._desired.nodes
@@ -97,9 +95,7 @@ class Finder:
 
     async def close(self) -> None:
         """Look no more. Idempotent."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
         for strategy in self._strategies.values():
             await strategy.close()
 

@@ -5,13 +5,13 @@ silent for several of these is gone. An address that is no multicast group is se
 """
 
 import asyncio
-import contextlib
 import ipaddress
 import socket
 import struct
 from pathlib import Path
 from typing import ClassVar, Final
 
+from fdn.background import done_within
 from fdn.discovery.announcement import Announcement, opened, sealed, secret_key
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
 from fdn.values.addresses import parse_join
@@ -59,9 +59,7 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
             await asyncio.sleep(_FIRST_S)
         while (now := self._living()) == self._told and self._fault is None:
             self._changed.clear()
-            with contextlib.suppress(TimeoutError):  # to notice nodes that have fallen silent
-                async with asyncio.timeout(_BEAT_S):
-                    await self._changed.wait()
+            await done_within(_BEAT_S, self._changed.wait())  # to notice nodes that have fallen silent
         if self._fault is not None:
             fault, self._fault = self._fault, None
             await self.close()

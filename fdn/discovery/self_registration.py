@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
+from fdn.background import cancel_all
 from fdn.discovery.strategy import LookFailed
 
 __all__ = ("SelfRegistration",)
@@ -34,10 +35,8 @@ class SelfRegistration:
 
     async def stop(self) -> None:
         """Stop renewing. Idempotent."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
-            self._task = None
+        await cancel_all(self._task)
+        self._task = None
 
     async def _attempt(self) -> str:
         try:

@@ -24,6 +24,7 @@ import types
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from fdn.background import TaskSet
 from fdn.errors import Error
 from fdn.exits import run_loop
 from fdn.hosting.init_process import leave_pid_1
@@ -138,7 +139,7 @@ class _Process:
         self._on_hangup = on_hangup
         self._say = say
         self._signals = StopSignals()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
 
     async def run(self) -> int:
         self._loop = asyncio.get_running_loop()
@@ -216,9 +217,7 @@ class _Process:
             self._say(f"{signal_name}: {said}")
 
     def _begin(self, work: Any) -> None:
-        task = self._loop.create_task(work)
-        self._tasks.add(task)  # the loop itself keeps tasks only weakly
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.keep(self._loop.create_task(work))
 
     async def _dump(self) -> None:
         try:

@@ -8,6 +8,7 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
+from fdn.background import done_within
 from fdn.errors import Error, NotFound
 from fdn.exits import ends_task
 from fdn.failures import message_of
@@ -174,10 +175,7 @@ class Checking:
 
     async def _wait(self, event: asyncio.Event, seconds: float) -> bool:
         """Whether it was set in time; it is not any more."""
-        try:
-            async with asyncio.timeout(seconds):
-                await event.wait()
-        except TimeoutError:
+        if not await done_within(seconds, event.wait()):
             return False
         event.clear()
         return True

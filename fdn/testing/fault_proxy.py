@@ -16,6 +16,7 @@ import threading
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, TypeVar
 
+from fdn.background import TaskSet, cancel_all
 from fdn.testing.relay import Fault, Relay, Traffic
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
@@ -47,7 +48,7 @@ class FaultProxy:
         self._traffic: dict[tuple[str, str, str], Traffic] = {}
         self._servers: list[asyncio.Server] = []
         self._relays: set[Relay] = set()
-        self._dials: set[asyncio.Task[None]] = set()
+        self._dials = TaskSet()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run, name="fdn-fault-proxy", daemon=True)
         self._thread.start()
@@ -171,9 +172,7 @@ class FaultProxy:
         def accept() -> asyncio.BaseProtocol:
             relay = Relay(self, name, channel)
             self._relays.add(relay)
-            dialling = self._loop.create_task(relay.connect(dial))
-            self._dials.add(dialling)
-            dialling.add_done_callback(self._dials.discard)
+            self._dials.keep(self._loop.create_task(relay.connect(dial)))
             return relay.near
 
         return accept
@@ -185,10 +184,7 @@ class FaultProxy:
         await asyncio.sleep(0)
         for server in self._servers:
             server.close()
-        dials = list(self._dials)
-        for dial in dials:
-            dial.cancel()
-        await asyncio.gather(*dials, return_exceptions=True)
+        await cancel_all(*self._dials)
         for relay in list(self._relays):
             relay.abort()
         for _ in range(3):  # a transport tells of its end, and closes its socket, in the turns after `abort`

@@ -14,6 +14,7 @@ import random
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
+from fdn.background import done_within
 from fdn.errors import BadRequest, ConfigError, Corrupt, Error
 from fdn.testing.clock import STARTS_AT, until
 
@@ -141,9 +142,7 @@ class Blow:
     lingers_s: float = 0.0
 
     async def wait(self, seconds: float | None = None) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self.plan.for_s if seconds is None else seconds):
-                await self.cut_short.wait()
+        await done_within(self.plan.for_s if seconds is None else seconds, self.cut_short.wait())
 
 
 class Nemesis:

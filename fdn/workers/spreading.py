@@ -5,7 +5,6 @@ A chunk goes to the node with the most free workers. The chunk of a dead worker 
 
 import asyncio
 import builtins
-import contextlib
 import functools
 import logging
 import math
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from fdn.background import done_within
 from fdn.errors import (
     BadRequest,
     Cancelled,
@@ -218,9 +218,7 @@ class FunctionRoute:
                     cause = f": {self._trouble.message}" if self._trouble else ""
                     raise Unreachable(f"no node with {self._name!r} answers{cause}", hint="see `fdn members`")
                 self._changed.clear()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_LOOK_S):
-                        await self._changed.wait()
+                await done_within(_LOOK_S, self._changed.wait())
 
     def _look(self) -> None:
         """Forget the nodes that take no work, and ask the new ones."""

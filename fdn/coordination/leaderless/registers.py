@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from fdn._dataclass import dataclass
+from fdn.background import TaskSet, cancel_all
 from fdn.consensus.registers import Ask, Copies, CopiesFull, Load, Operation, Quorum, Register, StoreCopy
 from fdn.consensus.storage import Copy, Forget
 from fdn.coordination.leaderless.eventual import Keep
@@ -103,7 +104,7 @@ class Registers:
         self._wall = wall
         self._copies = Copies(settings.registers_max, settings.hints_max)
         self._known: dict[str, frozenset[str]] = {}  # the replicas of the registers held here, by name
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         self._handing: asyncio.Task[None] | None = None
 
     def restore(self, copy: Copy) -> None:
@@ -115,10 +116,7 @@ class Registers:
 
     async def close(self) -> None:
         """Give up what is under way."""
-        tasks = [*self._tasks] + ([] if self._handing is None else [self._handing])
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(*self._tasks, self._handing)
 
     @property
     def hint_count(self) -> int:
@@ -232,9 +230,7 @@ class Registers:
 
     def _see_to(self, run: "_Run", asks: Sequence[Ask]) -> None:
         for ask in asks:
-            task = self._loop.create_task(self._see_to_one(run, ask))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks.keep(self._loop.create_task(self._see_to_one(run, ask)))
 
     async def _see_to_one(self, run: "_Run", ask: Ask) -> None:
         """Ask until there is an answer. Once the operation is over, one attempt must do."""

@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final
 
+from fdn.background import cancel_all
 from fdn.consensus.storage import Copy
 from fdn.consensus.storage.mark import Trust
 from fdn.coordination.leaderless.eventual import Keep
@@ -74,9 +75,7 @@ class ReplicaRollback:
 
     async def close(self) -> None:
         """Stop catching up."""
-        for task in (tasks := list(self._tasks.values())):
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(*self._tasks.values())
 
     async def _catch_up(self, name: str, others: Sequence[str]) -> None:
         missing = dict.fromkeys(others, "")

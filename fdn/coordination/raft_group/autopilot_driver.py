@@ -9,6 +9,7 @@ import logging
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
+from fdn.background import TaskSet, cancel_all
 from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, MembershipPlan, reinforcements
 from fdn.consensus.identity import NodeId
 from fdn.consensus.raft import Configuration
@@ -53,15 +54,13 @@ class AutopilotDriver:
         self._on_look = on_look
         self._on_changed = on_changed
         self._autopilot = Autopilot(_settings_of(consensus.settings.consensus))
-        self._changes: set[asyncio.Task[None]] = set()
+        self._changes = TaskSet()
         self._timer: asyncio.Handle = loop.call_later(_LOOK_S, self._look)
 
     async def close(self) -> None:
         """Decide nothing any more. Idempotent."""
         self._timer.cancel()
-        for change in self._changes:
-            change.cancel()
-        await asyncio.gather(*self._changes, return_exceptions=True)
+        await cancel_all(*self._changes)
 
     def give_up(self, node: str) -> None:
         """Replace a dead member at the next decision."""
@@ -82,9 +81,7 @@ class AutopilotDriver:
         plan = self._autopilot.decide(status, known, self._loop.time())
         if plan is not None:
             _log.info("consensus: %s", plan.reason)
-            change = self._loop.create_task(self._change(plan))
-            self._changes.add(change)
-            change.add_done_callback(self._changes.discard)
+            self._changes.keep(self._loop.create_task(self._change(plan)))
 
     async def _change(self, plan: MembershipPlan) -> None:
         try:

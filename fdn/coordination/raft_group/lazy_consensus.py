@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn import __version__
+from fdn.background import TaskSet
 from fdn.coordination.founding.service import Founding
 from fdn.errors import Conflict, Error
 from fdn.runtime.control.control_plane import ControlPlane
@@ -77,7 +78,7 @@ class LazyConsensus:
         self._problems: dict[str, str] = {}
         self._stood: tuple[str, int, tuple[str, ...], bool] = ("", 0, (), False)
         self.awake: ConsensusMember | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
 
     def start(self) -> None:
         """Gossip this node's standing, and follow the views of the control plane."""
@@ -149,8 +150,7 @@ class LazyConsensus:
 
     def keep(self, task: "asyncio.Task[None]") -> None:
         """Cancel this one in the end, if it still runs."""
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.keep(task)
 
     def close(self) -> None:
         """Cancel the tasks that wait for consensus. Idempotent."""

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.background import cancel_all
 from fdn.consensus.identity import NodeId
 from fdn.consensus.machine import Txn, TxnResult
 from fdn.consensus.raft import Changed, Configuration, RaftRole, RaftSettings
@@ -237,9 +238,7 @@ class ConsensusMember:
             self._teller.close()
         if self._autopilot is not None:
             await self._autopilot.close()
-        if self._opening is not None:
-            self._opening.cancel()
-            await asyncio.gather(self._opening, return_exceptions=True)
+        await cancel_all(self._opening)
         if self._responder is not None:
             await self._responder.close()
         if self.group is not None:

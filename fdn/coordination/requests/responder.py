@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.background import TaskSet, cancel_all
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import Compacted, ExpireSessions, Get, KeyChange, Result, TxnResult, decode_command
@@ -68,7 +69,7 @@ class Responder:
         self._loop = loop
         self._send = send
         self._out: dict[str, list[Answer]] = collections.defaultdict(list)
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         self._watchers = Watchers(group.machine, loop)
         self._line_waits = ClaimWaits(group.machine, loop)
         group.on_line = self._line_waits.on_line
@@ -81,9 +82,7 @@ class Responder:
             elif len(self._tasks) >= _WAITING_MAX:
                 self._tell(requester, question, Overloaded(f"{_WAITING_MAX} reads and watches wait here"))
             else:
-                task = self._loop.create_task(self._answer_later(requester, question))
-                self._tasks.add(task)
-                task.add_done_callback(self._tasks.discard)
+                self._tasks.keep(self._loop.create_task(self._answer_later(requester, question)))
         self._group.flush()
 
     def on_applied(self) -> None:
@@ -94,9 +93,7 @@ class Responder:
 
     async def close(self) -> None:
         """Stop answering."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
         self._flush()
 
     def _propose(self, requester: str, question: Question) -> None:

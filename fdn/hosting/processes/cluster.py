@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn._dataclass import dataclass
+from fdn.background import cancel_all
 from fdn.errors import ConfigError, Conflict, DeadlineExceeded, Error, from_wire
 from fdn.hosting.processes.spares import ChildProcess, NodeSpawner
 from fdn.transports.channel import Channel
@@ -147,9 +148,7 @@ class LocalCluster:
             try:
                 await asyncio.gather(*starts)
             finally:
-                for start in starts:
-                    start.cancel()
-                await asyncio.gather(*starts, return_exceptions=True)
+                await cancel_all(*starts)
 
     async def restart(self, node: LocalNode) -> None:
         """Start an ended node again, on its ports and with its data directory; return when it is ready.

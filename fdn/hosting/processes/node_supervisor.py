@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn._dataclass import dataclass
+from fdn.background import cancel_all
 from fdn.errors import DeadlineExceeded, Error, from_wire
 from fdn.hosting.processes.cluster import describe_end
 from fdn.hosting.processes.interrupt import Interrupt
@@ -146,9 +147,7 @@ class WorkerProcesses:
             try:
                 await asyncio.gather(*starts)
             finally:
-                for start in starts:
-                    start.cancel()
-                await asyncio.gather(*starts, return_exceptions=True)
+                await cancel_all(*starts)
 
     async def keep(self) -> int:
         """Restart each worker that dies, except one that was told to leave. Return 1 when none is left."""
@@ -156,9 +155,7 @@ class WorkerProcesses:
         try:
             await asyncio.gather(*tends)
         finally:
-            for tend in tends:
-                tend.cancel()
-            await asyncio.gather(*tends, return_exceptions=True)
+            await cancel_all(*tends)
         self._note("every worker has ended")
         return 1
 

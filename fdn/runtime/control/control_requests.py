@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from fdn.background import cancel_all
 from fdn.errors import (
     BadRequest,
     DeadlineExceeded,
@@ -177,9 +178,7 @@ class ControlRequests:
                 future.set_exception(
                     Unreachable(f"this node stopped before node {node} had answered", maybe_carried_out=True)
                 )
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
 
     async def _answer_as_peer(self, target: str, body: msgspec.Raw) -> msgspec.Raw:
         """Answer this node's own request with the bytes or the error that a peer would get."""

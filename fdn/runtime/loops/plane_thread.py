@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
+from fdn.background import cancel_all, done_within
 from fdn.metrics.interpreter import WatchingSelector
 
 __all__ = ("InlinePlane", "PlaneHost", "PlaneLoop", "PlaneThread")
@@ -106,10 +107,7 @@ class PlaneThread:
         self._on_end = lambda: here.call_soon_threadsafe(ended.set)
         self.post(self.loop.stop)
         if self._thread.is_alive():
-            try:
-                async with asyncio.timeout(timeout_s):
-                    await ended.wait()
-            except TimeoutError:
+            if not await done_within(timeout_s, ended.wait()):
                 return False
             self._thread.join()  # it has nothing left to do
         return True
@@ -130,6 +128,4 @@ class PlaneThread:
 
 async def _cancel_all() -> None:
     tasks = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
+    await cancel_all(*tasks)

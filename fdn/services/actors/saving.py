@@ -5,12 +5,12 @@ ones are under way. A node with few commits under way sends each at once.
 """
 
 import asyncio
-import contextvars
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
 import msgspec
 
+from fdn.background import TaskSet
 from fdn.errors import Error
 from fdn.services.actors.messages import CommitActors, pack
 from fdn.services.partitions.tenant import partition_of
@@ -51,7 +51,7 @@ class CommitBatcher:
         self._under_way: set[str] = set()  # the actors whose commits others wait for
         self._waiting: dict[int, list[_Waiting]] = {}  # by partition
         self._timer: asyncio.TimerHandle | None = None
-        self._requests: set[asyncio.Task[None]] = set()
+        self._requests = TaskSet("fdn-actor-commits")
 
     async def commit(self, actor: str, request: bytes) -> bool:
         """Store an encoded `CommitActor`. Returns False if the actor has another holder."""
@@ -92,9 +92,7 @@ class CommitBatcher:
             self._under_way.update(actor for actor, _, _ in waiting)
             for start in range(0, len(waiting), _COMMITS_MAX):
                 send = self._send(waiting[start : start + _COMMITS_MAX])
-                task = self._loop.create_task(send, name="fdn-actor-commits", context=contextvars.Context())
-                self._requests.add(task)
-                task.add_done_callback(self._requests.discard)
+                self._requests.spawn(send)
 
     async def _send(self, batch: list[_Waiting]) -> None:
         """Ask once. Each commit that this leaves undecided goes on alone, and meets its error there."""

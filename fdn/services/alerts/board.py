@@ -14,6 +14,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from fdn.background import cancel_all
 from fdn.errors import Error
 from fdn.problems import Problem, ProblemList
 from fdn.runtime.diagnostics.journal import AFTER_CRASH
@@ -100,9 +101,7 @@ class ProblemBoard:
 
     async def close(self) -> None:
         """End the rounds under way."""
-        for task in self._rounds.values():
-            task.cancel()
-        await asyncio.gather(*self._rounds.values(), return_exceptions=True)
+        await cancel_all(*self._rounds.values())
 
     def instances(self) -> dict[str, list[Any]]:
         """Return the instances in this node's view, by service."""

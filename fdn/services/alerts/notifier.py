@@ -13,6 +13,7 @@ import logging
 import math
 from typing import TYPE_CHECKING, Final
 
+from fdn.background import done_within
 from fdn.errors import Conflict, Error
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
@@ -116,9 +117,7 @@ class Notifier:
             is_following = self.role is NotifierRole.STANDBY and wait_s > 0
             gap_s = _FOLLOW_S if is_following else min(_GAP_S, self.settings.interval_s)
             await asyncio.sleep(gap_s)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(wait_s - gap_s):
-                    await self._woken.wait()
+            await done_within(wait_s - gap_s, self._woken.wait())
         self._match(wanted=False)
         self._become(None)
 

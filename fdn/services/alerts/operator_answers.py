@@ -1,12 +1,11 @@
 """Answers the requests of operators, on the node that evaluates."""
 
-import asyncio
-import contextlib
 from collections.abc import Iterable
 from typing import Any, Final
 
 import msgspec
 
+from fdn.background import done_within
 from fdn.runtime.control.responding import answers
 from fdn.services.alerts.ledger import Alert, AlertLedger, AlertSilence
 from fdn.services.alerts.notifier import Notifier
@@ -72,9 +71,7 @@ class OperatorAnswers:
         return self._listing(ledger, alerts) | {"stored": not self._notifier.store.is_dirty}
 
     async def _ledger(self) -> AlertLedger:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_FIRST_ROUND_S):
-                await self._notifier.has_looked.wait()
+        await done_within(_FIRST_ROUND_S, self._notifier.has_looked.wait())
         return self._notifier.store.ledger
 
     def _listing(self, ledger: AlertLedger, alerts: Iterable[Alert]) -> dict[str, Any]:

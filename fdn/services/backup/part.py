@@ -2,13 +2,13 @@
 
 import asyncio
 import contextlib
-import contextvars
-from collections.abc import AsyncIterator, Coroutine, Iterator
+from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
+from fdn.background import TaskSet, cancel_all
 from fdn.consensus.storage.files import replace_file
 from fdn.coordination.backup import rows_of
 from fdn.coordination.key_value.desired import DesiredRow
@@ -55,14 +55,14 @@ class BackupPart(Part):
         self._runs: dict[str, BackupExport | BackupRestore | BackupRun] = {}  # the least recently used first
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._busy: set[str] = set()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet("fdn-backup")
         self._watching: asyncio.Task[None] | None = None
         self._unfinished: UnfinishedRestore | None = None
 
     def on_ready(self) -> None:
         if self._settings.dir or self._settings.age_max_s:
-            self._spawn(self._last_row.follow(self._schedule.on_row))
-            self._spawn(self._schedule.run())
+            self._tasks.spawn(self._last_row.follow(self._schedule.on_row))
+            self._tasks.spawn(self._schedule.run())
         if (folder := self.kernel.identity.folder) and (folder / _FLAG).exists():
             self._watch_restore()
 
@@ -73,9 +73,7 @@ class BackupPart(Part):
     async def close(self) -> None:
         for id in list(self._runs):
             self._forget(id)
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
 
     def problems(self) -> Iterator[Problem]:
         yield from self._schedule.problems()
@@ -192,7 +190,7 @@ class BackupPart(Part):
 
     def _watch_restore(self) -> None:
         if self._watching is None:
-            self._watching = self._spawn(self._follow_restore())
+            self._watching = self._tasks.spawn(self._follow_restore())
 
     async def _follow_restore(self) -> None:
         changed = asyncio.Event()
@@ -202,7 +200,7 @@ class BackupPart(Part):
                 changed.set()
             self._unfinished = row
 
-        self._spawn(self._restore_row.follow(take))
+        self._tasks.spawn(self._restore_row.follow(take))
         while await changed.wait():
             changed.clear()
             self.publish_record(b"r" * (self._unfinished is not None))
@@ -262,7 +260,7 @@ class BackupPart(Part):
         if (run := self._runs.pop(id, None)) is not None:
             self._timers.pop(id).cancel()
         if isinstance(run, BackupExport) and id not in self._busy:
-            self._spawn(run.close())
+            self._tasks.spawn(run.close())
 
     @contextlib.asynccontextmanager
     async def _using(self, id: str, kind: type[_Led]) -> AsyncIterator[_Led]:
@@ -283,9 +281,3 @@ class BackupPart(Part):
             raise
         finally:
             self._busy.discard(id)
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = self.kernel.loop.create_task(work, name="fdn-backup", context=contextvars.Context())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
+from fdn.background import done_within
 from fdn.coordination.key_value.desired import DesiredRow
 from fdn.errors import Error
 from fdn.problems import Problem
@@ -129,9 +130,7 @@ class BackupSchedule:
             except Error as error:
                 _log.debug("the schedule of backups waits: %s", error)
                 wait_s = _YIELD_S
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(wait_s):
-                    await self._changed.wait()
+            await done_within(wait_s, self._changed.wait())
 
     def _after(self, time: float) -> float:
         return self._cron.first(time) if self._cron else time + (self._settings.every_s or _DAY_S)

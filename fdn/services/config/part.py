@@ -2,15 +2,15 @@
 
 import asyncio
 import contextlib
-import contextvars
 import functools
 import logging
 import random
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from fdn.background import TaskSet, cancel_all, done_within
 from fdn.errors import BadRequest, Denied, Error, Unreachable
 from fdn.keys.files import StorageKey
 from fdn.keys.sealed import ROWS, masked
@@ -90,17 +90,17 @@ class ConfigPart(Part):
         self._publishing: asyncio.TimerHandle | None = None
         self._saving = asyncio.Lock()
         self._unsaved = ""  # why the last write of the file failed
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet("fdn-config")
 
     async def start(self) -> None:
         replica = self._replica
         self._holder.adopt(())
         self.refresh()
         for loop in (replica.follow_store, replica.follow_members, replica.follow_clock, replica.keep_saved):
-            self._spawn(self._forever(loop))
-        self._spawn(self._forever(self._judge.run))
+            self._tasks.spawn(self._forever(loop))
+        self._tasks.spawn(self._forever(self._judge.run))
         if self.kernel.access is not None:
-            self._spawn(self._forever(self._keep_encrypted))
+            self._tasks.spawn(self._forever(self._keep_encrypted))
 
     def problems(self) -> Iterator[Problem]:
         name = self._replica.name
@@ -136,14 +136,10 @@ class ConfigPart(Part):
 
     async def leave(self) -> None:
         self._holder.tree.collect_reads()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self.kernel.settings.stop_timeout_s / 4):
-                await self.save()
+        await done_within(self.kernel.settings.stop_timeout_s / 4, self.save())
 
     async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
         if self._publishing is not None:
             self._publishing.cancel()
 
@@ -257,7 +253,7 @@ class ConfigPart(Part):
                 self.kernel.journal.write("deployment", service, text, cause=result.evidence, level=level)
 
         if len(self._tasks) < _DEPLOYMENTS_MAX:
-            self._spawn(watch())
+            self._tasks.spawn(watch())
         else:
             _log.info("%s %s is not compared: too many deployments are being watched", service, version)
 
@@ -352,11 +348,6 @@ class ConfigPart(Part):
         for met, condition in self._waiting.items():
             if not met.done() and condition():
                 met.set_result(None)
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work, name="fdn-config", context=contextvars.Context())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
     async def _forever(self, loop: Callable[[], Awaitable[None]]) -> None:
         while True:

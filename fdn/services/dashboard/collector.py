@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final, Protocol, TypeVar
 
 import msgspec
 
+from fdn.background import cancel_all
 from fdn.errors import BadRequest, Overloaded
 from fdn.problems import ProblemList
 from fdn.registry.directory import RegistryDirectory
@@ -163,10 +164,7 @@ class OverviewCollector:
 
     async def close(self) -> None:
         """End the rounds under way."""
-        tasks = [each.task for each in (self._recent, *self._periods.values()) if each.task]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(self._recent.task, *(each.task for each in self._periods.values()))
         await self._compute(lambda: None)  # waits for the overviews being built
 
     def _period(self, key: Hashable, collect: Callable[[Any], Coroutine[Any, Any, Any]], first: Any) -> _Rounds:

@@ -10,6 +10,7 @@ import urllib.parse
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+from fdn.background import TaskSet
 from fdn.client.inbox import ClientEvent
 from fdn.client.scopes import handling
 from fdn.errors import BadRequest, ConfigError, DeadlineExceeded, Error, NotFound, Overloaded
@@ -129,7 +130,7 @@ class FeedHub:
         self._source = source
         self._feeds_max = feeds_max
         self._feeds: dict[str, LiveFeed] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
 
     @contextlib.contextmanager
     def watch(self, spelled: str, changed: asyncio.Event) -> Iterator[LiveFeed]:
@@ -143,8 +144,7 @@ class FeedHub:
             if len(self._feeds) >= self._feeds_max:
                 raise Overloaded(f"{self._feeds_max} feeds are running", hint="raise dashboard.viewers_max")
             feed = self._feeds[spelled] = LiveFeed(self._source, spelled)
-            self._tasks.add(feed.task)
-            feed.task.add_done_callback(self._tasks.discard)
+            self._tasks.keep(feed.task)
         elif feed.state is not None:
             changed.set()
         feed.viewers.add(changed)

@@ -14,6 +14,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
+from fdn.background import TaskSet, cancel_all
 from fdn.errors import DeadlineExceeded, Error, Unreachable, to_wire
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription, meta_to_forward
@@ -120,7 +121,7 @@ class FederationLink:
         self._digest = ""
         self._services: Sequence[Exported] = ()
         self._listeners: list[asyncio.Task[None]] = []
-        self._closing: set[asyncio.Task[None]] = set()
+        self._closing = TaskSet()
         self._keeping: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -130,10 +131,7 @@ class FederationLink:
 
     async def close(self) -> None:
         """End it; what is under way fails."""
-        tasks = [task for task in (self._keeping, *self._listeners) if task is not None]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(self._keeping, *self._listeners)
         self._hang_up(Unreachable(f"the link {self.name} to cluster {self.cluster!r} was ended"))
         if self._closing:
             await asyncio.wait(self._closing, timeout=_CLOSE_S)
@@ -252,9 +250,7 @@ class FederationLink:
             self._end(crossing.abandon(why))
 
     def _end(self, ending: Coroutine[Any, Any, None]) -> None:
-        task = self._loop.create_task(ending, name="fdn-federation-close")
-        self._closing.add(task)
-        task.add_done_callback(self._closing.discard)
+        self._closing.keep(self._loop.create_task(ending, name="fdn-federation-close"))
 
     # -- calls and casts
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from fdn.background import TaskSet
 from fdn.errors import BadRequest, ConfigError, Denied, Error, NotFound
 from fdn.events.subscriptions import Subscription
 from fdn.messages.offers import Offer, decode_offers
@@ -51,7 +52,7 @@ class Federation(Part):
         self._dispatcher = kernel.dispatcher
         self._links: Mapping[str, FederationLink] = {}
         self._offered: dict[str, FederationLink] = {}
-        self._ending: set[asyncio.Task[None]] = set()
+        self._ending = TaskSet()
 
     def on_ready(self) -> None:
         """Open the links that the settings name."""
@@ -132,9 +133,7 @@ class Federation(Part):
         del self._offered[name]
         if not isinstance(self._dispatcher.service(name), StandIn):
             return  # this node serves it itself by now
-        task = self.loop.create_task(self._dispatcher.remove(name), name="fdn-federation-withdraw")
-        self._ending.add(task)
-        task.add_done_callback(self._ending.discard)
+        self._ending.keep(self.loop.create_task(self._dispatcher.remove(name), name="fdn-federation-withdraw"))
 
     # -- what is asked, on the control plane
 

@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from fdn.background import cancel_all
 from fdn.errors import Error, Overloaded
 from fdn.metrics.query import MetricSeries, MetricsQuery
 from fdn.runtime.control.responding import answers
@@ -63,9 +64,7 @@ class ForesightPart(Part):
         self._computing = asyncio.Lock()
 
     async def close(self) -> None:
-        for job in self._jobs.values():
-            job.task.cancel()
-        await asyncio.gather(*(job.task for job in self._jobs.values()), return_exceptions=True)
+        await cancel_all(*(job.task for job in self._jobs.values()))
 
     @answers(ListForecasts)
     async def _forecasts(self, query: ListForecasts) -> Findings[Outlook]:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
+from fdn.background import cancel_all
 from fdn.errors import BadRequest, Error, NotFound, Overloaded, Unreachable
 from fdn.scopes.tracing import trace
 from fdn.services.gateway.bodies import read_json, write_json
@@ -248,8 +249,7 @@ class GatewayServer:
                 raise
             await write(_event("error", _fields(failure.error if isinstance(failure, _Refused) else failure)))
         finally:
-            coming.cancel()
-            await asyncio.gather(coming, return_exceptions=True)
+            await cancel_all(coming)
             await events.aclose()
         return response
 

@@ -5,7 +5,6 @@ limits, the retries and the cancellation, as it does for a connected client.
 """
 
 import asyncio
-import contextvars
 import dataclasses
 import secrets
 from collections.abc import Coroutine
@@ -13,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from fdn.background import TaskSet, cancel_all
 from fdn.calls.client_workers import RemoteWorker, WorkerGone, WorkerRun
 from fdn.errors import BadRequest, Error, NotFound, Overloaded
 from fdn.messages.encoding import encode_inline
@@ -212,7 +212,7 @@ class PollingWorkers:
         self.leased: dict[str, LeasedRun] = {}
         self._kernel = kernel
         self._workers: dict[tuple[str, str, bytes], PollingWorker] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet("fdn-gateway-workers")
 
     def worker(self, name: str, peer: str, options: dict[str, Any]) -> PollingWorker:
         """Return the worker that a poll belongs to. A refusal of a new worker reaches its polls.
@@ -249,18 +249,13 @@ class PollingWorkers:
 
     def start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         """Run `work` until the gateway closes."""
-        task = asyncio.create_task(work, name="fdn-gateway-workers", context=contextvars.Context())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+        return self._tasks.spawn(work)
 
     async def close(self) -> None:
         """Take all runs back."""
         for worker in list(self._workers.values()):
             worker.refuse(Error("the gateway closes"))
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
 
     async def _admit(self, worker: PollingWorker, options: dict[str, Any]) -> None:
         try:

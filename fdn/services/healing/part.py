@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
+from fdn.background import cancel_all
 from fdn.coordination.key_value.desired import DesiredRows
 from fdn.errors import Conflict, Corrupt, Error, NoQuorum
 from fdn.hosting.restarts import RESTARTERS
@@ -81,9 +82,7 @@ class HealingPart(Part):
 
     async def close(self) -> None:
         self._is_ready = False
-        for task in self._tasks.values():
-            task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await cancel_all(*self._tasks.values())
         await self._healer.end_experiment()
         self._readers.stop()
         for remedy in self._remedies.values():

@@ -12,6 +12,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
+from fdn.background import done_within
 from fdn.consensus.storage.mark import Trust
 from fdn.errors import Error
 from fdn.services.log.disk import StreamDisk
@@ -328,9 +329,7 @@ class CopyHolder(Generic[Led]):
                     is_scrubbing = await disk.run(disk.store.scrub, is_due)
             pause_s = min(self._sweeps_at.values(), default=math.inf) - self._wall() - _SWEEP_S
             if pause_s > 0 and not (disk.problem or disk.incidents or is_shrinking or is_scrubbing):
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(min(pause_s, _SWEEP_S_MAX)):
-                        await self._has_work.wait()
+                await done_within(min(pause_s, _SWEEP_S_MAX), self._has_work.wait())
 
     async def sweep(self, names: list[str]) -> None:
         """Fold and trim these logs now."""

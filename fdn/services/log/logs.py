@@ -5,15 +5,15 @@ Streams and partitions each derive a part from it, with their own file, rows and
 
 import asyncio
 import contextlib
-import contextvars
 import logging
 import math
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic
 
 import msgspec
 
+from fdn.background import TaskSet
 from fdn.coordination.key_value.desired import DesiredRows
 from fdn.errors import BadRequest, Corrupt, DeadlineExceeded, Denied, Error, Unreachable, to_wire
 from fdn.messages.payloads import decode
@@ -133,7 +133,8 @@ class LogsPart(Part, Generic[Led]):
         self._serial_changed = asyncio.Event()
         self._has_logs = asyncio.Event()
         self._pulling: asyncio.Task[None] | None = None
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks = TaskSet(f"fdn-{self.NOUN}s")
+        self._spawn = self._tasks.spawn
         self._dropped = FailureLog(self._loop, f"%d {self.NOUN} message(s) were dropped, the last with %s: %s")
         self._pieces = PieceJoiner()
         self._backup_server: Any = None
@@ -589,10 +590,3 @@ class LogsPart(Part, Generic[Led]):
 
     def _on_copy_message(self, holder: CopyHolder[Led], message: CopyMessage) -> None:
         holder.on_message(message)
-
-    def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-        # An empty context: the task must not inherit a publisher's deadline.
-        task = self._loop.create_task(work, name=f"fdn-{self.NOUN}s", context=contextvars.Context())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task

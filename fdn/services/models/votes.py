@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.background import cancel_all
 from fdn.errors import Conflict, Error
 from fdn.messages.encoding import to_encodable
 from fdn.services.models.declaration import DeclaredVote
@@ -41,9 +42,7 @@ async def hold_vote(vote: DeclaredVote, ask: Callable[[str], Awaitable[Any]]) ->
                 if votes[ballot] >= vote.quorum:
                     return {"answer": answer, "votes": votes[ballot], "answers": answers, "errors": errors}
     finally:
-        for call in pending:
-            call.cancel()
-        await asyncio.gather(*pending, return_exceptions=True)
+        await cancel_all(*pending)
     said = [f"{model} answered {answer!r:.80}" for model, answer in answers.items()]
     said += [f"{model} failed: {error:.200}" for model, error in errors.items()]
     message = f"vote {vote.name}: no answer got {vote.quorum} of {len(vote.models)} votes ({'; '.join(said)})"

@@ -13,10 +13,11 @@ import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import blake3
 
+from fdn.background import cancel_all
 from fdn.consensus.storage.files import replace_file
 from fdn.errors import Conflict, Corrupt, Error, NotFound
 from fdn.messages.blob import Blob
@@ -136,10 +137,7 @@ class Weights:
 
     async def close(self) -> None:
         """Abandon a download, and end the hashing."""
-        pending: list[asyncio.Future[Any]] = [it for it in (self._downloading, self._hashing) if it is not None]
-        for future in pending:
-            future.cancel()
-        await asyncio.gather(*pending, return_exceptions=True)
+        await cancel_all(self._downloading, self._hashing)
 
     def _here(self) -> Path | None:
         if (path := self._source.path) is not None and path.exists():

@@ -5,6 +5,7 @@ import contextvars
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from fdn.background import cancel_all
 from fdn.parts import PartOf
 from fdn.problems import Problem
 from fdn.runner.place import Place
@@ -49,9 +50,7 @@ class OutboxPart(Part):
         await self.kernel.host.run(stay_recorded(self.kernel, self._addresses))
 
     async def leave(self) -> None:
-        for task in self._running:
-            task.cancel()
-        await asyncio.gather(*self._running, return_exceptions=True)
+        await cancel_all(*self._running)
 
     async def close(self) -> None:
         await self.leave()

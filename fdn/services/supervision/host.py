@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from fdn.background import cancel_all
 from fdn.errors import Error, WorkerDied
 from fdn.exits import ends_task
 from fdn.failures import log_failure, message_of
@@ -120,9 +121,7 @@ class ChildHost:
         try:
             await asyncio.wait([asking, news], return_when=asyncio.FIRST_COMPLETED)
         finally:
-            asking.cancel()
-            news.cancel()
-            await asyncio.gather(asking, news, return_exceptions=True)
+            await cancel_all(asking, news)
         return None if asking.cancelled() else _read_answer(asking.result())
 
     def _report(self, wait_s: float) -> HostReport:

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from fdn._dataclass import dataclass
+from fdn.background import done_within
 from fdn.errors import BadRequest, NotFound, Unreachable
 from fdn.messages.spans import Symptom
 from fdn.registry.system.change_recorder import CodeDeployment, own_deployment
@@ -273,9 +274,7 @@ class TracesPart(Part):
         """Let a list include the call that has just failed."""
         if self._ring.symptoms:
             self._caught_up.clear()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(query.timeout_s / 2):
-                await self._caught_up.wait()
+        await done_within(query.timeout_s / 2, self._caught_up.wait())
 
     @answers(ListTraces)
     async def _list(self, query: ListTraces) -> Any:

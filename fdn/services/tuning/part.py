@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from fdn.background import cancel_all
 from fdn.coordination.key_value.desired import DesiredRows
 from fdn.errors import ConfigError, Conflict
 from fdn.parts import PartOf
@@ -54,9 +55,7 @@ class TuningPart(Part):
                 self._tasks.append(asyncio.create_task(work, name="fdn-tuning", context=contextvars.Context()))
 
     async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
 
     @answers(requests.SampleActivity)
     async def _sample(self, request: requests.SampleActivity) -> requests.NodeActivity:

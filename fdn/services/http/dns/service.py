@@ -8,6 +8,7 @@ import struct
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from fdn.background import TaskSet, cancel_all
 from fdn.errors import Conflict
 from fdn.services.http.catalog import Catalog
 from fdn.services.http.dns.answers import DnsZone, Unintelligible, UnresolvedHosts
@@ -47,7 +48,7 @@ class DnsService(asyncio.DatagramProtocol):
         self._datagrams: asyncio.DatagramTransport | None = None
         self._server: asyncio.Server | None = None
         self._connections: set[asyncio.Task[None]] = set()
-        self._lookups: set[asyncio.Task[None]] = set()
+        self._lookups = TaskSet()
         self.address = ""
         self.answered = self.dropped = 0
 
@@ -83,10 +84,7 @@ class DnsService(asyncio.DatagramProtocol):
             self._datagrams = None
         if self._server is not None:
             self._server.close()
-            tasks = self._connections | self._lookups
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_all(*self._connections, *self._lookups)
             await self._server.wait_closed()
             self._server = None
 
@@ -100,9 +98,7 @@ class DnsService(asyncio.DatagramProtocol):
             if len(self._lookups) >= _LOOKUPS_MAX:
                 self.dropped += 1
                 return
-            lookup = self._loop.create_task(self._send_resolved(data, needed.hosts, addr))
-            self._lookups.add(lookup)
-            lookup.add_done_callback(self._lookups.discard)
+            self._lookups.keep(self._loop.create_task(self._send_resolved(data, needed.hosts, addr)))
 
     async def _send_resolved(self, question: bytes, hosts: Sequence[str], addr: tuple[str, int]) -> None:
         self._send(self._answer(question, udp=True, resolved=await _resolve_one(hosts)), addr)

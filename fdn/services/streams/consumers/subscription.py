@@ -13,6 +13,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sized
 from typing import Any, Final, Generic, Self, TypeVar
 
+from fdn.background import cancel_all, done_within
 from fdn.errors import BadRequest, Error, NotFound
 from fdn.exits import ends_task
 from fdn.failures import release_frames
@@ -292,9 +293,7 @@ class DurableSubscription(Generic[T]):
             await asyncio.gather(*self._workers, return_exceptions=True)
             for reader in tuple(self._reading):
                 self._end_read(reader, "interrupted")
-            for task in self._tasks:
-                task.cancel()
-            await asyncio.gather(*self._tasks, return_exceptions=True)
+            await cancel_all(*self._tasks)
             async with asyncio.timeout(self._leave_s):
                 await asyncio.gather(*(feed.leave() for feed in self._feeds.values()), return_exceptions=True)
         except TimeoutError:
@@ -333,9 +332,7 @@ class DurableSubscription(Generic[T]):
         while True:
             if self._feeds or self._problem:
                 idle_s = None if self._is_on_member else 2 * POLL_S
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_REJOIN_S if self._problem else idle_s):
-                        await self._rejoin.wait()
+                await done_within(_REJOIN_S if self._problem else idle_s, self._rejoin.wait())
             self._rejoin.clear()
             try:
                 await self._join()

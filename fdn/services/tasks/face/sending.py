@@ -1,14 +1,14 @@
 """Sends a face's requests for tasks: it repeats them over a failover, and batches those of concurrent callers."""
 
 import asyncio
-import contextvars
 import itertools
 import math
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Final, Self, TypeVar
 
 import msgspec
 
+from fdn.background import TaskSet
 from fdn.errors import (
     BadRequest,
     Conflict,
@@ -69,7 +69,7 @@ class TaskSender:
         self._submissions: dict[str, list[tuple[NewTask, asyncio.Future[str]]]] = {}
         self._waits: dict[str, _Waiters] = {}
         self._omitted_until = dict.fromkeys(_NEWER_FIELDS, -math.inf)
-        self._background: set[asyncio.Task[None]] = set()
+        self._background = TaskSet("fdn-tasks-send")
 
     @classmethod
     def of(cls, port: Port) -> Self:
@@ -133,7 +133,7 @@ class TaskSender:
             return (await self.submit_all(name, [task]))[0]
         stored: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         if name not in self._submissions:
-            self._spawn(self._send_submissions(name))
+            self._background.spawn(self._send_submissions(name))
         self._submissions.setdefault(name, []).append((task, stored))
         return await stored
 
@@ -162,7 +162,7 @@ class TaskSender:
                 return next(iter(await self.poll(name, [task_id], ends_at)), None)
         ended: asyncio.Future[TaskEnd] = asyncio.get_running_loop().create_future()
         if name not in self._waits:
-            self._spawn(self._send_waits(name))
+            self._background.spawn(self._send_waits(name))
         self._waits.setdefault(name, {}).setdefault(task_id, []).append(ended)
         if timeout_s is None:
             return await ended
@@ -189,13 +189,6 @@ class TaskSender:
                 if is_final or outage_s > _OUTAGE_S_MAX or self._port.steady() >= ends_at:
                     raise
                 await self._port.sleep(_PAUSE_S)
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        # An empty context: a shared request must not inherit the deadline of its first caller.
-        task = asyncio.get_running_loop().create_task(work, name="fdn-tasks-send", context=contextvars.Context())
-        self._background.add(task)
-        task.add_done_callback(self._background.discard)
-        return task
 
     async def _send_submissions(self, name: str) -> None:
         """Send one request at a time, so that the submissions of its round trip form the next batch."""
@@ -233,7 +226,7 @@ class TaskSender:
 
     def _watch(self, name: str, waiters: _Waiters) -> None:
         """Poll for a batch of tasks until none of its callers waits any more."""
-        task = self._spawn(self._poll_for(name, waiters))
+        task = self._background.spawn(self._poll_for(name, waiters))
         futures = [future for each in waiters.values() for future in each]
         left = len(futures)
 

@@ -3,7 +3,6 @@
 import asyncio
 import collections
 import contextlib
-import contextvars
 import functools
 import logging
 import math
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from fdn.background import TaskSet, done_within
 from fdn.errors import (
     TRACEBACK_BYTES_MAX,
     BadRequest,
@@ -104,7 +104,7 @@ class TaskRunner:
         self._reports: list[RunReport] = []
         self._reporting: asyncio.Task[None] | None = None
         self._pulling: asyncio.Task[None] | None = None
-        self._background: set[asyncio.Task[None]] = set()
+        self._background = TaskSet(f"fdn-task-{self._name}")
         self._is_closed = False
         self._build = self._signature.digest()
         self._origin = definition.origin
@@ -137,7 +137,7 @@ class TaskRunner:
         """Pull tasks, with the present number of slots."""
         if self._pulling is not None:
             self._pulling.cancel()
-        self._pulling = self._spawn(self._pull_all())
+        self._pulling = self._background.spawn(self._pull_all())
 
     def stop_pulling(self) -> None:
         """Take no further task."""
@@ -159,9 +159,7 @@ class TaskRunner:
         for run in self._held.values():
             if not run.is_ending:
                 run.stop()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s / 2):
-                await self._is_empty.wait()
+        await done_within(timeout_s / 2, self._is_empty.wait())
         self._held.clear()  # a blocked thread ends with the process
         with contextlib.suppress(Error, TimeoutError):
             async with asyncio.timeout(timeout_s / 2):
@@ -180,12 +178,6 @@ class TaskRunner:
             if tasks:
                 await asyncio.wait(tasks, timeout=0.5)
         await self._place.close()
-
-    def _spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
-        task = self._loop.create_task(work, name=f"fdn-task-{self._name}", context=contextvars.Context())
-        self._background.add(task)
-        task.add_done_callback(self._background.discard)
-        return task
 
     # -- talking to the leader
 
@@ -246,7 +238,7 @@ class TaskRunner:
         failures = 0
         while self._takes_more or not all(run.is_ending for run in self._held.values()):
             if (pool := self._place.pool) is not None and pool.start_failure:
-                self._recovering = self._recovering or self._spawn(self._await_workers(pool))
+                self._recovering = self._recovering or self._background.spawn(self._await_workers(pool))
             pull, asked_at = self._next_pull(), self._host.clock()
             try:
                 if self._policy.needs_upgrade and not self._host.is_upgraded():
@@ -288,13 +280,13 @@ class TaskRunner:
 
     def _report(self, report: RunReport) -> None:
         if not self._reports:
-            self._reporting = self._spawn(self._send_reports())
+            self._reporting = self._background.spawn(self._send_reports())
         self._reports.append(report)
 
     async def _flush_reports(self) -> None:
         """Send the waiting reports at once. After an outage, their request may be in a long pause."""
         if self._reporting is not None and self._reporting.cancel():
-            self._reporting = self._spawn(self._send_reports())
+            self._reporting = self._background.spawn(self._send_reports())
             await asyncio.wait([self._reporting])
 
     async def _send_reports(self) -> None:
@@ -326,7 +318,9 @@ class TaskRunner:
             run.is_ending = True
             self._report(RunReport(grant.token, "stopped"))  # the task keeps its place in the queue, for any node
             return
-        run.task = self._spawn(self._run_alone(run) if grant.crashes >= ISOLATED_FROM_CRASHES else self._run(run))
+        run.task = self._background.spawn(
+            self._run_alone(run) if grant.crashes >= ISOLATED_FROM_CRASHES else self._run(run)
+        )
         run.task.add_done_callback(functools.partial(self._on_ended, run))
 
     def _take_slots(self, holding: Holding) -> bool:
@@ -340,7 +334,7 @@ class TaskRunner:
                 self._turn, self._is_reserved = None, False
                 shared.taken -= 1  # the slot passes to the run, not to a waiter
             elif not shared.free:
-                self._turn = self._turn or self._spawn(self._await_turn(shared))
+                self._turn = self._turn or self._background.spawn(self._await_turn(shared))
                 return False
             holding.take_now(shared)
         holding.take_now(self._slots)
@@ -410,7 +404,7 @@ class TaskRunner:
 
     def _watch_waits(self) -> None:
         if (self._watching is None or self._watching.done()) and not self._is_closed:
-            self._watching = self._spawn(self.waits.watch())
+            self._watching = self._background.spawn(self.waits.watch())
 
     def _awaited(self) -> dict[int, tuple[str, list[tuple[str, str]]]]:
         waiting = ((run.grant, [*run.holding.awaited.values()]) for run in self._held.values() if not run.is_ending)
@@ -459,7 +453,7 @@ class TaskRunner:
             if self._host.clock() - run.valid_at > _STALE_S:
                 await self._confirm(run)
             if grant.probation_s or grant.crashes:
-                run.probation = self._spawn(self._settle(run))
+                run.probation = self._background.spawn(self._settle(run))
             scope_var.set(scope)
             holding_var.set(run.holding)
             is_called = True

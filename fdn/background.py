@@ -1,0 +1,54 @@
+"""Starts, awaits and ends background tasks.
+
+An event loop refers to its tasks only weakly, so each task needs an owner until it ends. An owner that closes must also
+wait for its cancelled tasks, because their clean-up may still use its sockets and files. This module is not public API.
+"""
+
+import asyncio
+import contextvars
+from collections.abc import Awaitable, Coroutine
+from typing import Any, TypeVar
+
+__all__ = ("TaskSet", "cancel_all", "done_within")
+
+_T = TypeVar("_T")
+
+
+class TaskSet(set[asyncio.Task[Any]]):
+    """The unfinished tasks of one owner.
+
+    Args:
+        name: The name of the tasks that `spawn` starts.
+    """
+
+    def __init__(self, name: str | None = None) -> None:
+        super().__init__()
+        self._name = name
+
+    def spawn(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+        """Start a task in an empty context, so that it inherits no caller's deadline, trace or headers."""
+        return self.keep(asyncio.create_task(work, name=self._name, context=contextvars.Context()))
+
+    def keep(self, task: asyncio.Task[_T]) -> asyncio.Task[_T]:
+        """Hold a task until it ends, and return it."""
+        self.add(task)
+        task.add_done_callback(self.discard)
+        return task
+
+
+async def cancel_all(*tasks: asyncio.Future[Any] | None) -> None:
+    """Cancel tasks, wait for their ends, and discard their errors. None stands for a task that was never started."""
+    started = [task for task in tasks if task is not None]
+    for task in started:
+        task.cancel()
+    await asyncio.gather(*started, return_exceptions=True)
+
+
+async def done_within(timeout_s: float | None, work: Awaitable[object]) -> bool:
+    """Await `work` in the calling task, and cancel it after `timeout_s`. Return whether it has ended in time."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            await work
+    except TimeoutError:
+        return False
+    return True
