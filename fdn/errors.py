@@ -43,6 +43,7 @@ from typing import Any, ClassVar, Final, TypeVar
 __all__ = (
     "MESSAGE_BYTES_MAX",
     "TRACEBACK_BYTES_MAX",
+    "UNANSWERED",
     "BadRequest",
     "Cancelled",
     "ConfigError",
@@ -274,26 +275,12 @@ class WorkerTimeout(DeadlineExceeded):
     wire_code = "worker_timeout"
 
 
+UNANSWERED: Final = (Unreachable, DeadlineExceeded, NoQuorum)
+"""The outages in which a node or a majority is silent. A caller that has a fallback catches these."""
+
+# Only this module has defined subclasses so far. A `RemoteError` needs further arguments.
 _BY_WIRE_CODE: Final[Mapping[str, type[Error]]] = {
-    cls.wire_code: cls
-    for cls in (
-        BadRequest,
-        Cancelled,
-        ConfigError,
-        Conflict,
-        Corrupt,
-        DeadlineExceeded,
-        Denied,
-        Error,
-        NoQuorum,
-        NotFound,
-        NotLeader,
-        Overloaded,
-        Unreachable,
-        VersionMismatch,
-        WorkerDied,
-        WorkerTimeout,
-    )
+    cls.wire_code: cls for cls in (Error, *Error.__subclasses__(), WorkerTimeout) if cls is not RemoteError
 }
 
 

@@ -1,6 +1,7 @@
 """A node that serves and calls others of its kind, a process each, as `fdn bench load` drives them."""
 
 import asyncio
+import functools
 import random
 import time
 from typing import Any, Final
@@ -13,6 +14,7 @@ from fdn.bench.open_loop import offer, poisson
 from fdn.bench.worker import orders_on_loop, until
 from fdn.errors import NotFound, Unreachable
 from fdn.node import Node
+from fdn.repetition import repeat
 from fdn.settings import Settings
 
 __all__ = ("member",)
@@ -56,13 +58,8 @@ class _Calls:
         """Call each of the others, once it is known here."""
         self._targets = [f"bench.echo@{name}" for name in names if name != self._node.name]
         for target in self._targets:
-            called = False
-            while not called:
-                try:
-                    await self._node.call(target, b"", returns=bytes)
-                    called = True
-                except (NotFound, Unreachable):
-                    await asyncio.sleep(_LOOK_S)
+            call = functools.partial(self._node.call, target, b"", returns=bytes)
+            await repeat(call, _LOOK_S, when=lambda error: isinstance(error, NotFound | Unreachable))
         return {}
 
     async def capacity(self, size: int, seconds: float, in_flight: int) -> dict[str, Any]:

@@ -22,6 +22,7 @@ from fdn.messages.blob_outline import DIGEST_BYTES, Buffer, Outline, digest
 from fdn.messages.blob_reference import Reference
 from fdn.scopes.context import scope_var
 from fdn.settings import BlobSettings
+from fdn.values.backoff import Backoff
 
 __all__ = ("Ask", "BlobFetch", "FetchStats", "Fetcher")
 
@@ -33,8 +34,7 @@ _FINAL: Final = (
     Denied,
     BadRequest,
 )  # this holder will not give it, however often it is asked
-_PAUSE_S: Final = 0.05  # after every holder has failed once; doubles
-_PAUSE_MAX_S: Final = 2.0
+_BACKOFF: Final = Backoff(0.05, 2.0, jitter=0.5)  # after every holder has failed once
 _ASKED_MAX: Final = 32  # members asked whether they hold a blob
 _LOOK_EVERY_S: Final = 1.0
 _LOOK_S_MAX: Final = 2.0  # for their answers
@@ -190,11 +190,7 @@ class BlobFetch:
                 holders = len(self._holders) or 1  # none while another request looks for a new one
                 if failures % holders == 0:
                     await self._look_further()
-                    await fetcher.pause(self._pause(failures // holders))
-
-    def _pause(self, rounds: int) -> float:
-        most: float = min(_PAUSE_S * 2.0 ** min(rounds, 10), _PAUSE_MAX_S)
-        return most * (0.5 + self._fetcher.rng.random() / 2)
+                    await fetcher.pause(_BACKOFF.pause_s(failures // holders + 1, fetcher.rng.random()))
 
     async def _holder(self) -> str:
         if not self._holders:

@@ -12,7 +12,7 @@ from fdn.cli.connection import ask, connected, find_member, member_client, membe
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import note
-from fdn.errors import Conflict, DeadlineExceeded, Error, Unreachable
+from fdn.errors import UNANSWERED, Conflict, Error, Unreachable
 
 if TYPE_CHECKING:
     from fdn.sync import Client
@@ -89,7 +89,7 @@ def _await_end(client: "Client", members: list[dict[str, Any]], leaver: dict[str
     while monotonic() < give_up_at:
         try:
             ask(client, "fdn.node.ping")
-        except (Unreachable, DeadlineExceeded):
+        except UNANSWERED:
             return "left"
         sleep(_INTERVAL_S)
     return "draining"

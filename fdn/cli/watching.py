@@ -10,7 +10,7 @@ import click
 
 from fdn.cli.options import Invocation
 from fdn.cli.output import Column, Output, Printer, note
-from fdn.errors import DeadlineExceeded, Unreachable
+from fdn.errors import UNANSWERED
 
 __all__ = ("watch_option", "watch_rows")
 
@@ -58,7 +58,7 @@ def watch_rows(
                         _show(invocation, [*rows.values()], [*changed, *gone], columns)
                     shown, first = lasting, False
                     sleep(_INTERVAL_S)
-        except (Unreachable, DeadlineExceeded) as error:
+        except UNANSWERED as error:
             if first:
                 raise
             note(f"note: {error.message}; looking for another node")

@@ -5,11 +5,12 @@ between rounds.
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from fdn.values.backoff import Backoff
+
 __all__ = ("SeedAddresses", "host_name")
 
 _REMEMBERED_MAX: Final = 16
-_PAUSE_S: Final = 0.05
-_PAUSE_S_MAX: Final = 2.0
+_BACKOFF: Final = Backoff(0.05, 2.0, jitter=1.0)
 
 
 class SeedAddresses:
@@ -80,7 +81,7 @@ class SeedAddresses:
     def pause_s(self) -> float:
         """Seconds to wait after a round without an answer; doubles with each, with full jitter."""
         self._failed_rounds += 1
-        return self._chance() * min(_PAUSE_S_MAX, _PAUSE_S * 2.0 ** min(self._failed_rounds - 1, 10))
+        return _BACKOFF.pause_s(self._failed_rounds, self._chance())
 
     def _shuffled(self) -> list[str]:
         return sorted(self._remembered, key=lambda _: self._chance())

@@ -13,7 +13,8 @@ from fdn.client.connection import Owner, Phase
 from fdn.client.outbox import QueuedEnvelope
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.signals import Signal
-from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotFound, Unreachable
+from fdn.errors import UNANSWERED, Error, NotFound
+from fdn.values.backoff import Backoff
 
 if TYPE_CHECKING:
     from fdn.client.core import Core
@@ -24,8 +25,7 @@ _MEMBERS: Final = "fdn.node.members"
 _QUESTION: Final = {"side": True}
 _CHECK_S: Final = 0.25  # a request that is in flight at two checks hangs
 _ANSWER_S: Final = 2.0  # for one member's handshake and answer
-_PAUSE_S: Final = 0.5  # between two searches; it doubles
-_PAUSE_S_MAX: Final = 8.0
+_BACKOFF: Final = Backoff(0.5, 8.0)  # between two searches
 _CANDIDATES_MAX: Final = 8  # in one search
 _HOLD_S_MAX: Final = 3.0  # that a refused request waits for the result of a search
 _POLLS: Final = (".wait", ".watch", ".pull", ".renew")  # system requests that their callers send in a loop
@@ -62,7 +62,7 @@ class PartitionFailover(Owner):
         self._own: _Side | None = None
         self._untried: list[str] = []
         self._answer_by = self._search_at = 0.0
-        self._pause_s = _PAUSE_S
+        self._pause_s = _BACKOFF.first_s
         self._in_flight: set[int] = set()
         self._is_needed = self._is_decided = False
         self.found = ""
@@ -70,7 +70,7 @@ class PartitionFailover(Owner):
     def on_notice(self, now: float) -> None:
         """The node may be cut off, or its side has changed."""
         self._end_search()
-        self.found, self._is_decided, self._pause_s = "", False, _PAUSE_S
+        self.found, self._is_decided, self._pause_s = "", False, _BACKOFF.first_s
         self._ask_own(now)
 
     def reset(self) -> None:
@@ -82,7 +82,7 @@ class PartitionFailover(Owner):
     def on_failed(self, error: Error, target: str, now: float) -> bool:
         """Start a search if a cut explains the error. Return whether the request may be repeated after a move."""
         is_unoffered = isinstance(error, NotFound) and error.facts.get("unoffered") == target
-        if not is_unoffered and not isinstance(error, Unreachable | NoQuorum | DeadlineExceeded):
+        if not is_unoffered and not isinstance(error, UNANSWERED):
             return False
         if self.due_at:
             self._is_needed, self.due_at = True, now
@@ -189,7 +189,7 @@ class PartitionFailover(Owner):
         self._end_search()
         self.found, self._is_decided, self._is_needed = found, True, bool(found)
         self._search_at = now + self._pause_s
-        self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
+        self._pause_s = _BACKOFF.after(self._pause_s)
         self.changed.fire()
 
     def _end_search(self) -> None:

@@ -1,14 +1,16 @@
 """The port of a client's handles: requests go to the connected node. It loads with the first handle."""
 
+import functools
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
+from fdn.asking import Port
 from fdn.client.verbs import node_timeout_s, resolved
 from fdn.errors import Error, Unreachable, is_outage
-from fdn.port import Port
 
 if TYPE_CHECKING:
     from fdn.client.agreement import AgreeingDriver
+    from fdn.warnings.log import WarningLog
 
 __all__ = ("ClientPort",)
 
@@ -17,10 +19,14 @@ class ClientPort(Port):
     """Serves both clients. On the blocking client, its coroutines never suspend."""
 
     def __init__(self, client: "AgreeingDriver[Any]") -> None:
-        super().__init__(client._warnings)
+        super().__init__()
         self.client = client
         self.blocks = client._BLOCKS
         self.reconnects = client._core.reconnects
+
+    @functools.cached_property
+    def warnings(self) -> "WarningLog":
+        return self.client._warnings
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
         return await resolved(self.client.call(name, payload, timeout=timeout_s, channel="coordination"))

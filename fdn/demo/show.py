@@ -15,6 +15,7 @@ The driver is a member of the cluster that serves nothing.
 import asyncio
 import collections
 import dataclasses
+import functools
 import itertools
 import shlex
 import statistics
@@ -41,6 +42,7 @@ from fdn.hosting.processes import leash
 from fdn.hosting.processes.cluster import DRIVER, LocalCluster, LocalNode
 from fdn.hosting.processes.views import Rows, until_seen
 from fdn.node import Node
+from fdn.repetition import repeat
 from fdn.runtime.diagnostics.facts import Fact, MemberDead, MemberSuspect
 from fdn.transports.channel import Channel
 from fdn.transports.offload import offload
@@ -157,15 +159,11 @@ class Demonstration:
         self.report.promises["channels_answer"] = len(self.report.rtt_ms) == len(Channel)
 
     async def _round_trip(self, node: LocalNode, channel: Channel) -> float:
-        deadline_at = time.monotonic() + _SEEN_S
-        times: list[float] = []
-        while len(times) < _PINGS:
-            try:
-                times.append(await self._driver.ping(node.id, channel.value))
-            except NotFound:  # a gossip round trip is that of the last probe, and each member waits its turn for one
-                if time.monotonic() > deadline_at:
-                    raise
-                await asyncio.sleep(0.02)
+        # A gossip round trip is that of the last probe, and each member waits its turn for one.
+        ping = functools.partial(self._driver.ping, node.id, channel.value)
+        times = [
+            await repeat(ping, 0.02, when=lambda it: isinstance(it, NotFound), limit_s=_SEEN_S) for _ in range(_PINGS)
+        ]
         return round(statistics.median(times) * 1e3, 3)
 
     async def _take_turns(self) -> None:

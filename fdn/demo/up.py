@@ -17,6 +17,7 @@ from fdn.hosting.processes.interrupt import Interrupt
 from fdn.hosting.processes.views import Eye, Rows, changes, is_whole, until_seen
 from fdn.node import Node
 from fdn.settings import Settings
+from fdn.values.backoff import Backoff
 
 __all__ = ("ClusterReporter", "UpOptions", "up")
 
@@ -24,8 +25,7 @@ INTERRUPTED: Final = 130
 TARGET_MISSED: Final = 10
 _FORM_S: Final = 15.0
 _LOOK_S: Final = 0.25  # between two looks at the members while the cluster stays up
-_RESTART_PAUSE_S: Final = 0.5
-_RESTART_PAUSE_MAX_S: Final = 30.0
+_BACKOFF: Final = Backoff(0.5, 30.0)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -194,7 +194,7 @@ async def _keep(order: UpOptions, cluster: LocalCluster, voice: ClusterReporter)
 
 async def _tend(order: UpOptions, cluster: LocalCluster, node: LocalNode, voice: ClusterReporter) -> None:
     """Return when a node has ended for good; one that left, or was told to end, is not started again."""
-    pause = _RESTART_PAUSE_S
+    pause = _BACKOFF.first_s
     while True:
         status = await node.ended()
         if status == 0:
@@ -204,7 +204,7 @@ async def _tend(order: UpOptions, cluster: LocalCluster, node: LocalNode, voice:
         if not order.restart:
             return
         await asyncio.sleep(pause)
-        pause = min(2 * pause, _RESTART_PAUSE_MAX_S)
+        pause = _BACKOFF.after(pause)
         try:
             await cluster.restart(node)
         except Error as error:

@@ -19,6 +19,7 @@ from fdn.errors import Unreachable
 from fdn.runtime.diagnostics.facts import DiscoveryFailed, Fact, NodesFound
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
+from fdn.values.backoff import Backoff
 
 __all__ = ("Finder",)
 
@@ -143,5 +144,5 @@ class Finder:
     def _pause_s(self, strategy: Strategy, failures: int) -> float:
         pause_s = _BREATH_S if strategy.waits else self._interval_s
         if failures:
-            pause_s = min(self._interval_s, _RETRY_S * 2.0 ** min(failures - 1, 16))
+            pause_s = Backoff(_RETRY_S, self._interval_s).pause_s(failures)
         return pause_s * self._rng.uniform(0.75, 1.25)  # so that a whole cluster does not ask in step

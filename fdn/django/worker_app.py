@@ -8,6 +8,7 @@ import fdn
 from fdn.django import outbox
 from fdn.django.project import declared, home_of, import_tasks, listed, own_backends, queue_of, split_name
 from fdn.django.running import define
+from fdn.errors import UNANSWERED
 from fdn.services.tasks.part import TasksPart
 from fdn.services.tasks.worker.runner import TaskRunner
 
@@ -87,7 +88,7 @@ def _follow_queues(app: fdn.App, aliases: set[str]) -> None:
     @app.every(_NEW_QUEUES_S, at_once=True)
     async def follow_django_queues(node: fdn.Node) -> None:
         part, counts = await node._parts.load(TasksPart), []
-        with contextlib.suppress(fdn.Unreachable, fdn.DeadlineExceeded, fdn.NoQuorum):  # other problems name an outage
+        with contextlib.suppress(*UNANSWERED):  # other problems name an outage
             counts = await node.tasks.counts()
         for it in counts:
             path, queue = split_name(it.name)

@@ -15,6 +15,7 @@ import psutil
 from fdn.foundation.pids import current_pid
 from fdn.foundation.results import Err, Ok, Result
 from fdn.foundation.terms import ENCODING_ERRORS, encode
+from fdn.values.backoff import Backoff
 
 __all__ = (
     "atomize_keys",
@@ -146,8 +147,7 @@ def retry(
     """Call `function` until it returns no `Err`. The pause starts at `base_delay` ms, and doubles."""
     for attempt in range(max_attempts):
         if attempt:
-            time.sleep(min(base_delay, max_delay) / 1000)
-            base_delay = min(2 * base_delay, max_delay)
+            time.sleep(Backoff(base_delay / 1000, max_delay / 1000).pause_s(attempt))
         if not isinstance(result := function(), Err):
             return result if isinstance(result, Ok) else Ok(result)
     return Err("max_attempts_exceeded")

@@ -4,11 +4,11 @@ from collections.abc import Iterator
 from typing import Final
 
 from fdn.errors import ConfigError
+from fdn.values.backoff import Backoff
 
 __all__ = ("rerun_pauses", "subscription_retries", "valid_retries")
 
-_FIRST_S: Final = 0.1
-_LONGEST_S: Final = 5.0
+_BACKOFF: Final = Backoff(0.1, 5.0)
 _DURABLE_RETRIES: Final = 5
 
 
@@ -34,7 +34,4 @@ def subscription_retries(retries: int | None, handler: object, durable: str = ""
 
 def rerun_pauses(retries: int) -> Iterator[float]:
     """The seconds to wait before each retry: 0.1, doubling up to 5."""
-    pause_s = _FIRST_S
-    for _ in range(retries):
-        yield pause_s
-        pause_s = min(2 * pause_s, _LONGEST_S)
+    return map(_BACKOFF.pause_s, range(1, retries + 1))

@@ -20,6 +20,7 @@ from fdn.runner.clock import outside_the_loop
 from fdn.runner.slots import Holding, RunTimeout
 from fdn.scopes.context import plain_scope
 from fdn.settings.workers import WorkerSettings
+from fdn.values.backoff import Backoff
 from fdn.values.durations import Duration
 from fdn.values.units import format_duration, format_size
 from fdn.workers.child import WorkerCall
@@ -287,7 +288,7 @@ class WorkerPool:
                 if len(self._starts) > 1:
                     return
                 await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, _settings().retry_max_s)
+                pause_s = Backoff(_RETRY_MIN_S, _settings().retry_max_s).after(pause_s)
             if self.start_failure:
                 _log.info("worker processes of %s start again", self.name)
             self._set_start_failure("")

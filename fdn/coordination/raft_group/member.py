@@ -711,9 +711,10 @@ class ConsensusMember:
         error = BadRequest(
             f"too much for one answer: {misfit.size} bytes of {misfit.limit}",
             hint="read less at once, as with `limit`; any requested change was applied",
+            reason="too_large",
         )
         if isinstance(answer.result, TxnResult):
-            error.facts = {"revision": answer.result.revision, "count": sum(answer.result.totals)}
+            error.facts |= {"revision": answer.result.revision, "count": sum(answer.result.totals)}
         self._send_answers(requester, [Answer(answer.id, error=to_wire(error, node=self._me))])
 
     def _has_data(self, node: str) -> bool:

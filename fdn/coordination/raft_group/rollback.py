@@ -23,7 +23,7 @@ from fdn.consensus.raft.messages import NUMBER_MAX
 from fdn.consensus.storage.files import replace_file, verified, with_checksum
 from fdn.coordination.raft_group.group import Group
 from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
-from fdn.errors import Error
+from fdn.repetition import any_error, repeat
 from fdn.runtime.membership.identity import ACKNOWLEDGED_FILE
 from fdn.transports.offload import offload
 from fdn.values.entropy import wall_ms
@@ -221,12 +221,8 @@ class RollbackGuard:
 
     async def _catch_up(self, entry: tuple[int, int]) -> None:
         self._tell_all()
-        while True:
-            try:
-                await self._group.confirm(_CONFIRM_S)
-                break
-            except Error:
-                await asyncio.sleep(self._consensus.settings.consensus.election_timeout_s)
+        pause_s = self._consensus.settings.consensus.election_timeout_s
+        await repeat(lambda: self._group.confirm(_CONFIRM_S), pause_s, when=any_error)
         if not self._group.holds(*entry):
             self._lost_entry = entry
             _log.error("acknowledged writes are lost: the leader's log lacks entry %d of term %d", entry[1], entry[0])

@@ -26,11 +26,11 @@ from fdn.consensus.machine import (
     Operation,
     encode_command,
 )
-from fdn.consensus.raft import Refusal
 from fdn.coordination.requests.errors import stopped_meanwhile
 from fdn.coordination.requests.messages import Answer, Question, QuestionKind
 from fdn.coordination.requests.session import SessionRequests
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum, NotLeader, Overloaded, from_wire
+from fdn.reasons import reason_of
 from fdn.values.entropy import random_bits
 from fdn.values.numbering import process_numbers
 
@@ -308,7 +308,7 @@ class Requester:
                 asked.done(answer)
                 continue
             error = from_wire(answer.error)
-            if isinstance(error, Conflict) and Refusal.TRANSFERRING.value in error.message:  # from an older leader
+            if isinstance(error, Conflict) and reason_of(error) == "transferring":  # from an older leader
                 error = NotLeader(error.message, leader="")
             if isinstance(error, NotLeader):
                 self._hint = error.leader if error.leader != asked.sent_to else ""

@@ -25,13 +25,13 @@ from fdn.hosting.processes.watchdog import WorkerWatchdog
 from fdn.hosting.processes.watching import SourceWatch, syntax_errors
 from fdn.hosting.restarts import RESTART_STATUS, SUPERVISED, WATCHDOG, feed_systemd
 from fdn.transports.offload import offload
+from fdn.values.backoff import Backoff
 
 __all__ = ("INTERRUPTED", "WorkerOptions", "WorkerPlan", "WorkerProcesses", "WorkerReporter", "supervise")
 
 INTERRUPTED: Final = 130
 _START_S: Final = 60.0  # an app may have much to set up
-_PAUSE_S: Final = 0.5
-_PAUSE_MAX_S: Final = 30.0
+_BACKOFF: Final = Backoff(0.5, 30.0)
 _SETTLED_S: Final = 30.0  # a worker that has lived this long did not crash at its start
 _DEATHS_MAX: Final = 10  # one after the other, none of them settled
 _LAST_WORDS_S: Final = 1.0  # a process of its own that it left behind may hold its pipes for ever
@@ -219,7 +219,7 @@ class WorkerProcesses:
         return [worker.ready for worker in self.workers if worker.runs]
 
     async def _tend(self, worker: Worker) -> None:
-        pause, deaths = _PAUSE_S, 0
+        pause, deaths = _BACKOFF.first_s, 0
         loop = asyncio.get_running_loop()
         since = loop.time()
         while True:
@@ -228,7 +228,7 @@ class WorkerProcesses:
                 self._note(f"worker {worker.name} has left")
                 return
             if loop.time() - since >= _SETTLED_S:
-                pause, deaths = _PAUSE_S, 0
+                pause, deaths = _BACKOFF.first_s, 0
             deaths += status != RESTART_STATUS or not worker.ready
             if deaths > _DEATHS_MAX:
                 self._note(f"worker {worker.name} {describe_end(status)}; after {deaths} failures it is given up")
@@ -238,7 +238,7 @@ class WorkerProcesses:
             else:
                 self._note(f"worker {worker.name} {describe_end(status)}; it is started again in {pause:g} s")
                 await asyncio.sleep(pause)
-                pause = min(2 * pause, _PAUSE_MAX_S)
+                pause = _BACKOFF.after(pause)
             since = loop.time()
             try:
                 with worker.watchdog.reporting_start() if worker.watchdog else contextlib.nullcontext():

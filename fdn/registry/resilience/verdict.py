@@ -3,7 +3,7 @@
 from typing import Final
 
 from fdn.calls.retry import was_not_begun
-from fdn.errors import DeadlineExceeded, Error, Overloaded, RemoteError, Unreachable, WorkerDied
+from fdn.errors import DeadlineExceeded, Error, Overloaded, RemoteError, Unreachable, WorkerDied, is_outage
 
 __all__ = ("is_failure", "may_repeat")
 
@@ -27,4 +27,4 @@ def may_repeat(error: Error, asked: str, idempotent: bool) -> bool:
     """
     if "breaker" in error.facts and not error.node:
         return False  # it is there to keep calls away
-    return was_not_begun(error, asked) or (idempotent and (error.transient or isinstance(error, DeadlineExceeded)))
+    return was_not_begun(error, asked) or (idempotent and is_outage(error))

@@ -7,12 +7,13 @@ the caller's loop: the control plane runs no user code.
 import asyncio
 import inspect
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
 from fdn.errors import BadRequest, DeadlineExceeded, Denied, Error, Unreachable
+from fdn.repetition import repeat
 from fdn.runtime.control.control_plane import ControlPlane
 from fdn.runtime.control.control_requests import decode_answer
 from fdn.runtime.loops.plane_thread import PlaneHost
@@ -158,18 +159,19 @@ class AskAll:
             release()
 
     async def _ask(self, member: Member, ends_at: float) -> msgspec.Raw:
-        loop, ask = asyncio.get_running_loop(), self._control.requests.request_encoded
-        while True:
-            left_s = max(0.0, round(ends_at - loop.time(), 3))
-            if self._control.requests.is_closed:
+        loop, requests = asyncio.get_running_loop(), self._control.requests
+
+        def attempt() -> Awaitable[msgspec.Raw]:
+            if requests.is_closed:
                 raise Unreachable("this node stopped before it had asked the member")
-            try:
-                return await self._host.run(ask(member.node, self._request, self._payload, left_s))
-            except Unreachable as error:
-                was_sent = error.node or error.facts.get("maybe_carried_out")
-                if was_sent or left_s < 2 * _RESEND_S or self._current(member).status not in _LIVING:
-                    raise
-            await asyncio.sleep(_RESEND_S)
+            left_s = max(0.0, round(ends_at - loop.time(), 3))
+            return self._host.run(requests.request_encoded(member.node, self._request, self._payload, left_s))
+
+        def lacks_link(error: Error) -> bool:
+            is_unsent = isinstance(error, Unreachable) and error.retryable and not error.node
+            return is_unsent and not requests.is_closed and self._current(member).status in _LIVING
+
+        return await repeat(attempt, _RESEND_S, when=lacks_link, limit_s=ends_at - loop.time())
 
     def _current(self, member: Member) -> Member:
         return self._control.last_view.members.get(member.node, member)

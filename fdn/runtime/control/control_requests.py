@@ -200,9 +200,8 @@ class ControlRequests:
         answer = self.answers.get(envelope.to) or self.find_answer(envelope.to, session.is_client)
         if answer is None:
             hint = "services are called on the data channel" if not envelope.to.startswith("fdn.") else ""
-            self._fail(
-                session, envelope.id, NotFound(f"this node does not answer {envelope.to[:200]!r} here", hint=hint)
-            )
+            message = f"this node does not answer {envelope.to[:200]!r} here"
+            self._fail(session, envelope.id, NotFound(message, hint=hint, reason="unknown_request"))
             return
         if len(self._tasks) >= _ANSWERING_MAX or self._of_owner[session.owner] >= _ANSWERING_MAX // 2:
             full = Overloaded(
@@ -261,9 +260,10 @@ class ControlRequests:
             large = BadRequest(
                 f"too much for one answer: {misfit.size} bytes of {misfit.limit}",
                 hint="read less at once; any change that was asked for is made",
+                reason="too_large",
             )
             if isinstance(value, dict):  # its numbers still tell the caller what was done
-                large.facts = {name: field for name, field in value.items() if isinstance(field, int)}
+                large.facts |= {name: field for name, field in value.items() if isinstance(field, int)}
             self._fail(session, call.id, large)
         except Exception as error:
             self._fail(session, call.id, error)

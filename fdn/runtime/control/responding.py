@@ -42,7 +42,7 @@ async def dispatch(request: Request[_A], *responders: object) -> _A:
         if name := answered_by(kind).get(type(request)):
             answer: _A = await getattr(responder, name)(request)
             return answer
-    raise NotFound(f"this node does not answer {request.NAME} here")
+    raise NotFound(f"this node does not answer {request.NAME} here", reason="unknown_request")
 
 
 @functools.cache

@@ -15,11 +15,11 @@ from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.parcel import Parcel
 from fdn.transports.transport import ATTACHMENTS, Listener
 from fdn.transports.wire.envelope import Envelope
+from fdn.values.backoff import Backoff
 
 __all__ = ("ClientOutlet", "LinkOutlet", "Outlet", "does_not_fit_frame", "send_to_client")
 
-_PAUSE_S: Final = 0.002  # before a client whose queue was full is tried again; doubles
-_PAUSE_S_MAX: Final = 0.1
+_BACKOFF: Final = Backoff(0.002, 0.1)  # before a client whose queue was full is tried again
 _PATIENCE_S: Final = 30.0  # a client that reads nothing for this long counts as gone, even if connected
 
 
@@ -107,7 +107,7 @@ class ClientOutlet:
         self._features = features
         self._loop = loop
         self._on_gone = on_gone
-        self._pause = _PAUSE_S
+        self._pause = _BACKOFF.first_s
         self._full_since = 0.0
         self._gone = False
 
@@ -118,7 +118,7 @@ class ClientOutlet:
                 self._gone = True
                 self._on_gone(self._source)
             return False
-        self._pause, self._full_since = _PAUSE_S, 0.0
+        self._pause, self._full_since = _BACKOFF.first_s, 0.0
         return True
 
     async def wait_room(self) -> None:
@@ -134,7 +134,7 @@ class ClientOutlet:
                 maybe_carried_out=True,
             )
         await pause(self._loop, self._pause)
-        self._pause = min(2 * self._pause, _PAUSE_S_MAX)
+        self._pause = _BACKOFF.after(self._pause)
 
 
 def does_not_fit_frame(error: OversizedEnvelope, node: str) -> BadRequest:

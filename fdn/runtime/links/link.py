@@ -29,6 +29,7 @@ from fdn.transports.patience import Patience
 from fdn.transports.transport import Batch, Connection, ConnectionEvent, EventKind, Transport
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Bye, Refused, RefusedCode, Role, Welcome, common_version
+from fdn.values.backoff import Backoff
 
 __all__ = ("CROWD_PATIENCE", "Link", "LinkOwner", "LinkState")
 
@@ -464,9 +465,8 @@ class Link:
         self._hang_up("")
         self._attempts += 1
         self._is_second_try = False
-        pause = self._rng.uniform(0.5, 1.0) * min(
-            self._settings.redial_max_s, self._settings.redial_min_s * 2.0 ** min(self._attempts - 1, 16)
-        )
+        backoff = Backoff(self._settings.redial_min_s, self._settings.redial_max_s, jitter=0.5)
+        pause = backoff.pause_s(self._attempts, self._rng.random())
         if self.kept or self._insists:
             self.state = LinkState.WAITING
             self._timer = self._loop.call_later(pause, self._dial)

@@ -127,5 +127,4 @@ class PlaneThread:
 
 
 async def _cancel_all() -> None:
-    tasks = asyncio.all_tasks() - {asyncio.current_task()}
-    await cancel_all(*tasks)
+    await cancel_all(*asyncio.all_tasks() - {asyncio.current_task()})

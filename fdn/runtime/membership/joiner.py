@@ -16,6 +16,7 @@ from fdn.topologies.identity import NodeId
 from fdn.transports.channel import Channel
 from fdn.transports.transport import ConnectionEvent, EventKind
 from fdn.transports.wire.handshake import Identity, Refused
+from fdn.values.backoff import Backoff
 
 __all__ = ("Joiner",)
 
@@ -82,7 +83,7 @@ class Joiner:
         self._dial(endpoint)
         if self.is_newcomer and self._is_seed_slow():
             longest_s = min(_BACKOFF_S_MAX, self._settings.join_timeout_s / 4)
-            self._backoff_s = min(max(_BACKOFF_S_MIN, 2 * self._backoff_s), longest_s)
+            self._backoff_s = Backoff(_BACKOFF_S_MIN, longest_s).after(self._backoff_s)
             self.driven.waits_until = self._loop.time() + self._backoff_s * rng.uniform(0.5, 1.5)
 
     def close(self) -> None:

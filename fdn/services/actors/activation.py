@@ -33,6 +33,7 @@ from fdn.services.actors.messages import (
     pack,
 )
 from fdn.services.actors.replies import KeptReplies
+from fdn.values.backoff import Backoff
 from fdn.warnings.work import ALARM_REPLACED
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ __all__ = ("Activation", "ActorTurn")
 _log = logging.getLogger(__name__)
 _NAMING_S: Final = 0.1  # a call fails this much before its deadline, so that the caller learns the cause
 _CALL_COST_S: Final = 50e-6  # of a call outside its method
-_ALARM_PAUSE_S_MAX: Final = 300.0
+_ALARM_BACKOFF: Final = Backoff(1.0, 300.0)
 _SLICE_S: Final = 0.005  # of methods that do not wait, before the event loop gets its turn
 _QUICK_S: Final = 0.002
 _ORDER_S: Final = 60.0  # for which a node may repeat an operator's order
@@ -472,7 +473,7 @@ class Activation:
             turn.arguments = method.name_arguments(alarm.args, {})
             await self._run(turn)
         except Exception as error:
-            pause_s = min(2.0 ** min(alarm.failures, 16), _ALARM_PAUSE_S_MAX)
+            pause_s = _ALARM_BACKOFF.pause_s(alarm.failures + 1)
             _log.error("alarm %s of actor %s failed; next try in %g s", turn.alarm, self.actor, pause_s, exc_info=error)
             text = f"{type(error).__name__}: {error}"[:200].encode(errors="replace").decode()
             later = msgspec.structs.replace(

@@ -15,10 +15,12 @@ from fdn.errors import BadRequest, Denied, Error, NotFound, Overloaded, Unreacha
 from fdn.handle import Handle
 from fdn.messages.payloads import MISFITS, decoder_for, does_not_fit
 from fdn.port import Port
+from fdn.repetition import repeat
 from fdn.services.actors.context import chain_var
 from fdn.services.actors.messages import ActorCall, CallOutcome, is_lost, pack, valid_key
 from fdn.services.actors.requests import ActorInfo, FindActorClass, ListActors, MoveActor, ShowActor, StopActor
 from fdn.services.tasks.worker.running import task_of
+from fdn.values.backoff import Backoff
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bytes
 
@@ -31,6 +33,7 @@ ActorT = TypeVar("ActorT")
 MethodP = ParamSpec("MethodP")
 _HOLDERS_MAX: Final = 100_000
 _FIND_S: Final = 1.0
+_BACKOFF: Final = Backoff(0.005, 0.2)
 
 
 class CallIds:
@@ -86,48 +89,43 @@ class _ActorCaller:
         self._classes: set[str] = set()  # known to exist
 
     async def send(self, name: str, method: str, call: ActorCall, timeout_s: float | None) -> bytes:
-        port, actor, pause_s = self._port, (name, call.key), 0.005
-        gives_up_at, misses = port.steady() + (port.timeout_s if timeout_s is None else timeout_s), 0
-        was_begun = False  # whether an earlier try may have been carried out
-        while True:
+        port, actor = self._port, (name, call.key)
+        limit_s = port.timeout_s if timeout_s is None else timeout_s
+        gives_up_at = port.steady() + limit_s
+        misses: int | None = None  # the tries in a row that found no such class; None before the first failure
+
+        async def attempt() -> bytes:
+            nonlocal misses
             if not (holder := self._holders.get(actor)):
                 port.declare_repeated(name)
             target = f"{name}.{method}@{holder}" if holder else f"{name}.{method}"
+            left_s = timeout_s if misses is None else max(_BACKOFF.first_s, gives_up_at - port.steady())
             try:
-                outcome: CallOutcome = await port.call(target, call, CallOutcome, timeout_s)
+                outcome: CallOutcome = await port.call(target, call, CallOutcome, left_s)
             except Error as error:
                 if call.is_repeated and isinstance(error, Overloaded):  # it says nothing of the earlier copies
                     may_have_run(error).facts["has_copies"] = True
-                repeats = is_lost(error)
-                if was_begun:
-                    may_have_run(error)
-                was_begun |= not (error.retryable or isinstance(error, NotFound))
-                if repeats or isinstance(error, TimeoutError):
+                if is_lost(error) or isinstance(error, TimeoutError):
                     self._holders.pop(actor, None)
-                if not repeats:
+                former_misses, misses = misses or 0, 0
+                if not (is_lost(error) and isinstance(error, NotFound)):
+                    call.is_repeated |= is_lost(error)
                     raise
-                call.is_repeated |= not isinstance(error, NotFound)
-                is_missing = isinstance(error, NotFound) and not holder
                 is_routing = "unoffered" in error.facts or "unserved" in error.facts  # and no interceptor's error
-                is_away = is_missing and is_routing and await self._is_away(name, method, gives_up_at)
-                misses = misses + 1 if is_missing and not is_away else 0
-                if misses > 1:  # after one miss, the class may have returned between the call and the question
-                    raise
-                if (timeout_s := gives_up_at - port.steady() - pause_s) <= pause_s:
-                    if is_away or (holder and isinstance(error, NotFound)):
-                        hint = "its nodes may be restarting; allow more time, or see `fdn members`"
-                        away = Unreachable(f"no running node has the actor class {name!r}", hint=hint)
-                        raise (may_have_run(away) if was_begun else away) from error
-                    raise
-                await port.sleep(pause_s)
-                pause_s = min(2 * pause_s, 0.2)
-            else:
-                if outcome.holder != holder:
-                    if len(self._holders) >= _HOLDERS_MAX:
-                        self._holders.clear()
-                    self._holders[actor] = sys.intern(outcome.holder)
-                    self._classes.add(name)
-                return outcome.result
+                if holder or (is_routing and await self._is_away(name, method, gives_up_at)):
+                    hint = "its nodes may be restarting; allow more time, or see `fdn members`"
+                    raise Unreachable(f"no running node has the actor class {name!r}", hint=hint) from error
+                misses = former_misses + 1
+                raise
+            if outcome.holder != holder:
+                if len(self._holders) >= _HOLDERS_MAX:
+                    self._holders.clear()
+                self._holders[actor] = sys.intern(outcome.holder)
+                self._classes.add(name)
+            return outcome.result
+
+        # After one miss, the class may have returned between the call and the question.
+        return await repeat(attempt, _BACKOFF, when=lambda it: is_lost(it) and misses != 2, limit_s=limit_s, clock=port)
 
     async def _is_away(self, name: str, method: str, gives_up_at: float) -> bool:
         """Return whether a class may exist although no node offers it, as during a restart of the cluster."""

@@ -23,9 +23,11 @@ from fdn.errors import (
     Overloaded,
     Unreachable,
     VersionMismatch,
+    is_outage,
     may_have_run,
 )
 from fdn.port import A, Request
+from fdn.repetition import repeat
 from fdn.runner.runner import Runner
 from fdn.scopes.context import Context
 from fdn.services.actors.activation import Activation
@@ -52,13 +54,14 @@ from fdn.services.actors.room import ActorRoom
 from fdn.services.actors.saving import CommitBatcher
 from fdn.services.actors.settings import ActorSettings
 from fdn.services.partitions.tenant import partition_of
+from fdn.values.backoff import Backoff
 from fdn.warnings.log import WarningLog
 
 __all__ = ("ActorHost", "ActorPeers")
 
 _log = logging.getLogger(__name__)
 _HOLDERS_MAX: Final = 100_000  # remembered holders of actors on other nodes
-_PAUSE_S_MAX: Final = 0.1
+_BACKOFF: Final = Backoff(0.008, 0.1)
 _MOVING_MAX: Final = 256  # actors that a draining node moves at once
 _STUCK_S: Final = 3.0  # without a finished move, after which a drain goes on
 _decode_claim = msgspec.msgpack.Decoder(ActorGrant | ActorRedirect).decode
@@ -203,7 +206,7 @@ class ActorHost:
             if isinstance(answer, CallOutcome):
                 return answer
             version = max(version, answer.version)
-            pause_s = 0.0 if attempt < 2 else min(0.002 * 2 ** min(attempt, 10), _PAUSE_S_MAX)
+            pause_s = 0.0 if attempt < 2 else _BACKOFF.pause_s(attempt - 1)
             if self._is_closed:
                 raise Unreachable("this node is stopping", hint="call another node", maybe_carried_out=True)
             if self.loop.time() + 2 * pause_s >= deadline_at:
@@ -382,14 +385,11 @@ class ActorHost:
 
     async def probe(self, node: str, request: ProbeActors) -> list[str]:
         """Ask a node until it answers, or has lost the class."""
-        while node in self.peers.nodes(self.declared):
-            try:
-                return await self.peers.ask_node(node, request)
-            except Error as error:
-                if not is_lost(error) and not isinstance(error, DeadlineExceeded):
-                    raise
-            await asyncio.sleep(_PAUSE_S_MAX)
-        return []
+
+        async def attempt() -> list[str]:
+            return await self.peers.ask_node(node, request) if node in self.peers.nodes(self.declared) else []
+
+        return await repeat(attempt, _BACKOFF.max_s, when=lambda it: is_lost(it) or isinstance(it, DeadlineExceeded))
 
     def answer_probe(self, request: ProbeActors) -> list[str]:
         """Return the keys that this node holds. Of two nodes that claim a key at once, the lower id wins."""
@@ -409,15 +409,14 @@ class ActorHost:
 
     async def _ask_leader(self, actor: str, request: bytes) -> bytes:
         """Repeat a request until it is decided, because the actor cannot go on without the decision."""
-        while True:
-            try:
-                return await self.peers.ask_leader(actor, request)
-            except Error as error:
-                if not isinstance(error, DeadlineExceeded) and (isinstance(error, Overloaded) or not error.transient):
-                    raise from_actor(error) from None
-                if (found := self.active.get(actor.partition("/")[2])) and not (found.record or found.open_calls):
-                    raise  # no caller waits for the claim
-            await asyncio.sleep(_PAUSE_S_MAX)
+
+        def goes_on(error: Error) -> object:
+            if isinstance(error, Overloaded) or not is_outage(error):
+                raise from_actor(error) from None
+            found = self.active.get(actor.partition("/")[2])
+            return not found or found.record or found.open_calls  # otherwise no caller waits for the claim
+
+        return await repeat(lambda: self.peers.ask_leader(actor, request), _BACKOFF.max_s, when=goes_on)
 
     def instance_of(self, key: str) -> ActorInstance | IsolatedInstance:
         """Return what runs an actor's methods."""

@@ -81,7 +81,7 @@ class ActorList(msgspec.Struct, frozen=True):
     missing: dict[str, str]
 
 
-@request("fdn.actors.ls", ADMIN)
+@request("fdn.actors.ls", ADMIN, "read")
 class ListActors(Request[ActorList]):
     """Asks for the cluster's actors whose key begins with `prefix`. `node` or `active` omit the stored actors."""
 
@@ -92,7 +92,7 @@ class ListActors(Request[ActorList]):
     limit: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 100
 
 
-@request("fdn.actors.away", Permission("call", "{name}.{method}"))
+@request("fdn.actors.away", Permission("call", "{name}.{method}"), "read")
 class FindActorClass(Request[bool]):
     """Asks whether a call that found no node is worth repeating. `has_answered` says that the class has existed."""
 
@@ -101,7 +101,7 @@ class FindActorClass(Request[bool]):
     has_answered: bool = False
 
 
-@request("fdn.actors.show", Permission("read", "fdn.actors/{name}/{key}"))
+@request("fdn.actors.show", Permission("read", "fdn.actors/{name}/{key}"), "read")
 class ShowActor(Request[ActorInfo]):
     """Asks for one actor with its state. The request does not start the actor."""
 
@@ -120,7 +120,7 @@ class SavedStates(msgspec.Struct, frozen=True):
     alarms: list[tuple[str, str, list[bytes]]] | None = None
 
 
-@request("fdn.actors.states", Permission("read", "fdn.actors/{name}/>"))
+@request("fdn.actors.states", Permission("read", "fdn.actors/{name}/>"), "read")
 class ReadActorStates(Request[SavedStates]):
     """Asks for one page of a class's saved states. `start` is the former page's `next`. A page may be empty."""
 
@@ -129,7 +129,7 @@ class ReadActorStates(Request[SavedStates]):
     has_alarms: bool = False
 
 
-@request("fdn.actors.move", ADMIN, audited=True)
+@request("fdn.actors.move", ADMIN, "never", audited=True)
 class MoveActor(Request[str]):
     """Moves an actor to the node `to`, or to another node. The answer is the name of the new holder."""
 
@@ -138,7 +138,7 @@ class MoveActor(Request[str]):
     to: str = ""
 
 
-@request("fdn.actors.stop", ADMIN, audited=True)
+@request("fdn.actors.stop", ADMIN, "never", audited=True)
 class StopActor(Request[None]):
     """Puts an actor away. With `delete`, its state and alarms are deleted."""
 
@@ -147,7 +147,7 @@ class StopActor(Request[None]):
     delete: bool = False
 
 
-@request("fdn.actors.held", ADMIN)
+@request("fdn.actors.held", ADMIN, "read")
 class HeldActors(Request[HostSummary]):
     """Asks one node for its load, and for the first `limit` actors whose `CLASS/KEY` begins with `prefix`."""
 
@@ -155,7 +155,7 @@ class HeldActors(Request[HostSummary]):
     limit: int = 0
 
 
-@request("fdn.actors.direct", ADMIN)
+@request("fdn.actors.direct", ADMIN, "never")
 class DirectActor(Request[CallOutcome | ActorRedirect]):
     """Asks a node with the class's code to act on an actor's holder. With `is_forwarded`, only a holder acts.
 
@@ -172,7 +172,7 @@ class DirectActor(Request[CallOutcome | ActorRedirect]):
     order: str = ""
 
 
-@request("fdn.actors.probe", ADMIN)
+@request("fdn.actors.probe", ADMIN, "idempotent")
 class ProbeActors(Request[list[str]]):
     """Asks which of these actors without saved state a node holds.
 
@@ -185,7 +185,7 @@ class ProbeActors(Request[list[str]]):
     running: bool = False
 
 
-@request("fdn.actors.pass", ADMIN)
+@request("fdn.actors.pass", ADMIN, "never")
 class PassActorRequest(Request[Any]):
     """Asks a relay to pass the request named `passed` along `path`, to a member that the sender cannot reach."""
 

@@ -3,10 +3,10 @@
 from collections.abc import AsyncIterator
 from typing import Final
 
-from fdn.errors import DeadlineExceeded, Unreachable
 from fdn.handle import Handle
 from fdn.port import Port
 from fdn.problems import ProblemList
+from fdn.repetition import repeat
 from fdn.services.alerts.requests import (
     ListProblems,
 )
@@ -37,16 +37,12 @@ class ProblemReader(Handle):
         Raises:
             Unreachable: The node has stopped, or five requests in a row have failed.
         """
-        interval_s, known, failures = to_seconds("interval", interval, required=True), None, 0
+        interval_s, known = to_seconds("interval", interval, required=True), None
+        found = await self.ls()
         while True:
-            try:
-                found, failures = await self.ls(), 0
-            except (Unreachable, DeadlineExceeded):
-                if (failures := failures + 1) == _FAILURES_MAX or known is None:
-                    raise
-            else:
-                shape = {(it.id, it.level, it.under, it.alert, it.acked_by, it.silenced) for it in found}
-                if shape != known:
-                    known = shape
-                    yield found
+            shape = {(it.id, it.level, it.under, it.alert, it.acked_by, it.silenced) for it in found}
+            if shape != known:
+                known = shape
+                yield found
             await self._port.sleep(interval_s)
+            found = await repeat(self.ls, interval_s, tries_max=_FAILURES_MAX, is_read=True, clock=self._port)

@@ -29,7 +29,7 @@ NEWS: Final = "healing_action"
 _Match = Annotated[str, msgspec.Meta(min_length=1, max_length=400)]
 
 
-@request("fdn.alerts.problems", ADMIN)
+@request("fdn.alerts.problems", ADMIN, "read")
 class ListProblems(Request[ProblemList]):
     """Asks for the list of problems.
 
@@ -44,7 +44,7 @@ class ListProblems(Request[ProblemList]):
     by_spell: bool = False
 
 
-@request("fdn.alerts.vitals", ADMIN)
+@request("fdn.alerts.vitals", ADMIN, "read")
 class ReadVitals(Request[Any]):
     """Asks a member for its `Vitals`. Each of the `witnesses` adds what it has recorded about the other members."""
 
@@ -58,14 +58,14 @@ class OperatorQuery(Request[dict[str, Any]], kw_only=True):
     local: bool = False
 
 
-@request("fdn.alerts.ls", ADMIN)
+@request("fdn.alerts.ls", ADMIN, "read")
 class ListAlerts(OperatorQuery):
     """Asks for the open alerts and the silences."""
 
     with_services: bool = False
 
 
-@request("fdn.alerts.history", ADMIN)
+@request("fdn.alerts.history", ADMIN, "read")
 class AlertHistory(OperatorQuery):
     """Asks for the newest events of the matching alerts, from `since` on."""
 
@@ -74,7 +74,7 @@ class AlertHistory(OperatorQuery):
     limit: Annotated[int, msgspec.Meta(ge=1)] = 100
 
 
-@request("fdn.alerts.test", ADMIN, audited=True)
+@request("fdn.alerts.test", ADMIN, "never", audited=True)
 class TryOutputs(OperatorQuery):
     """Sends a test notification to every output."""
 
@@ -87,14 +87,14 @@ class AlertChange(OperatorQuery):
     comment: Annotated[str, msgspec.Meta(max_length=300)] = ""
 
 
-@request("fdn.alerts.ack", ADMIN, audited=True)
+@request("fdn.alerts.ack", ADMIN, "never", audited=True)
 class AckAlerts(AlertChange):
     """Acknowledges alerts, or ends them with `close`."""
 
     close: bool = False
 
 
-@request("fdn.alerts.silence", ADMIN, audited=True)
+@request("fdn.alerts.silence", ADMIN, "never", audited=True)
 class SilenceAlerts(AlertChange):
     """Holds back notifications for `for_s`. 0 ends the silence."""
 

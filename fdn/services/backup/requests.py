@@ -135,12 +135,12 @@ class BackupStatus(msgspec.Struct):
     schedules: list[ScheduleInfo] | None = None
 
 
-@request("fdn.backup.begin", _CREATE, audited=True)
+@request("fdn.backup.begin", _CREATE, "never", audited=True)
 class BeginBackup(Request[str]):
     """Begins a backup on this node. The answer is its id."""
 
 
-@request("fdn.backup.read", _CREATE)
+@request("fdn.backup.read", _CREATE, "never")
 class ReadBackup(Request[tuple[bytes, str]]):
     """Asks for the bytes from `offset`, and the name of their item. Empty bytes end the backup."""
 
@@ -148,7 +148,7 @@ class ReadBackup(Request[tuple[bytes, str]]):
     offset: int
 
 
-@request("fdn.backup.end", _CREATE)
+@request("fdn.backup.end", _CREATE, "never")
 class EndBackup(Request[None]):
     """Ends a backup. With `file`, the cluster notes it as its last complete backup."""
 
@@ -157,12 +157,12 @@ class EndBackup(Request[None]):
     size: int = 0
 
 
-@request("fdn.backup.status", Permission("admin", "backup.status"))
+@request("fdn.backup.status", Permission("admin", "backup.status"), "read")
 class ReadBackupStatus(Request[BackupStatus]):
     """Asks for the last backup and the unfinished restore."""
 
 
-@request("fdn.backup.restore", _RESTORE, audited=True)
+@request("fdn.backup.restore", _RESTORE, "never", audited=True)
 class BeginRestore(Request[str]):
     """Checks that a backup fits, and unless `dry_run` is set, removes what it replaces. The answer is the run's id."""
 
@@ -173,7 +173,7 @@ class BeginRestore(Request[str]):
     dry_run: bool = False
 
 
-@request("fdn.backup.write", _RESTORE)
+@request("fdn.backup.write", _RESTORE, "never")
 class WriteRestore(Request[None]):
     """Carries the next bytes of a backup's records."""
 
@@ -182,14 +182,14 @@ class WriteRestore(Request[None]):
     data: bytes
 
 
-@request("fdn.backup.finish", _RESTORE, audited=True)
+@request("fdn.backup.finish", _RESTORE, "never", audited=True)
 class FinishRestore(Request[list[str]]):
     """Puts the restored data into service. The answer holds notes for the operator."""
 
     id: str
 
 
-@request("fdn.backup.abort", _RESTORE)
+@request("fdn.backup.abort", _RESTORE, "never")
 class AbortRestore(Request[None]):
     """Notes that a restore has stopped."""
 
@@ -197,7 +197,7 @@ class AbortRestore(Request[None]):
     error: str
 
 
-@request("fdn.backup.member", Permission("admin", "backup.member"))
+@request("fdn.backup.member", Permission("admin", "backup.member"), "never")
 class AskBackupMember(Request[Any]):
     """One member's request to a part's hooks on another member. Without `part`, the backup part answers."""
 

@@ -77,7 +77,7 @@ class CapacityReport(msgspec.Struct, frozen=True):
     missing: dict[str, str]
 
 
-@request("fdn.capacity.get", _READ)
+@request("fdn.capacity.get", _READ, "read")
 class GetCapacity(Request[CapacityReport]):
     """Asks for the capacity of `service`, or of all services. The measurements may be `age_max_s` old."""
 
@@ -87,6 +87,6 @@ class GetCapacity(Request[CapacityReport]):
     timeout_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = 4.0
 
 
-@request("fdn.capacity.knees", _READ)
+@request("fdn.capacity.knees", _READ, "read")
 class MeasureKnees(Request[list[InstanceKnee]]):
     """Asks a member for the knees of its own services."""

@@ -1,18 +1,17 @@
 """A durable subscription that this node holds for a client, which gets each event as a CALL."""
 
-import asyncio
 import inspect
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.calls.client_workers import RemoteWorker, WorkerGone, WorkerRun
-from fdn.errors import BadRequest, Error
+from fdn.errors import BadRequest
 from fdn.messages.subjects import valid_pattern
+from fdn.repetition import repeat
 from fdn.services.client_workers.task_runner import refuse_unknown
 from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.options import durable_options
 from fdn.services.streams.consumers.part import ConsumersPart
-from fdn.services.streams.consumers.requests import is_passing
 from fdn.services.streams.consumers.subscription import DeliveryInterrupted, DurableSubscription
 from fdn.transports.wire.envelope import MetaKey
 
@@ -61,16 +60,13 @@ async def consume(kernel: "Kernel", worker: RemoteWorker, group: str, options: M
             raise DeliveryInterrupted(is_crash=is_crash, is_begun=gone.is_begun) from None
 
     part = await kernel.load(ConsumersPart)
-    while not worker.is_leaving:
-        try:
+
+    async def join() -> None:
+        if not worker.is_leaving:
             subscription = await part.subscribe(pattern, deliver, None, takes_stored=True, durable=group, **chosen)
-        except Error as error:
-            if not is_passing(error):
-                raise
-            await asyncio.sleep(_REJOIN_S)
-        else:
             worker.start(_follow(worker, subscription))
-            return
+
+    await repeat(join, _REJOIN_S)
 
 
 async def _follow(worker: RemoteWorker, subscription: DurableSubscription[Any]) -> None:

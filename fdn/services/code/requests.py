@@ -35,8 +35,8 @@ __all__ = (
 
 _Row = TypeVar("_Row")
 _Name = Annotated[str, msgspec.Meta(max_length=1000)]
-_of_digests = functools.partial(request, permission=Permission("admin", "code.running"))
-_of_source = functools.partial(request, permission=Permission("admin", "code.source"))
+_of_digests = functools.partial(request, permission=Permission("admin", "code.running"), repetition="read")
+_of_source = functools.partial(request, permission=Permission("admin", "code.source"), repetition="read")
 
 
 class CodeAnswer(msgspec.Struct, Generic[_Row], frozen=True):

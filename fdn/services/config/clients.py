@@ -2,6 +2,7 @@
 
 import logging
 import threading
+from collections.abc import Awaitable
 from typing import Any, Final, TypeVar
 
 from fdn.client.port import ClientPort
@@ -101,13 +102,9 @@ class _PatientPort(ClientPort):
     """Repeats a request through outages, and never reopens a closed client."""
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
-        client, pause_s = self.client, 0.0
+        def attempt(wait_s: float) -> Awaitable[Any]:
+            return resolved(self.client._do(self.client._verbs.ask_if_open(name, payload, timeout_s)))
+
         self.declare_repeated(name)
-        while True:
-            await resolved(client._do(client._verbs.pause_watch(pause_s)))
-            try:
-                return await resolved(client._do(client._verbs.ask_if_open(name, payload, timeout_s)))
-            except Error as error:  # NotFound: all nodes that declare the section are restarting
-                if not (client._verbs.outlasts(error) or isinstance(error, NotFound)):
-                    raise
-            pause_s = min(2 * pause_s + 0.05, 1.0)
+        # NotFound: all nodes that declare the section are restarting.
+        return await self.poll(attempt, when=lambda it: self.may_recover(it) or isinstance(it, NotFound))

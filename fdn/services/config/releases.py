@@ -10,7 +10,16 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fdn.coordination.key_value.desired import DesiredRow
-from fdn.errors import BadRequest, ConfigError, Conflict, DeadlineExceeded, NoQuorum, NotFound, Overloaded, Unreachable
+from fdn.errors import (
+    UNANSWERED,
+    BadRequest,
+    ConfigError,
+    Conflict,
+    NoQuorum,
+    NotFound,
+    Overloaded,
+    Unreachable,
+)
 from fdn.keys.sealed import ROWS, is_sealed, unseal
 from fdn.services.config.layers import nearest
 from fdn.services.config.merge import merge_edits
@@ -34,12 +43,13 @@ from fdn.services.config.model import (
 from fdn.services.config.own_settings import LOG_LEVEL
 from fdn.services.config.replica import ConfigReplica, shown
 from fdn.services.config.requests import ConfigWrite
+from fdn.values.backoff import Backoff
 
-__all__ = ("CUT_OFF", "FIRST", "WATCH_S", "Releaser", "Step", "release_row")
+__all__ = ("FIRST", "WATCH_S", "Releaser", "Step", "release_row")
 
 FIRST: Final = 0.2
+_BACKOFF: Final = Backoff(0.005, 0.25)
 WATCH_S: Final = 600.0
-CUT_OFF: Final = (NoQuorum, DeadlineExceeded, Unreachable)
 _CONTROLS_MAX: Final = 32
 _DISPLACED: Final = "displaced by an operator's change"
 Step: TypeAlias = tuple[ConfigHead, Sequence[StoredRelease]]  # the next head, and the releases to store with it
@@ -102,7 +112,7 @@ class Releaser:
 
         try:
             head, releases = await self.change(step, asked.timeout_s)
-        except CUT_OFF as error:
+        except UNANSWERED as error:
             if checked.answers or is_staged:  # a write was sent, and may still take effect
                 raise
             try:
@@ -209,7 +219,7 @@ class Releaser:
 
     async def _commit(self, step: Callable[[ConfigHead], Awaitable[Step]], timeout_s: float) -> Step:
         replica, port = self._replica, self._port
-        gives_up_at, pause_s = port.now() + timeout_s, 0.005
+        gives_up_at, pause_s = port.now() + timeout_s, _BACKOFF.first_s
         while True:
             found, revision = await replica.row.read(timeout_s / 2)
             if step not in self._turns:  # after a read, so that writers without a majority do not queue
@@ -243,7 +253,7 @@ class Releaser:
                 raise Overloaded(f"other writers kept changing the configuration for {timeout_s:g} s", hint="try again")
             else:
                 await port.sleep(port.rng.uniform(0, pause_s))
-                pause_s = min(2 * pause_s, 0.25)
+                pause_s = _BACKOFF.after(pause_s)
 
     async def stored(self, number: int, timeout_s: float, consistency: str = "linearizable") -> StoredRelease:
         """Return a release. Release 0 has no values.

@@ -8,11 +8,11 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from fdn.errors import NotFound, Unreachable
+from fdn.errors import UNANSWERED, NotFound, Unreachable
 from fdn.keys.sealed import MASK, is_sealed, unseal
 from fdn.services.config.layers import nearest
 from fdn.services.config.model import ConfigState, MergeConflict, ValueChange, changes_between, path_of
-from fdn.services.config.releases import CUT_OFF, Releaser, release_row
+from fdn.services.config.releases import Releaser, release_row
 from fdn.services.config.replica import RECORD, ConfigReplica
 from fdn.services.config.requests import ConfigQuery, ConfigWrite, GetConfig
 
@@ -172,7 +172,7 @@ class ConfigReports:
         """Read the head if a majority answers. Returns the consistency that further reads can have."""
         replica = self._replica
         if replica.port.has_store():
-            with contextlib.suppress(*CUT_OFF):
+            with contextlib.suppress(*UNANSWERED):
                 head, _ = await replica.row.read(replica.settings.check_timeout_s)
                 replica.take(ConfigState(head or replica.state.head))
                 return "linearizable"

@@ -108,87 +108,87 @@ class ConfigWrite(Request[A], forbid_unknown_fields=True):
         return f"{path}@{self.node}" if self.node else path
 
 
-@request("fdn.config.get", _READ)
+@request("fdn.config.get", _READ, "read")
 class GetConfig(ConfigQuery[_Report]):
     """Asks for the running values under `path`. With `after`, the answer waits for a change."""
 
 
-@request("fdn.config.explain", _READ)
+@request("fdn.config.explain", _READ, "read")
 class ExplainConfig(ConfigQuery[_Report]):
     """Asks for the layers of one value."""
 
 
-@request("fdn.config.status", _READ)
+@request("fdn.config.status", _READ, "read")
 class ConfigStatus(ConfigQuery[_Report]):
     """Asks for the release, the trial, the overrides, and the release of each node."""
 
 
-@request("fdn.config.history", _READ)
+@request("fdn.config.history", _READ, "read")
 class ConfigHistory(ConfigQuery[list[ConfigRelease]]):
     """Asks for the releases that touch `path`, newest first."""
 
 
-@request("fdn.config.diff", _READ)
+@request("fdn.config.diff", _READ, "read")
 class DiffConfig(ConfigQuery[list[ValueChange]]):
     """Asks for the changes from release `old` to release `new`."""
 
 
-@request("fdn.config.drift", _READ)
+@request("fdn.config.drift", _READ, "read")
 class ConfigDrift(ConfigQuery[_Report]):
     """Asks for the values that differ from the desired ones, and for unread paths."""
 
 
-@request("fdn.config.suggest", _READ)
+@request("fdn.config.suggest", _READ, "read")
 class SuggestConfig(ConfigQuery[_Report]):
     """Asks for the experiments on `path`, and the next value to try."""
 
 
-@request("fdn.config.reveal", Permission("admin", "secrets.{path}"), audited=True)
+@request("fdn.config.reveal", Permission("admin", "secrets.{path}"), "read", audited=True)
 class RevealConfig(ConfigQuery[Any]):
     """Asks for one value, unmasked."""
 
 
-@request("fdn.config.set", _SET, audited=True)
+@request("fdn.config.set", _SET, "never", audited=True)
 class SetConfig(ConfigWrite[ConfigRelease]):
     """Makes one release of `values` and `unset`."""
 
 
-@request("fdn.config.rollback", _SET, audited=True)
+@request("fdn.config.rollback", _SET, "never", audited=True)
 class RollbackConfig(ConfigWrite[ConfigRelease]):
     """Returns to `release`, or undoes the trial or the last release."""
 
 
-@request("fdn.config.promote", _SET, audited=True)
+@request("fdn.config.promote", _SET, "never", audited=True)
 class PromoteConfig(ConfigWrite[ConfigRelease]):
     """Gives the release on trial to all nodes."""
 
 
-@request("fdn.config.keep", _SET, audited=True)
+@request("fdn.config.keep", _SET, "never", audited=True)
 class KeepConfig(ConfigWrite[ConfigRelease]):
     """Releases the overrides under `path`."""
 
 
-@request("fdn.config.fix", _SET, audited=True)
+@request("fdn.config.fix", _SET, "never", audited=True)
 class FixConfig(ConfigWrite[_Report]):
     """Mends the drift under `path`."""
 
 
-@request("fdn.config.learn", _SET, audited=True)
+@request("fdn.config.learn", _SET, "never", audited=True)
 class LearnConfig(ConfigWrite[_Report]):
     """Starts the experiments on `path`. An empty path stops them."""
 
 
-@request("fdn.config.override", _OVERRIDE, audited=True)
+@request("fdn.config.override", _OVERRIDE, "never", audited=True)
 class OverrideConfig(ConfigWrite[ConfigRelease]):
     """Sets `values` above all layers for `ttl_s`."""
 
 
-@request("fdn.config.drop", _OVERRIDE, audited=True)
+@request("fdn.config.drop", _OVERRIDE, "never", audited=True)
 class DropConfig(ConfigWrite[_Report]):
     """Discards the overrides under `path`."""
 
 
-@request("fdn.config.member", Permission("admin", "secrets.>"))
+@request("fdn.config.member", Permission("admin", "secrets.>"), "never")
 class MemberQuestion(Request[Any]):
     """A question between members. `sender` and `record` name a state that the member should have first."""
 

@@ -13,7 +13,7 @@ from fdn.cli.examples import examples
 from fdn.cli.gathered import ask_cluster, clock, echo, note_missing
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Output, Printer, note, printable
-from fdn.errors import DeadlineExceeded, NotFound, Unreachable
+from fdn.errors import UNANSWERED, NotFound, Unreachable
 
 if TYPE_CHECKING:
     from fdn.sync import Client
@@ -57,7 +57,7 @@ def command(invocation: Invocation, /, name: str, follow: bool, level: str, tail
                 time.sleep(_POLL_S)
                 try:
                     answer = ask_cluster(client, "fdn.debug.logs", limit=_LINES_MAX, cursor=answer["cursor"], **query)
-                except (Unreachable, DeadlineExceeded) as error:
+                except UNANSWERED as error:
                     note(printable(f"note: {error.message}; trying again"))
                     continue
                 note_missing(answer, told)

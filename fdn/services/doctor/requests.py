@@ -55,14 +55,14 @@ class ClusterCheckup(msgspec.Struct, frozen=True):
     missing: dict[str, str]
 
 
-@request("fdn.doctor.node", _DOCTOR)
+@request("fdn.doctor.node", _DOCTOR, "read")
 class ExamineNode(Request[NodeCheckup]):
     """Asks a member for its own findings."""
 
     with_history: bool = False
 
 
-@request("fdn.doctor.all", _DOCTOR)
+@request("fdn.doctor.all", _DOCTOR, "read")
 class ExamineCluster(Request[ClusterCheckup]):
     """Asks a member for the findings of all members."""
 

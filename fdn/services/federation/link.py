@@ -30,13 +30,13 @@ from fdn.services.federation.gate import Here, ReverseGateway, WayBack, gate_of
 from fdn.services.federation.summary import EXPORTS, Exported, Summary, imported, may_pass
 from fdn.settings.federation import FederationSettings
 from fdn.transports.wire.envelope import MetaKey
+from fdn.values.backoff import Backoff
 
 __all__ = ("FederationLink", "FederationLinkState", "Host")
 
 _log = logging.getLogger(__name__)
 _PATIENCE_S: Final = 1.0  # for one answer, at least
-_REDIAL_S: Final = 0.1
-_REDIAL_S_MAX: Final = 5.0
+_BACKOFF: Final = Backoff(0.1, 5.0, jitter=1.0)
 _CLOSE_S: Final = 2.0
 _GATE_MAX: Final = 1024  # calls from the other side at once
 _DRAIN_S: Final = 30.0  # for what is under way at a gateway that will stop
@@ -146,7 +146,7 @@ class FederationLink:
             except Error as error:
                 failures += 1
                 self._on_failure(error, failures)
-                pause = self._host.rng.random() * min(_REDIAL_S_MAX, _REDIAL_S * 2.0 ** min(failures, 10))
+                pause = _BACKOFF.pause_s(failures + 1, self._host.rng.random())
                 if not self._gateways:  # checking whether the other side has dialled costs nothing
                     pause = self.settings.check_interval_s
             else:

@@ -134,7 +134,7 @@ class ForesightQuery(Request[_Row]):
     local: bool = False
 
 
-@request("fdn.foresight.forecasts", ADMIN)
+@request("fdn.foresight.forecasts", ADMIN, "read")
 class ListForecasts(ForesightQuery[Findings[Outlook]]):
     """Asks for each series' value in `ahead_s`. With `peak`, it asks for the largest value until then."""
 
@@ -142,14 +142,14 @@ class ListForecasts(ForesightQuery[Findings[Outlook]]):
     peak: bool = False
 
 
-@request("fdn.foresight.anomalies", ADMIN)
+@request("fdn.foresight.anomalies", ADMIN, "read")
 class ListAnomalies(ForesightQuery[Findings[Anomaly]]):
     """Asks for the series that moved within `last_s`."""
 
     last_s: Annotated[float, msgspec.Meta(ge=10, le=7 * 86_400)] = 900.0
 
 
-@request("fdn.foresight.advice", ADMIN)
+@request("fdn.foresight.advice", ADMIN, "read")
 class ListAdvice(ForesightQuery[Findings[Advice]]):
     """Asks for recommendations. Each member watches its event loop and its queues for `watch_s`."""
 

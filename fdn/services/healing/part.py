@@ -7,6 +7,7 @@ The leader of consensus is the healer. A file in the data directory brings the p
 import asyncio
 import contextlib
 import contextvars
+import functools
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
@@ -19,6 +20,7 @@ from fdn.errors import Conflict, Corrupt, Error, NoQuorum
 from fdn.hosting.restarts import RESTARTERS
 from fdn.parts import PartOf
 from fdn.problems import Problem
+from fdn.repetition import any_error, repeat
 from fdn.runtime.control.responding import answers
 from fdn.runtime.diagnostics.redaction import redacted
 from fdn.runtime.membership.view import Member, View
@@ -201,20 +203,15 @@ class HealingPart(Part):
 
     async def _recall_order(self) -> None:
         """Record the order that has ended this node's former process, which was frozen and could not record it."""
-        for _ in range(_RECALLS):
-            with contextlib.suppress(Error):
-                action, _holder = await self._store.standing_order()
-                if action is not None and f"node_frozen:{self.kernel.identity.name}" in action.problems:
-                    note_restart(self.kernel.journal, action, max(0.0, self.kernel.wall() - action.at))
-                return
-            await asyncio.sleep(_BEAT_S)
+        with contextlib.suppress(Error):
+            action, _holder = await repeat(self._store.standing_order, _BEAT_S, when=any_error, tries_max=_RECALLS)
+            if action is not None and f"node_frozen:{self.kernel.identity.name}" in action.problems:
+                note_restart(self.kernel.journal, action, max(0.0, self.kernel.wall() - action.at))
 
     async def _follow_policy(self) -> None:
-        while self._settings.enable and self._policy is None:
-            try:
-                self._take_policy(await self._store.change_policy(lambda former: former or self._first_policy()))
-            except Error:
-                await asyncio.sleep(self._settings.interval_s)
+        if self._settings.enable and self._policy is None:
+            store = functools.partial(self._store.change_policy, lambda former: former or self._first_policy())
+            self._take_policy(await repeat(store, self._settings.interval_s, when=any_error))
         await self._store.follow_policy(self._take_policy)
 
     def _take_policy(self, policy: HealingPolicy | None) -> None:

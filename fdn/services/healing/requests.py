@@ -209,7 +209,7 @@ class NodeFindings(msgspec.Struct, frozen=True):
     process: str = ""
 
 
-@request("fdn.heal.examine", _READ)
+@request("fdn.heal.examine", _READ, "read")
 class GatherEvidence(Request[NodeFindings]):
     """Asks a member what blocks its loop, who calls `services`, and who reads `paths`. It watches reads for 10 s."""
 
@@ -217,14 +217,14 @@ class GatherEvidence(Request[NodeFindings]):
     services: Annotated[tuple[_Text, ...], msgspec.Meta(max_length=200)] = ()
 
 
-@request("fdn.heal.plan", _READ)
+@request("fdn.heal.plan", _READ, "idempotent")
 class ReadHealingPlan(Request[HealingPlan]):
     """Asks for the plan. With `watch`, a cluster whose operators have decided nothing begins its dry run."""
 
     watch: bool = False
 
 
-@request("fdn.heal.history", _READ)
+@request("fdn.heal.history", _READ, "idempotent")
 class ReadHealingHistory(Request[HealingHistory]):
     """Asks for the newest actions of `kinds`, or of all remedies. `watch` begins the dry run, as the plan's does."""
 
@@ -233,7 +233,7 @@ class ReadHealingHistory(Request[HealingHistory]):
     watch: bool = False
 
 
-@request("fdn.heal.enable", _SET, audited=True)
+@request("fdn.heal.enable", _SET, "never", audited=True)
 class EnableHealing(Request[HealingPolicy]):
     """Enables remedies, and starts the healer. Without `kinds`, the healer only watches."""
 
@@ -242,7 +242,7 @@ class EnableHealing(Request[HealingPolicy]):
     why: _Text = ""
 
 
-@request("fdn.heal.disable", _SET, audited=True)
+@request("fdn.heal.disable", _SET, "never", audited=True)
 class DisableHealing(Request[HealingPolicy]):
     """Disables remedies. Without `kinds`, it disables all of them and stops the healer."""
 
@@ -251,7 +251,7 @@ class DisableHealing(Request[HealingPolicy]):
     why: _Text = ""
 
 
-@request("fdn.heal.act", _ACT, audited=True)
+@request("fdn.heal.act", _ACT, "never", audited=True)
 class CarryOut(Request[None]):
     """The healer's order. The acting node reads the action from the store, and checks that `healer` has the lease.
 
@@ -264,7 +264,7 @@ class CarryOut(Request[None]):
     pause: bool = False
 
 
-@request("fdn.heal.frozen", _ACT)
+@request("fdn.heal.frozen", _ACT, "never")
 class ReportFrozen(Request[bool]):
     """A supervisor's report that its child has sent no heartbeat. The answer says whether to kill the child.
 

@@ -14,12 +14,12 @@ import msgspec
 from fdn.errors import Error
 from fdn.services.log.catalog import StreamCatalog
 from fdn.services.log.records import StreamRow
+from fdn.values.backoff import Backoff
 
 __all__ = ("CatalogCatchUp",)
 
 _PAGE_ROWS: Final = 200
-_RETRY_S: Final = 0.1
-_RETRY_S_MAX: Final = 1.0
+_BACKOFF: Final = Backoff(0.1, 1.0)
 _Planned = dict[str, tuple[str, ...]]  # subjects by stream
 
 
@@ -78,10 +78,10 @@ class CatalogCatchUp:
         """Fetch until this node is not behind."""
         if not self._catalog.serial or self._unread():  # otherwise the watch usually brings the change
             await self.pull()
-        pause_s = _RETRY_S
+        pause_s = _BACKOFF.first_s
         while self.is_behind:
             await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _RETRY_S_MAX)
+            pause_s = _BACKOFF.after(pause_s)
             if self.is_behind:
                 await self.pull()
 

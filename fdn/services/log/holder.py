@@ -15,6 +15,7 @@ import msgspec
 from fdn.background import done_within
 from fdn.consensus.storage.mark import Trust
 from fdn.errors import Error
+from fdn.repetition import any_error, repeat
 from fdn.services.log.disk import StreamDisk
 from fdn.services.log.messages import CopyMessage
 from fdn.services.log.placement import COPIES_DEFAULT, CopyHealth, is_majority
@@ -242,16 +243,16 @@ class CopyHolder(Generic[Led]):
                     self.touch(copy)
 
     async def _lead(self, copy: StreamCopy, row: StreamRow) -> None:
-        loaded = None
-        while self.copies.get(row.name) is copy and copy.row.epoch == row.epoch:
-            if loaded is not None:
+        def is_current() -> bool:
+            return self.copies.get(row.name) is copy and copy.row.epoch == row.epoch
+
+        async def take_lead() -> None:
+            loaded = await self.disk.run(self.disk.store.load, row.uid) if is_current() else None
+            if loaded is not None and is_current():
                 self.led[row.name] = self._make_led(copy, loaded, self)
                 self._review(copy)
-                return
-            try:
-                loaded = await self.disk.run(self.disk.store.load, row.uid)
-            except Error:
-                await asyncio.sleep(_SWEEP_S)
+
+        await repeat(take_lead, _SWEEP_S, when=any_error)
 
     def _add(self, row: StreamRow, ends: dict[int, int], commit: int) -> StreamCopy:
         copy = self.copies[row.name] = StreamCopy(self, self.me, random_bits(53), row, ends, commit)

@@ -18,15 +18,14 @@ from fdn._dataclass import dataclass
 from fdn.errors import Error, NotLeader, from_wire, may_have_run
 from fdn.services.log.messages import LeaderRequest
 from fdn.services.log.standing import RENEW, RENEW_S
+from fdn.values.backoff import Backoff
 from fdn.values.numbering import process_numbers
 
 __all__ = ("LeaderRequests",)
 
-_SILENT_S: Final = 1.0  # before the first repetition of an unanswered request
-_SILENT_S_MAX: Final = 8.0
+_SILENT: Final = Backoff(1.0, 8.0)  # before the first repetition of an unanswered request
 _STARVED_S: Final = 12.0  # longer than a renewal takes to confirm a standing request
-_REFUSED_S: Final = 0.005  # before the first repetition to a node that does not lead yet
-_REFUSED_S_MAX: Final = 1.0
+_REFUSED: Final = Backoff(0.005, 1.0)  # before the first repetition to a node that does not lead yet
 _SLOW_REQUEST_BYTES_PER_S: Final = 1024 * 1024
 _SLOW_WINDOW_BYTES_PER_S: Final = 4 * 1024 * 1024
 _TICK_S_MIN: Final = 0.05
@@ -46,8 +45,8 @@ class _OpenRequest:
     node: str = ""  # the node that was asked last
     sends: int = 0
     repeats_at: float = math.inf
-    silent_s: float = _SILENT_S
-    refused_s: float = _REFUSED_S
+    silent_s: float = _SILENT.first_s
+    refused_s: float = _REFUSED.first_s
 
 
 class _Window:
@@ -165,7 +164,7 @@ class LeaderRequests:
             for entry in window.open.values():
                 if entry.is_admitted:
                     self._resume(entry)
-                    entry.silent_s, entry.refused_s = _SILENT_S, _REFUSED_S
+                    entry.silent_s, entry.refused_s = _SILENT.first_s, _REFUSED.first_s
                     self._transmit(window, entry)
 
     def on_answer(self, sender: str, number: int, body: Any, wire_error: dict[str, Any] | None) -> None:
@@ -179,8 +178,8 @@ class LeaderRequests:
         if isinstance(error, NotLeader):
             self._resume(entry)
             self._repeat_after(entry, entry.refused_s)
-            entry.silent_s = _SILENT_S
-            entry.refused_s = min(2 * entry.refused_s, _REFUSED_S_MAX)
+            entry.silent_s = _SILENT.first_s
+            entry.refused_s = _REFUSED.after(entry.refused_s)
             return
         self.cancel(number)
         entry.done(body if error is None else may_have_run(error) if entry.sends > 1 else error)
@@ -219,19 +218,19 @@ class LeaderRequests:
             self._stand(entry, former)
         entry.repeats_at = math.inf
         if entry.node:
-            if entry.silent_s > _SILENT_S:
+            if entry.silent_s > _SILENT.first_s:
                 self._on_unanswered(entry.node, entry.log)
             self._send(entry.node, entry.message, entry.size)
             on_the_way_s = max(entry.size / _SLOW_REQUEST_BYTES_PER_S, window.admitted_bytes / _SLOW_WINDOW_BYTES_PER_S)
             self._repeat_after(entry, (_STARVED_S if self.is_starved() else entry.silent_s) + on_the_way_s)
             entry.sends += 1
-            entry.silent_s = min(2 * entry.silent_s, _SILENT_S_MAX)
+            entry.silent_s = _SILENT.after(entry.silent_s)
 
     def _stand(self, entry: _OpenRequest, former: str) -> None:
         self._standing.get(former, set()).discard(entry.message.number)
         if entry.node:
             # The first renewal comes soon: it also ends the requests of this node's former process.
-            self._renew_within(RENEW_S if entry.node in self._standing else _REFUSED_S)
+            self._renew_within(RENEW_S if entry.node in self._standing else _REFUSED.first_s)
             self._standing.setdefault(entry.node, set()).add(entry.message.number)
 
     def _renew_within(self, seconds: float) -> None:
@@ -293,4 +292,4 @@ class LeaderRequests:
                 self._transmit(self._windows[entry.log], entry)
             next_at = min(next_at, entry.deadline_at, entry.repeats_at)
         # A tick visits every request, so many open requests get fewer ticks.
-        self._tick_by(max(next_at, now + min(_TICK_S_MIN, len(self._ticking) * _REFUSED_S)))
+        self._tick_by(max(next_at, now + min(_TICK_S_MIN, len(self._ticking) * _REFUSED.first_s)))

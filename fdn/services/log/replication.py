@@ -23,6 +23,7 @@ from fdn.services.log.placement import (
     without_lost_half,
 )
 from fdn.services.log.records import FOLDED, EventBatch, Incident, LogBase, StreamRow
+from fdn.values.backoff import Backoff
 
 __all__ = ("CopyHost", "LogWrite", "StreamCopy")
 
@@ -285,7 +286,7 @@ class StreamCopy:
             if follower.round and now >= follower.due_at:
                 if follower.pause_s > _RESEND_S:
                     self._host.on_lagging(self, copy, False)
-                follower.pause_s = min(2 * follower.pause_s, _RESEND_S_MAX)
+                follower.pause_s = Backoff(_RESEND_S, _RESEND_S_MAX).after(follower.pause_s)
                 self._send(copy, follower, [], now)
             elif not follower.round and follower.told < self.commit:
                 self._begin_round(follower, now)

@@ -28,6 +28,7 @@ from fdn.services.models.placement import cost_of
 from fdn.services.models.requests import Inference, InferenceReply
 from fdn.services.models.settings import ModelSettings
 from fdn.services.models.votes import fingerprint
+from fdn.values.backoff import Backoff
 
 __all__ = ("ModelReplica",)
 
@@ -35,7 +36,7 @@ _log = logging.getLogger(__name__)
 _SPEED_KEPT: Final = 0.7  # weight of the earlier batches in the measured speed
 _SPEED_STALE_S: Final = 10.0  # after this idle time, a slow replica takes a request and is measured again
 _OVERDUE_S: Final = 1.0  # for a first batch
-_RETRY_FIRST_S, _RETRY_MAX_S = 2.0, 60.0
+_BACKOFF: Final = Backoff(2.0, 60.0)
 _CAUSES_MAX: Final = 8
 _END: Final = object()
 
@@ -103,7 +104,7 @@ class ModelReplica:
         self._senders: dict[_Job, str] = {}
         self._work = collections.Counter[str]()  # by sender
         self._seconds = self._tokens = self._began_at = self._stepped_at = 0.0
-        self._retry_s = _RETRY_FIRST_S
+        self._retry_s = _BACKOFF.first_s
 
     @property
     def present(self) -> int:
@@ -276,12 +277,12 @@ class ModelReplica:
                 _log.error("%s failed to load: %s", self.label, reason, exc_info=not isinstance(error, Error))
             _clear_frames(error)
             self.error, self.retry_at = reason, self._loop.time() + self._retry_s
-            self._retry_s = min(2 * self._retry_s, _RETRY_MAX_S)
+            self._retry_s = _BACKOFF.after(self._retry_s)
             while self.waiting:
                 self.waiting.popitem()[0].end(self._not_loaded())
             self.enter("failed")
             return False
-        self._instance, self.error, self._retry_s, self.used_at = instance, "", _RETRY_FIRST_S, self._loop.time()
+        self._instance, self.error, self._retry_s, self.used_at = instance, "", _BACKOFF.first_s, self._loop.time()
         self.counts["loads"] += 1
         for job in [job for job in self.waiting if not job.size]:
             try:

@@ -106,7 +106,7 @@ class ModelList(msgspec.Struct, frozen=True):
     missing: dict[str, dict[str, str]] = {}
 
 
-@request("fdn.model.ls", Permission("read", "fdn.model/{name}"))
+@request("fdn.model.ls", Permission("read", "fdn.model/{name}"), "read")
 class ListModels(Request[ModelList]):
     """Asks for all models of the cluster, or for one."""
 
@@ -114,7 +114,7 @@ class ListModels(Request[ModelList]):
     timeout_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = 2.0
 
 
-@request("fdn.model.replicas", ADMIN)
+@request("fdn.model.replicas", ADMIN, "read")
 class ReportReplicas(Request[list[ReplicaInfo]]):
     """Asks for the replicas of the answering node."""
 

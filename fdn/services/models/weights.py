@@ -22,6 +22,7 @@ from fdn.consensus.storage.files import replace_file
 from fdn.errors import Conflict, Corrupt, Error, NotFound
 from fdn.messages.blob import Blob
 from fdn.messages.blob_reference import Reference
+from fdn.repetition import repeat
 from fdn.services.models import hub
 from fdn.services.models.declaration import DeclaredModel, WeightSource
 from fdn.services.models.placement import STATES, Placed
@@ -236,16 +237,14 @@ class Weights:
     async def _save(self, reference: Reference, path: Path) -> bool:
         """Bring one file into the cache, and return whether it had to travel."""
         path.parent.mkdir(parents=True, exist_ok=True)
-        while await offload(_digest, path) != reference.id:
-            try:
+
+        async def attempt() -> bool:
+            if is_missing := await offload(_digest, path) != reference.id:
                 await Blob(reference, self._kernel.blobs).save(path)
-            except Conflict as error:
-                if error.node:
-                    raise
-                await asyncio.sleep(_POLL_S)  # another node of this machine is saving the file
-            else:
-                return True
-        return False
+            return is_missing
+
+        # A local conflict means that another node of this machine is saving the file.
+        return await repeat(attempt, _POLL_S, when=lambda error: isinstance(error, Conflict) and not error.node)
 
 
 def _listing(path: Path, patterns: Iterable[str]) -> dict[str, tuple[int, int]]:

@@ -1,6 +1,7 @@
 """Delivers the outbox of a led partition. An entry is a row until its target has acknowledged it."""
 
 import asyncio
+import functools
 import itertools
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
@@ -9,8 +10,10 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, from_wire
+from fdn.repetition import any_error, repeat
 from fdn.services.partitions.led import LedPartition
 from fdn.services.partitions.tenant import PARTITIONS, OutboxEntry, in_steps
+from fdn.values.backoff import Backoff
 
 __all__ = ("OUTBOX", "AskTenant", "OutboxCourier")
 
@@ -19,8 +22,7 @@ OUTBOX: Final = "!"  # stands in a key where other keys have their tenant
 _ENTRIES_MAX: Final = 256  # in one request
 _BYTES_MAX: Final = 1024 * 1024
 _ASK_S: Final = 30.0
-_RETRY_S: Final = 0.1
-_RETRY_S_MAX: Final = 5.0
+_BACKOFF: Final = Backoff(0.1, 5.0)
 _decode_errors = msgspec.msgpack.Decoder(list[dict[str, Any] | None]).decode
 
 AskTenant = Callable[[int, str, list[bytes], float], Awaitable[bytes]]
@@ -71,18 +73,10 @@ class OutboxCourier:
             self._tasks[partition, tenant] = self._spawn(self._run(partition, tenant))
 
     async def _run(self, partition: int, tenant: str) -> None:
-        target, pause_s = (partition, tenant), _RETRY_S
-        while True:
-            try:
-                if not await self._deliver(partition, tenant):
-                    break
-            except Error as error:
-                self.failures[target] = error
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, _RETRY_S_MAX)
-            else:
-                pause_s = _RETRY_S
-                self.failures.pop(target, None)
+        target = partition, tenant
+        note = functools.partial(self.failures.__setitem__, target)
+        while await repeat(lambda: self._deliver(partition, tenant), _BACKOFF, when=any_error, on_retry=note):
+            self.failures.pop(target, None)
         del self._tasks[target]
         self.failures.pop(target, None)
 

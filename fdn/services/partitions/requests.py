@@ -42,31 +42,32 @@ class PartitionInfo(msgspec.Struct, frozen=True):
     problem: str
 
 
-@request("fdn.partition.ls", ADMIN, trusts_own_node=True)
+@request("fdn.partition.ls", ADMIN, "read", trusts_own_node=True)
 class ListPartitions(Request[list[PartitionInfo]]):
     """Asks for the state of all partitions. The answer is empty before their first use."""
 
 
-@request("fdn.partition.recover", ADMIN, audited=True)
+@request("fdn.partition.recover", ADMIN, "never", audited=True)
 class RecoverPartitions(Request[list[PartitionInfo]]):
     """Lets each partition without a majority go on with its running copies. `empty` renews those without any."""
 
     empty: bool = False
 
 
-@request("fdn.partition.create", MEMBERS)  # the first task may come from a member that may not write rows
+# The first task may come from a member that may not write rows.
+@request("fdn.partition.create", MEMBERS, "idempotent")
 class CreatePartitions(Request[None]):
     """Creates the empty partitions, unless they exist."""
 
 
-@request("fdn.partition.known", Permission("write", "fdn.partitions/>"))
+@request("fdn.partition.known", Permission("write", "fdn.partitions/>"), "read")
 class AwaitPartitions(Request[str]):
     """Waits until a member knows the declaration `serial`. The answer names its store, if that can take a copy."""
 
     serial: int
 
 
-@request("fdn.partition.rows", MEMBERS)
+@request("fdn.partition.rows", MEMBERS, "read")
 class ReadPartitionRows(Request[tuple[int, list[StreamRow], dict[str, tuple[str, ...]]]]):
     """Asks a member for its serial and the partitions' rows that follow `after`."""
 

@@ -13,6 +13,7 @@ from fdn.services.partitions.led import LedPartition
 from fdn.services.partitions.placement import first_row, is_wrecked, next_hand_over
 from fdn.services.partitions.requests import NAMES, AwaitPartitions, CreatePartitions
 from fdn.services.partitions.store import is_volatile
+from fdn.values.backoff import Backoff
 from fdn.values.entropy import random_bytes
 
 if TYPE_CHECKING:
@@ -23,8 +24,7 @@ __all__ = ("PartitionSteward",)
 _log = logging.getLogger(__name__)
 _ROWS: Final = "fdn.partitions/>"
 _ASK_S: Final = 3.0
-_RETRY_S: Final = 0.25
-_CROWD_RETRY_S_MAX: Final = 8.0
+_BACKOFF: Final = Backoff(0.25, 8.0)
 _STEP_S: Final = 0.5  # between two looks at the leaders, while they are uneven
 _HOLD_S: Final = 1.0  # the longest pause of a partition's writes during a hand-over
 _POLL_S: Final = 0.01
@@ -50,7 +50,7 @@ class PartitionSteward:
 
     async def create(self, is_wanted: Callable[[], bool]) -> None:
         """Try to create the partitions, as long as they are missing and wanted."""
-        pause_s = _RETRY_S
+        pause_s = _BACKOFF.first_s
         while not self._part.is_created and is_wanted():
             try:
                 try:
@@ -61,7 +61,7 @@ class PartitionSteward:
                 self.obstacle = str(error)
             if not self._part.is_created:
                 await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, _CROWD_RETRY_S_MAX) if self._part.is_crowd() else _RETRY_S
+                pause_s = _BACKOFF.after(pause_s) if self._part.is_crowd() else _BACKOFF.first_s
 
     async def create_once(self, *, may_delegate: bool = False) -> None:
         """Create the partitions, unless they exist."""

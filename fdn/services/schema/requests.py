@@ -25,12 +25,12 @@ class ClusterSchema(msgspec.Struct, frozen=True):
     mixed: list[str] = []
 
 
-@request("fdn.schema.member", _SCHEMA)
+@request("fdn.schema.member", _SCHEMA, "read")
 class DescribeMember(Request[tuple[float, dict[str, Any]]]):
     """Asks a member for its start time, and for the signatures of its apps."""
 
 
-@request("fdn.schema.get", _SCHEMA)
+@request("fdn.schema.get", _SCHEMA, "read")
 class DescribeCluster(Request[ClusterSchema]):
     """Asks for the signatures of all members."""
 

@@ -96,37 +96,37 @@ class _Declaration(_OfStream[StreamInfo]):
 
 
 # Consensus checks a node's right to change the streams' rows, so a node's own handle needs no further rule.
-@request("fdn.stream.create", ADMIN, trusts_own_node=True)
+@request("fdn.stream.create", ADMIN, "idempotent", trusts_own_node=True)
 class CreateStream(_Declaration):
     """Creates a stream, unless it exists with these settings."""
 
 
-@request("fdn.stream.update", ADMIN, audited=True, trusts_own_node=True)
+@request("fdn.stream.update", ADMIN, "never", audited=True, trusts_own_node=True)
 class UpdateStream(_Declaration):
     """Changes the given settings of a stream."""
 
 
-@request("fdn.stream.purge", ADMIN, audited=True, trusts_own_node=True)
+@request("fdn.stream.purge", ADMIN, "never", audited=True, trusts_own_node=True)
 class PurgeStream(_OfStream[StreamInfo]):
     """Removes all events of a stream."""
 
 
-@request("fdn.stream.recover", ADMIN, audited=True, trusts_own_node=True)
+@request("fdn.stream.recover", ADMIN, "never", audited=True, trusts_own_node=True)
 class RecoverStream(_OfStream[StreamInfo]):
     """Continues a stream from its running copies."""
 
 
-@request("fdn.stream.delete", ADMIN, audited=True, trusts_own_node=True)
+@request("fdn.stream.delete", ADMIN, "never", audited=True, trusts_own_node=True)
 class DeleteStream(_OfStream[None]):
     """Deletes a stream."""
 
 
-@request("fdn.stream.info", ADMIN, trusts_own_node=True)
+@request("fdn.stream.info", ADMIN, "read", trusts_own_node=True)
 class DescribeStream(_OfStream[StreamInfo]):
     """Asks for the settings and the state of a stream."""
 
 
-@request("fdn.stream.ls", ADMIN, trusts_own_node=True)
+@request("fdn.stream.ls", ADMIN, "read", trusts_own_node=True)
 class ListStreams(Request[list[StreamInfo]]):
     """Asks for the streams whose names follow `after`."""
 
@@ -134,14 +134,14 @@ class ListStreams(Request[list[StreamInfo]]):
     limit: int | None = None
 
 
-@request("fdn.stream.known", Permission("write", "fdn.streams/>"))
+@request("fdn.stream.known", Permission("write", "fdn.streams/>"), "read")
 class AwaitCatalog(Request[str]):
     """Waits until a member knows the declaration `serial`. The answer names its store, if that can take a copy."""
 
     serial: int
 
 
-@request("fdn.stream.rows", FREE)  # a member that cannot learn the streams could publish nothing
+@request("fdn.stream.rows", FREE, "read")  # a member that cannot learn the streams could publish nothing
 class ReadCatalog(Request[tuple[int, list[StreamRow], dict[str, tuple[str, ...]]]]):
     """Asks a member for its serial, the rows that follow `after`, and the subjects of its planned streams."""
 

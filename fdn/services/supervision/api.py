@@ -1,11 +1,11 @@
 """`spawn` and `children` on nodes and clients, and the descriptions `fdn.Child` and `fdn.Supervisor`."""
 
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Final, TypedDict, TypeVarTuple, Unpack, get_args, overload
 
 import msgspec
 
-from fdn.errors import BadRequest, Conflict, DeadlineExceeded, NoQuorum, Overloaded, Unreachable
+from fdn.errors import UNANSWERED, BadRequest, Conflict, DeadlineExceeded, Overloaded
 from fdn.handle import Handle
 from fdn.messages.attachments import TooLarge, encode_rest
 from fdn.port import A, Port, Request, plain
@@ -16,6 +16,7 @@ from fdn.services.supervision.requests import (
     ChildDeath,
     ChildInfo,
     ChildSpec,
+    DeathPage,
     ListChildren,
     ReadDeaths,
     RestartPolicy,
@@ -30,8 +31,7 @@ from fdn.values.entropy import random_bytes
 __all__ = ("Child", "ChildTree", "Children", "Supervisor", "spawn")
 
 _WAIT_S: Final = 10.0
-_OUTAGE_MAX_S: Final = 60.0
-_RETRY_S: Final = 0.5
+_OUTAGE_S: Final = 60.0
 _Ts = TypeVarTuple("_Ts")
 
 
@@ -173,19 +173,17 @@ class ChildTree(Handle):
             Unreachable: No node has answered for a minute.
             NoQuorum: The cluster has lacked a majority for a minute.
         """
-        gives_up_at: float | None = None
-        while True:
+
+        async def read(wait_s: float) -> DeathPage:
             try:
-                page = await self._ask(ReadDeaths(self.name, after, _WAIT_S), _WAIT_S)
+                return await self._ask(ReadDeaths(self.name, after, wait_s), wait_s)
             except DeadlineExceeded:  # the trees have no leader; the deaths are stored
-                continue
-            except (Unreachable, NoQuorum):  # a client goes on with another node
-                gives_up_at = gives_up_at or self._port.steady() + _OUTAGE_MAX_S
-                if self._port.steady() >= gives_up_at:
-                    raise
-                await self._port.sleep(_RETRY_S)
-                continue
-            gives_up_at = None
+                return DeathPage()
+
+        while True:
+            page = await self._port.poll(
+                read, wait_s=_WAIT_S, outage_s=_OUTAGE_S, when=lambda it: isinstance(it, UNANSWERED)
+            )
             for death in page.deaths:
                 after = death.number
                 yield death
@@ -230,10 +228,12 @@ class ChildTree(Handle):
             NotFound: No tree has this name.
             DeadlineExceeded: A child has not ended within `timeout`. The stop goes on.
         """
-        ends_at = self._port.steady() + to_seconds("timeout", timeout)
-        while not await self._ask(StopTree(self.name, max(0.0, min(_WAIT_S, ends_at - self._port.steady()))), _WAIT_S):
-            if self._port.steady() >= ends_at:
-                raise DeadlineExceeded(f"the tree {self.name} still stops", hint=f"see `fdn actor tree {self.name}`")
+
+        def ask(wait_s: float) -> Awaitable[bool]:
+            return self._ask(StopTree(self.name, wait_s), _WAIT_S)
+
+        if not await self._port.poll(ask, timeout_s=to_seconds("timeout", timeout), wait_s=_WAIT_S, outage_s=0):
+            raise DeadlineExceeded(f"the tree {self.name} still stops", hint=f"see `fdn actor tree {self.name}`")
 
     async def _ask(self, request: Request[A], wait_s: float = 0.0) -> A:
         timeout_s = self._port.timeout_s + wait_s

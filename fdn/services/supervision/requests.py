@@ -120,7 +120,7 @@ class DeathPage(msgspec.Struct):
     is_last: bool = False
 
 
-@request("fdn.child.spawn", Permission("call", "fdn.spawn"), audited=True)
+@request("fdn.child.spawn", Permission("call", "fdn.spawn"), "deduplicated", audited=True)
 class SpawnTree(Request[None]):
     """Stores a tree under its root's name. An equal tree that runs, or a known `token`, changes nothing.
 
@@ -132,14 +132,14 @@ class SpawnTree(Request[None]):
     headers: dict[str, str] = {}
 
 
-@request("fdn.child.change", ADMIN, audited=True)
+@request("fdn.child.change", ADMIN, "never", audited=True)
 class ChangeTree(Request[None]):
     """Gives the running tree of the same name this description. The children that it leaves alike keep running."""
 
     tree: ChildSpec
 
 
-@request("fdn.child.scale", Permission("write", "fdn.child/{name}"), audited=True)
+@request("fdn.child.scale", Permission("write", "fdn.child/{name}"), "never", audited=True)
 class ScaleTree(Request[None]):
     """Sets the number of copies of one child. `child` is its path below the root, without a copy's number."""
 
@@ -148,7 +148,7 @@ class ScaleTree(Request[None]):
     count: Annotated[int, msgspec.Meta(ge=1, le=1000)]
 
 
-@request("fdn.child.ls", _READ)
+@request("fdn.child.ls", _READ, "read")
 class ListChildren(Request[ChildList]):
     """Lists one tree, or all trees. `has_tree` adds the description of one tree, with its children's arguments."""
 
@@ -156,7 +156,7 @@ class ListChildren(Request[ChildList]):
     has_tree: bool = False
 
 
-@request("fdn.child.stop", Permission("write", "fdn.child/{name}"), audited=True)
+@request("fdn.child.stop", Permission("write", "fdn.child/{name}"), "never", audited=True)
 class StopTree(Request[bool]):
     """Stops a tree's children, the last first. Returns whether all have ended within `wait_s`."""
 
@@ -164,7 +164,7 @@ class StopTree(Request[bool]):
     wait_s: _WaitSeconds = 0.0
 
 
-@request("fdn.child.deaths", _READ)
+@request("fdn.child.deaths", _READ, "read")
 class ReadDeaths(Request[DeathPage]):
     """Returns the deaths behind the number `after`, as soon as there is one. After `wait_s`, the page is empty."""
 

@@ -11,6 +11,7 @@ import msgspec
 
 from fdn.errors import NotFound
 from fdn.services.supervision.requests import ChildDeath, ChildInfo, ChildSpec, ChildState, DeathKind
+from fdn.values.backoff import Backoff
 from fdn.values.units import format_duration
 
 __all__ = ("ChildRecord", "SupervisionTree", "TreeEntry", "scaled")
@@ -176,7 +177,7 @@ class SupervisionTree:
             self._escalate(supervisor, dead, now)
             return
         dead.record.restarts += 1
-        pause_s = min(spec.backoff_s * 2 ** min(len(record.recent) - 1, 40), spec.backoff_max_s) if counts else 0.0
+        pause_s = Backoff(spec.backoff_s, spec.backoff_max_s).pause_s(len(record.recent)) if counts else 0.0
         siblings = supervisor.children
         group = {"one_for_one": [dead], "one_for_all": siblings, "rest_for_one": siblings[siblings.index(dead) :]}
         for sibling in group[spec.strategy]:

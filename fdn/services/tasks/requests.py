@@ -207,7 +207,7 @@ class TaskOrder(Request[A], kw_only=True):
     order: Annotated[str, msgspec.Meta(max_length=64)] = ""
 
 
-@request("fdn.task.submit", _SUBMIT)
+@request("fdn.task.submit", _SUBMIT, "deduplicated")
 class SubmitTasks(TaskOrder[list[str]]):
     """Stores tasks of one name, all or none, and returns their ids. A known id with equal arguments changes nothing."""
 
@@ -216,7 +216,7 @@ class SubmitTasks(TaskOrder[list[str]]):
     accepts: _Warnings = None
 
 
-@request("fdn.task.enqueue", _SUBMIT)
+@request("fdn.task.enqueue", _SUBMIT, "deduplicated")
 class EnqueueTasks(SubmitTasks):
     """`fdn.task.submit` for tasks with `unique`, `debounce_s` or an expiry, which version 0.2.0 must not ignore.
 
@@ -224,7 +224,7 @@ class EnqueueTasks(SubmitTasks):
     """
 
 
-@request("fdn.task.put", _SUBMIT)
+@request("fdn.task.put", _SUBMIT, "idempotent")
 class PutTaskChunk(Request[None]):
     """Stores one chunk of a file. A file that no task names within an hour is deleted."""
 
@@ -234,7 +234,7 @@ class PutTaskChunk(Request[None]):
     data: bytes
 
 
-@request("fdn.task.read", _READ)
+@request("fdn.task.read", _READ, "read")
 class ReadTaskChunk(Request[bytes]):
     """Reads one chunk of a file."""
 
@@ -243,7 +243,7 @@ class ReadTaskChunk(Request[bytes]):
     index: Annotated[int, msgspec.Meta(ge=0)]
 
 
-@request("fdn.task.get", _READ)
+@request("fdn.task.get", _READ, "read")
 class GetTask(Request[TaskInfo]):
     """Reads one task. An empty `name` searches all names. With a name, `wait_s` waits for the task's end."""
 
@@ -252,7 +252,7 @@ class GetTask(Request[TaskInfo]):
     wait_s: Annotated[float, msgspec.Meta(ge=0, le=60)] = 0.0
 
 
-@request("fdn.task.wait", _READ)
+@request("fdn.task.wait", _READ, "read")
 class AwaitTasks(Request[list[TaskEnd]]):
     """Returns those of the tasks that have ended, as soon as there is one. After `wait_s`, the list is empty."""
 
@@ -261,7 +261,7 @@ class AwaitTasks(Request[list[TaskEnd]]):
     wait_s: Annotated[float, msgspec.Meta(ge=0, le=60)] = 0.0
 
 
-@request("fdn.task.ls", _READ)
+@request("fdn.task.ls", _READ, "read")
 class ListTasks(Request[TaskPage]):
     """Lists tasks by the time at which each entered its state.
 
@@ -288,14 +288,14 @@ class ListTasks(Request[TaskPage]):
         return page
 
 
-@request("fdn.task.counts", _READ)
+@request("fdn.task.counts", _READ, "read")
 class CountTasks(Request[list[TaskCounts]]):
     """Counts the tasks of one name, or of each name."""
 
     name: str = ""
 
 
-@request("fdn.task.cancel", _STEER, audited=True)
+@request("fdn.task.cancel", _STEER, "deduplicated", audited=True)
 class CancelTasks(TaskOrder[list[str]]):
     """Cancels those of the tasks that have not ended, and returns their ids."""
 
@@ -303,7 +303,7 @@ class CancelTasks(TaskOrder[list[str]]):
     ids: _Ids
 
 
-@request("fdn.task.retry", _STEER, audited=True)
+@request("fdn.task.retry", _STEER, "deduplicated", audited=True)
 class RetryTasks(TaskOrder[list[str]]):
     """Makes those of the tasks ready that are failed, cancelled or scheduled, and returns their ids."""
 
@@ -312,7 +312,7 @@ class RetryTasks(TaskOrder[list[str]]):
     accepts: _Warnings = None
 
 
-@request("fdn.task.pause", _STEER, audited=True)
+@request("fdn.task.pause", _STEER, "deduplicated", audited=True)
 class PauseTasks(TaskOrder[bool]):
     """Pauses or resumes a name, and returns whether that has changed anything."""
 
@@ -320,7 +320,7 @@ class PauseTasks(TaskOrder[bool]):
     is_paused: bool
 
 
-@request("fdn.task.schedule", _SUBMIT, audited=True)
+@request("fdn.task.schedule", _SUBMIT, "deduplicated", audited=True)
 class PutSchedule(TaskOrder[None]):
     """Stores a schedule, in place of the one with its id."""
 
@@ -328,7 +328,7 @@ class PutSchedule(TaskOrder[None]):
     schedule: NewSchedule
 
 
-@request("fdn.task.unschedule", _STEER, audited=True)
+@request("fdn.task.unschedule", _STEER, "deduplicated", audited=True)
 class DeleteSchedule(TaskOrder[bool]):
     """Deletes a stored schedule, and returns whether there was one."""
 
@@ -336,7 +336,7 @@ class DeleteSchedule(TaskOrder[bool]):
     id: str
 
 
-@request("fdn.task.schedules", _READ)
+@request("fdn.task.schedules", _READ, "read")
 class ListSchedules(Request[list[TaskSchedule]]):
     """Lists the next stored schedules whose ids follow `after`. The list is empty after the last one."""
 
@@ -344,7 +344,7 @@ class ListSchedules(Request[list[TaskSchedule]]):
     after: str = ""
 
 
-@request("fdn.task.group", _READ)
+@request("fdn.task.group", _READ, "read")
 class ListGroup(Request[GroupPage]):
     """Reads the states of the tasks whose ids are `GROUP/NUMBER`, or of the stored tasks among `ids`."""
 
@@ -354,14 +354,14 @@ class ListGroup(Request[GroupPage]):
     after: str = ""
 
 
-@request("fdn.task.forget", _STEER, audited=True)
+@request("fdn.task.forget", _STEER, "deduplicated", audited=True)
 class ForgetTaskName(TaskOrder[None]):
     """Deletes the schedule, counters and finished tasks of a name that has no node and no unfinished task."""
 
     name: str
 
 
-@request("fdn.task.steps", _READ)
+@request("fdn.task.steps", _READ, "read")
 class ListSteps(Request[list[StepInfo]]):
     """Lists the history of a workflow by start time. A plain task has none."""
 
@@ -369,7 +369,7 @@ class ListSteps(Request[list[StepInfo]]):
     id: str
 
 
-@request("fdn.task.signal", _SUBMIT)
+@request("fdn.task.signal", _SUBMIT, "deduplicated")
 class SignalWorkflow(Request[None]):
     """Stores a signal for an unfinished workflow. `packed` is MessagePack. A known `signal_id` changes nothing.
 
@@ -387,7 +387,7 @@ class SignalWorkflow(Request[None]):
     accepts: _Warnings = None
 
 
-@request("fdn.task.update", _SUBMIT)
+@request("fdn.task.update", _SUBMIT, "deduplicated")
 class UpdateWorkflow(Request[FlowAnswer]):
     """Stores an update as `SignalWorkflow` stores a signal, and waits up to `wait_s` for the workflow's answer."""
 
@@ -401,7 +401,7 @@ class UpdateWorkflow(Request[FlowAnswer]):
     accepts: _Warnings = None
 
 
-@request("fdn.task.query", _READ)
+@request("fdn.task.query", _READ, "read")
 class QueryWorkflow(Request[FlowAnswer]):
     """Reads a value that a workflow exposes. Waits up to `wait_s` while the workflow may still expose it."""
 
@@ -411,7 +411,7 @@ class QueryWorkflow(Request[FlowAnswer]):
     wait_s: Annotated[float, msgspec.Meta(ge=0, le=60)] = 0.0
 
 
-@request("fdn.task.history", _READ)
+@request("fdn.task.history", _READ, "read")
 class ReadHistory(Request[bytes]):
     """Reads the stored entries of a workflow that follow the key `after`, as the MessagePack of a `StepPage`."""
 
@@ -420,7 +420,7 @@ class ReadHistory(Request[bytes]):
     after: str = ""
 
 
-@request("fdn.task.resume", _STEER, audited=True)
+@request("fdn.task.resume", _STEER, "deduplicated", audited=True)
 class ResumeWorkflow(TaskOrder[bool]):
     """Retries a workflow. `step` repeats that step and all later ones. `force` accepts calls with other arguments.
 

@@ -3,14 +3,14 @@
 The holder of the timer writes the row after each run. A successor reads it, and makes up a run that nobody finished.
 """
 
-import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
-from fdn.errors import Conflict, DeadlineExceeded, Error, NoQuorum
+from fdn.errors import Conflict, Error
+from fdn.repetition import repeat
 from fdn.warnings.log import WarningLog
 from fdn.warnings.work import DUE_RUN_DROPPED
 
@@ -79,15 +79,12 @@ class TimerProgress:
             await self._patiently(lambda: self._kv().put(self._key, row, guard=self._hold))
 
     async def _patiently(self, request: Callable[[], Awaitable[_T]]) -> _T | None:
-        while True:
-            try:
-                return await request()
-            except (NoQuorum, DeadlineExceeded):
-                await asyncio.sleep(_RETRY_S)
-            except Conflict:  # the lease has ended, and the successor owns the row
-                return None
-            except Error as error:
-                if not self._has_warned:
-                    _log.warning("timer %s cannot keep its progress, and may lose a run: %s", self._name, error)
-                self._has_warned = True
-                return None
+        try:
+            return await repeat(request, _RETRY_S)
+        except Conflict:  # the lease has ended, and the successor owns the row
+            return None
+        except Error as error:
+            if not self._has_warned:
+                _log.warning("timer %s cannot keep its progress, and may lose a run: %s", self._name, error)
+            self._has_warned = True
+            return None

@@ -13,7 +13,7 @@ __all__ = ("GetTrace", "ListErrors", "ListTraces", "ReadSpans", "TraceListing", 
 _Report = dict[str, Any]
 
 
-@request("fdn.trace.spans", ADMIN)
+@request("fdn.trace.spans", ADMIN, "read")
 class ReadSpans(ClusterQuery, Request[Any]):
     """Asks a member for the records of some traces."""
 
@@ -23,7 +23,7 @@ class ReadSpans(ClusterQuery, Request[Any]):
     behind: str = ""  # the member whose records are wanted, when the asked node is its relay
 
 
-@request("fdn.trace.get", ADMIN)
+@request("fdn.trace.get", ADMIN, "read")
 class GetTrace(ClusterQuery, Request[_Report]):
     """Asks for the tree of one trace, by its id or by the start of its id."""
 
@@ -31,7 +31,7 @@ class GetTrace(ClusterQuery, Request[_Report]):
     records: bool = False
 
 
-@request("fdn.trace.story", ADMIN)
+@request("fdn.trace.story", ADMIN, "read")
 class TraceStory(ClusterQuery, Request[_Report]):
     """Asks for the spans that mention `key`, and for the whole traces of these spans and of `trace_ids`."""
 
@@ -52,11 +52,11 @@ class TraceListing(ClusterQuery, Request[_Report]):
         return not self.target or f"{target}.".startswith(f"{self.target}.")
 
 
-@request("fdn.trace.ls", ADMIN)
+@request("fdn.trace.ls", ADMIN, "read")
 class ListTraces(TraceListing):
     """Asks for the kept traces."""
 
 
-@request("fdn.trace.errors", ADMIN)
+@request("fdn.trace.errors", ADMIN, "read")
 class ListErrors(TraceListing):
     """Asks for the errors, grouped by exception and place."""

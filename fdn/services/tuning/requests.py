@@ -130,12 +130,12 @@ class NodeActivity(msgspec.Struct, frozen=True):
     pressed: list[str]
 
 
-@request("fdn.tuning.status", _READ)
+@request("fdn.tuning.status", _READ, "read")
 class GetTuning(Request[TuningStatus]):
     """Asks for the state of self-tuning."""
 
 
-@request("fdn.tuning.switch", Permission("admin", "tuning.switch"), audited=True)
+@request("fdn.tuning.switch", Permission("admin", "tuning.switch"), "never", audited=True)
 class SwitchTuning(Request[TuningStatus]):
     """Resumes self-tuning, stops it and returns to the defaults, or makes it forget all loads."""
 
@@ -143,6 +143,6 @@ class SwitchTuning(Request[TuningStatus]):
     author: Annotated[str, msgspec.Meta(max_length=256)] = ""
 
 
-@request("fdn.tuning.sample", _READ)
+@request("fdn.tuning.sample", _READ, "never")
 class SampleActivity(Request[NodeActivity]):
     """Asks a member for its work since the last such request."""

@@ -24,12 +24,12 @@ class RestartOutlook(msgspec.Struct, frozen=True):
     incarnation: int = 0
 
 
-@request("fdn.restart.check", Permission("admin", "restart.node"))
+@request("fdn.restart.check", Permission("admin", "restart.node"), "read")
 class CheckRestart(Request[RestartOutlook]):
     """Report what a restart would do, and change nothing."""
 
 
-@request("fdn.restart.begin", Permission("admin", "restart.node"), audited=True)
+@request("fdn.restart.begin", Permission("admin", "restart.node"), "never", audited=True)
 class RestartNode(Request[RestartOutlook]):
     """Begin a restart, and answer at once. `Conflict` refuses a node without a way, or with risks and no `force`."""
 

@@ -35,7 +35,7 @@ class WorkflowRunner(TaskRunner):
         super().__init__(definition, host)
         self._build = build_of(definition.function)
         self._steps = StepWorkers(definition, host)
-        self._batcher = StepBatcher(host.ask, self._spawn)
+        self._batcher = StepBatcher(host.ask, self._background.spawn)
         self._cache = _caches.setdefault(host.runner, FlowCache(host.settings))
 
     async def close(self) -> None:

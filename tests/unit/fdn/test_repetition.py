@@ -33,6 +33,9 @@ class ScriptedPort(Port):
     async def sleep(self, seconds):
         self.now += seconds
 
+    def wait(self, wait_s):
+        return self.send("", wait_s)
+
     def steady(self):
         return self.now
 
@@ -110,13 +113,13 @@ def test_a_bug_is_not_repeated():
 
 def test_a_long_poll_outlasts_each_short_outage_but_no_long_one():
     port = ScriptedPort(refused, refused, "", refused, refused, "text", refused, refused, refused, "late")
-    assert at_once(port.watch(declared("read"), outage_s=2)) == "text"
+    assert at_once(port.poll(port.wait, outage_s=2)) == "text"
     with pytest.raises(fdn.NoQuorum):
-        at_once(port.watch(declared("read"), outage_s=2))
+        at_once(port.poll(port.wait, outage_s=2))
 
 
 @pytest.mark.parametrize(("timeout_s", "waits_s"), [(0, [0]), (2.5, [1, 1, 0.5])])
 def test_a_long_poll_returns_its_last_answer_at_the_time_limit(timeout_s, waits_s):
     port = ScriptedPort("", "", "", "late")
-    assert at_once(port.watch(declared("read"), timeout_s=timeout_s, wait_s=1)) == ""
-    assert port.sent == [({"wait_s": wait_s}, wait_s + 10) for wait_s in waits_s]
+    assert at_once(port.poll(port.wait, timeout_s=timeout_s, wait_s=1)) == ""
+    assert port.sent == [(wait_s, None) for wait_s in waits_s]

@@ -19,7 +19,7 @@ from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, duration, output_options, target_options
 from fdn.cli.output import Output, Printer, note, printable
-from fdn.errors import DeadlineExceeded, Error, Unreachable
+from fdn.errors import UNANSWERED, Error
 from fdn.services.dashboard.commands.top_screen import BLOCKS, draw, fit
 
 __all__ = ("command",)
@@ -73,7 +73,7 @@ def _print_lines(first: Any, fetch: Callable[[], Any]) -> None:
         time.sleep(_INTERVAL_S)
         try:
             printer.emit(fetch())
-        except (Unreachable, DeadlineExceeded) as error:
+        except UNANSWERED as error:
             note(printable(f"note: {error.message}; trying again"))
 
 

@@ -13,7 +13,7 @@ from fdn.cli.examples import examples
 from fdn.cli.gathered import clock, echo
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, jsonable, note, printable
-from fdn.errors import BadRequest, DeadlineExceeded, NoQuorum, NotFound, Unreachable
+from fdn.errors import UNANSWERED, BadRequest, NotFound
 from fdn.services.streams.consumers.requests import (
     DeleteGroup,
     DropDeadLetters,
@@ -48,7 +48,7 @@ def groups_of(client: "Client", streams: Sequence[str], *, partial: bool) -> Ite
     for stream in streams:
         try:
             yield from ask(client, ListGroups(stream))
-        except (DeadlineExceeded, NoQuorum, Unreachable) as error:
+        except UNANSWERED as error:
             if not partial:
                 raise
             note(printable(f"note: no answer from stream {stream}: {error.message}"))

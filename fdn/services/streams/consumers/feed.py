@@ -8,7 +8,7 @@ import traceback
 from collections.abc import Callable
 from typing import Final, NamedTuple, cast
 
-from fdn.errors import Error
+from fdn.errors import Error, is_outage
 from fdn.failures import printable
 from fdn.port import A, Port, Request
 from fdn.runtime.diagnostics.log_ring import clipped
@@ -22,7 +22,6 @@ from fdn.services.streams.consumers.requests import (
     EventOutcome,
     PullEvents,
     SettleEvents,
-    is_passing,
 )
 
 __all__ = ("UNBEGUN_S", "ConsumerIdentity", "EventRun", "GroupFeed")
@@ -175,7 +174,7 @@ class GroupFeed:
         return answer
 
     async def _outlast(self, error: Error) -> None:
-        if not is_passing(error):
+        if not is_outage(error):
             raise error
         if not self.problem:
             _log.warning("durable subscription %s waits for stream %s: %s", self._options.group, self.stream, error)

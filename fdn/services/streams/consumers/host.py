@@ -21,6 +21,7 @@ from fdn.services.streams.consumers.requests import POLL_S, PulledEvents, PullEv
 from fdn.services.streams.consumers.settings import ConsumerSettings
 from fdn.services.streams.consumers.store import DeadLetter, GroupStore
 from fdn.services.streams.consumers.tail import StreamTail
+from fdn.values.backoff import Backoff
 from fdn.warnings.state import DEAD_LETTER_WITHOUT_PAYLOAD, GROUP_SKIPS_EVENTS
 
 if TYPE_CHECKING:
@@ -178,7 +179,7 @@ class GroupHost:
             elif kind == "interrupted" or (sequence <= self._led.copy.row.purged and not event.is_revived):
                 group.release(event)
             elif event.failures < report.retries:
-                pause_s = min(report.backoff_s * 2 ** min(event.failures, 64), self._settings.backoff_max_s)
+                pause_s = Backoff(report.backoff_s, self._settings.backoff_max_s).pause_s(event.failures + 1)
                 event.failures += 1
                 group.release(event, self._loop.time() + pause_s)
             else:

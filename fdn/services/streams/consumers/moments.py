@@ -22,6 +22,6 @@ async def resolve_moment(name: str, value: Moment, port: Port) -> float:
     try:
         query = next(search)
         while True:
-            query = search.send(await port.send("fdn.journal.read", query))
+            query = search.send(await port.ask_plain("fdn.journal.read", query, "read"))
     except StopIteration as found:
         return float(found.value)

@@ -1,6 +1,7 @@
 """Reads stored events again, page by page. The events of several streams are merged by time."""
 
 import collections
+import functools
 import heapq
 import logging
 import math
@@ -14,6 +15,7 @@ from fdn.errors import BadRequest, Error, NotFound
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.subjects import valid_pattern
 from fdn.port import Port
+from fdn.repetition import repeat
 from fdn.scopes.context import loop_time
 from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.event import DurableEvent, opened, unpack_events
@@ -23,7 +25,6 @@ from fdn.services.streams.consumers.requests import (
     FindStreams,
     ReadEvents,
     ReadPage,
-    is_passing,
 )
 
 if TYPE_CHECKING:
@@ -77,16 +78,13 @@ class ReplayCursor:
         return bool(self.events)
 
     async def _fetch(self, wait: bool, outage_s: float) -> ReadPage:
-        port, ends_at = self._port, loop_time() + outage_s
+        def warn(error: Error) -> None:
+            _log.warning("the replay of stream %s waits: %s", self.stream, error)
+
         query = replace(self._query, start=self._next or 1, wait=wait)
-        while True:
-            try:
-                return await port.ask(query, port.timeout_s + POLL_S * wait)
-            except Error as error:
-                if not is_passing(error) or self._uid is None or loop_time() >= ends_at:
-                    raise
-                _log.warning("the replay of stream %s waits: %s", self.stream, error)
-                await port.sleep(1.0)
+        read = functools.partial(self._port.ask, query, self._port.timeout_s + POLL_S * wait)
+        limit_s = 0.0 if self._uid is None else outage_s  # the first page fails at once
+        return await repeat(read, 1.0, limit_s=limit_s, on_retry=warn, is_read=True, clock=self._port)
 
 
 async def find_streams(port: Port, pattern: str, timeout_s: float | None = None) -> list[str]:

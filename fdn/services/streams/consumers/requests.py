@@ -8,7 +8,6 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, NotRequired, Type
 
 import msgspec
 
-from fdn.errors import DeadlineExceeded, Error
 from fdn.parts import ADMIN, Permission
 from fdn.port import A, Request, request
 
@@ -32,7 +31,6 @@ __all__ = (
     "SettleEvents",
     "ShowDeadLetter",
     "UpdateGroup",
-    "is_passing",
 )
 
 POLL_S: Final = 5.0  # the longest wait of a request for new events
@@ -46,12 +44,7 @@ _reader = functools.partial(request, permission=Permission("subscribe", "{patter
 _operator = functools.partial(request, permission=ADMIN, trusts_own_node=True)
 
 
-def is_passing(error: Error) -> bool:
-    """Return whether a repeated request may succeed."""
-    return error.transient or isinstance(error, DeadlineExceeded)
-
-
-@_reader("fdn.stream.find")
+@_reader("fdn.stream.find", repetition="read")
 class FindStreams(Request[list[str]]):
     """Asks for the names of the streams that can hold subjects of `pattern`."""
 
@@ -83,7 +76,7 @@ class PulledEvents(TypedDict):
     waited_s: NotRequired[float]
 
 
-@_reader("fdn.stream.read")
+@_reader("fdn.stream.read", repetition="read")
 class ReadEvents(LeaderQuery[ReadPage]):
     """Reads one page of a replay. `about` selects the events that mention a key or trace id."""
 
@@ -94,7 +87,7 @@ class ReadEvents(LeaderQuery[ReadPage]):
     about: list[str] = []
 
 
-@_reader("fdn.stream.join")
+@_reader("fdn.stream.join", repetition="idempotent")
 class JoinGroup(LeaderQuery[int]):
     """Creates a group unless it exists. With a `since` of None, it starts at the stream's end.
 
@@ -108,7 +101,7 @@ class JoinGroup(LeaderQuery[int]):
     adapt: bool = False
 
 
-@_operator("fdn.stream.group.update", audited=True)
+@_operator("fdn.stream.group.update", repetition="never", audited=True)
 class UpdateGroup(LeaderQuery[_Row]):
     """Changes a group, which keeps its position. None leaves a field as it is."""
 
@@ -125,7 +118,7 @@ class _OfConsumer(LeaderQuery[A]):
     consumer: Annotated[str, msgspec.Meta(min_length=1, max_length=256)]  # NODE_ID/GENERATION/RANDOM on a member
 
 
-@_reader("fdn.stream.pull")
+@_reader("fdn.stream.pull", repetition="deduplicated")
 class PullEvents(_OfConsumer[PulledEvents]):
     """Takes events, and renews the hold on the events of the earlier pulls in `holding`.
 
@@ -148,7 +141,7 @@ class EventOutcome(NamedTuple):
     traceback: Annotated[str, msgspec.Meta(max_length=16_384)] = ""
 
 
-@_reader("fdn.stream.settle")
+@_reader("fdn.stream.settle", repetition="deduplicated")
 class SettleEvents(_OfConsumer[None]):
     """Reports outcomes. With `leave`, the consumer gives back all other events."""
 
@@ -170,17 +163,17 @@ class GroupQuery(LeaderQuery[A]):
     order: _Name = ""
 
 
-@_operator("fdn.stream.groups")
+@_operator("fdn.stream.groups", repetition="read")
 class ListGroups(GroupQuery[list[_Row]]):
     """Asks for the consumers and the backlog of groups."""
 
 
-@_operator("fdn.stream.group.delete", audited=True)
+@_operator("fdn.stream.group.delete", repetition="never", audited=True)
 class DeleteGroup(GroupQuery[None]):
     """Removes a group with its position and dead letters."""
 
 
-@_operator("fdn.stream.dead.ls")
+@_operator("fdn.stream.dead.ls", repetition="read")
 class ListDeadLetters(GroupQuery[_Row]):
     """Asks for the `total` of the dead letters, and for the first `letters`."""
 
@@ -188,16 +181,16 @@ class ListDeadLetters(GroupQuery[_Row]):
     offset: _Count = 0  # dead letters to skip
 
 
-@_operator("fdn.stream.dead.show")
+@_operator("fdn.stream.dead.show", repetition="read")
 class ShowDeadLetter(GroupQuery[_Row]):
     """Asks for one dead letter with its event and traceback."""
 
 
-@_operator("fdn.stream.dead.retry", audited=True)
+@_operator("fdn.stream.dead.retry", repetition="never", audited=True)
 class RetryDeadLetters(GroupQuery[int]):
     """Delivers dead letters again. The answer counts them."""
 
 
-@_operator("fdn.stream.dead.drop", audited=True)
+@_operator("fdn.stream.dead.drop", repetition="never", audited=True)
 class DropDeadLetters(GroupQuery[int]):
     """Discards dead letters. The answer counts them."""

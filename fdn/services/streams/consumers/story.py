@@ -67,7 +67,7 @@ class _Search:
     async def spans(self, key: str, traces: list[str]) -> list[_Row]:
         timeout_s, traces = min(self._port.timeout_s, 3600.0), list(dict.fromkeys(traces))
         query = {"key": key, "trace_ids": traces[-_TRACES_MAX:], "timeout_s": timeout_s * 0.4}
-        answer = await self._port.send("fdn.trace.story", query, 2 * timeout_s)
+        answer = await self._port.ask_plain("fdn.trace.story", query, "read", 2 * timeout_s)
         self.missing |= answer["missing"]
         self.is_cut |= answer["truncated"] or len(traces) > _TRACES_MAX
         return list(answer["spans"])

@@ -14,12 +14,13 @@ from collections.abc import Awaitable, Callable, Coroutine, Sized
 from typing import Any, Final, Generic, Self, TypeVar
 
 from fdn.background import cancel_all, done_within
-from fdn.errors import BadRequest, Error, NotFound
+from fdn.errors import BadRequest, Error, NotFound, is_outage
 from fdn.exits import ends_task
 from fdn.failures import release_frames
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.reporting import FailureLog
 from fdn.port import Port
+from fdn.repetition import repeat
 from fdn.scopes.context import scope_var
 from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.event import DurableEvent, opened
@@ -32,7 +33,6 @@ from fdn.services.streams.consumers.requests import (
     PULL_EVENTS_MAX,
     JoinGroup,
     ReadEvents,
-    is_passing,
 )
 from fdn.values.durations import Duration, to_seconds
 from fdn.warnings.state import LOOP_ACKNOWLEDGES
@@ -345,14 +345,14 @@ class DurableSubscription(Generic[T]):
             self._has_tried = True
 
     def _on_unjoined(self, error: Error) -> None:
-        is_refused = not is_passing(error) and not isinstance(error, NotFound)
+        is_refused = not is_outage(error) and not isinstance(error, NotFound)
         if is_refused and not self._is_declared:
             raise error
         if not self._problem or (is_refused and str(error) != str(self._refusal)):
             level = logging.ERROR if is_refused or (self._has_joined and not self._feeds) else logging.WARNING
             _log.log(level, "durable subscription %s waits: %s", self.durable, error)
         self._problem = str(error)
-        if not is_passing(error):
+        if not is_outage(error):
             self._refusal = error
             if self._watchers or (self._handler is None and self._idle):
                 self._fail_without_stream()
@@ -384,15 +384,10 @@ class DurableSubscription(Generic[T]):
                 await feed.leave()
 
     async def _exists(self, stream: str, uid: str) -> bool:
-        while True:
-            try:
-                return await self._uid_of(stream) == uid
-            except NotFound:
-                return False
-            except Error as error:
-                if not is_passing(error):
-                    raise
-            await asyncio.sleep(_REJOIN_S)
+        try:
+            return await repeat(lambda: self._uid_of(stream), _REJOIN_S) == uid
+        except NotFound:
+            return False
 
     # -- events
 

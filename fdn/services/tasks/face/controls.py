@@ -8,7 +8,7 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from fdn.errors import BadRequest, ConfigError, DeadlineExceeded, Denied, Error, NoQuorum, Unreachable
+from fdn.errors import UNANSWERED, BadRequest, ConfigError, Denied, Error
 from fdn.handle import Handle
 from fdn.port import Port
 from fdn.services.tasks.face.definition import definition_of, read_timing
@@ -133,7 +133,7 @@ class NameControls(Handle):
                 if not any(it.takes is not None and it.queue_of != name for it in own):
                     known = await self._sender.ask(CountTasks())
                     return [it.name for it in known if name in (it.name, it.queue_of)] or [name]
-        except (Denied, Unreachable, DeadlineExceeded, NoQuorum) as error:  # the name's own partition may still answer
+        except (Denied, *UNANSWERED) as error:  # the name's own partition may still answer
             if any(it.queue_of for it in own):
                 _log.warning("the order for %s misses its other queues, which cannot be listed: %s", name, error)
         return [name]

@@ -21,6 +21,7 @@ from fdn.services.tasks.records import HEADER, QueuePolicy
 from fdn.services.tasks.schedules import first_due
 from fdn.services.tasks.values import pack_value
 from fdn.values import annotations
+from fdn.values.backoff import Backoff
 from fdn.values.durations import Duration, read_seconds, refuse_months, to_seconds
 from fdn.values.units import parse_number
 from fdn.workers.limits import PoolLimits, pool_limits
@@ -144,7 +145,7 @@ class TaskDefinition:
 
     def pause_s(self, errors: int) -> float:
         """Return the pause after a run that has raised, given the number of earlier errors."""
-        return min(self.backoff_max_s, self.backoff_s * 2.0 ** min(errors, 64))
+        return Backoff(self.backoff_s, self.backoff_max_s).pause_s(errors + 1)
 
 
 def define_task(

@@ -1,6 +1,7 @@
 """Sends a face's requests for tasks: it repeats them over a failover, and batches those of concurrent callers."""
 
 import asyncio
+import functools
 import itertools
 import math
 from collections.abc import Iterator, Sequence
@@ -14,14 +15,13 @@ from fdn.errors import (
     Conflict,
     DeadlineExceeded,
     Error,
-    NoQuorum,
     NotFound,
-    NotLeader,
     Overloaded,
     Unreachable,
-    may_have_run,
 )
 from fdn.port import Port, Request
+from fdn.reasons import reason_of, unknown_field
+from fdn.repetition import repeat
 from fdn.services.tasks.face.submission import new_task_id
 from fdn.services.tasks.objections import accept
 from fdn.services.tasks.requests import (
@@ -45,10 +45,9 @@ from fdn.services.tasks.values import chunks_of, file_of, joined, outline_of
 __all__ = ("TaskSender",)
 
 _A = TypeVar("_A")
-_WAIT_S: Final = 20.0
-_OUTAGE_S_MAX: Final = 60.0  # that a wait for a result outlasts
 _REPEAT_S_MIN: Final = 1.0
-_PAUSE_S: Final = 0.1
+_PAUSE_S: Final = 0.2
+_LOSSES_MAX: Final = 3
 _OLD_NODE_S: Final = 60.0  # for which requests go without a field, after a node of an earlier release has refused it
 _NEWER_FIELDS: Final = {"order": "", "accepts": None}  # each with the value that is not sent
 _POLLS_UNPACED: Final = 256
@@ -65,7 +64,6 @@ class TaskSender:
 
     def __init__(self, port: Port) -> None:
         self._port = port
-        port.declare_repeated(AwaitTasks.NAME)
         self._submissions: dict[str, list[tuple[NewTask, asyncio.Future[str]]]] = {}
         self._waits: dict[str, _Waiters] = {}
         self._omitted_until = dict.fromkeys(_NEWER_FIELDS, -math.inf)
@@ -77,7 +75,10 @@ class TaskSender:
         return port.kept(cls, cls)
 
     async def ask(self, request: Request[_A], timeout_s: float | None = None) -> _A:
-        """Send a request. Repeat it if a client's node is lost, or gives up before the face's timeout."""
+        """Send a request. Repeat it if a client's node is lost, or gives up before the face's timeout.
+
+        Unlike `Port.ask`, it gives each of three further nodes the whole timeout, so a submission outlasts a restart.
+        """
         now = self._port.steady()
         if isinstance(request, TaskOrder):
             request.order = new_task_id() if now >= self._omitted_until["order"] else ""
@@ -86,55 +87,46 @@ class TaskSender:
             request.accepts = accepts if now >= self._omitted_until["accepts"] else None
         ends_at = now + (timeout_s or self._port.timeout_s)
         self._port.declare_repeated(request.NAME)
-        was_begun = False
+        losses = itertools.count(1)
 
-        async def ask_once() -> _A:
-            nonlocal was_begun
-            try:
-                return await self._port.ask(request, timeout_s)
-            except Error as error:
-                if was_begun:
-                    may_have_run(error)
-                was_begun |= isinstance(error, DeadlineExceeded | Unreachable) and not error.retryable
-                raise
+        def is_unanswered(error: Error) -> bool:
+            nonlocal timeout_s
+            if isinstance(error, DeadlineExceeded):
+                timeout_s = ends_at - self._port.steady() - _PAUSE_S
+                return timeout_s >= _REPEAT_S_MIN
+            return isinstance(error, Unreachable) and next(losses) <= _LOSSES_MAX
 
-        tries = 0
+        return await repeat(
+            lambda: self._negotiate(request, accepts, timeout_s), _PAUSE_S, when=is_unanswered, clock=self._port
+        )
+
+    async def _negotiate(self, request: Request[_A], accepts: list[str], timeout_s: float | None) -> _A:
+        """Send a request, and amend it while an older node refuses a field, or the leader objects."""
         while True:
             try:
-                return await ask_once()
-            except DeadlineExceeded:
-                if (timeout_s := ends_at - self._port.steady()) < _REPEAT_S_MIN:
-                    raise
-                continue
+                return await self._port.ask_once(request, timeout_s)
             except BadRequest as error:
-                field = error.message.partition("has the unknown field ")[2].strip("`")
-                if field not in _NEWER_FIELDS:
+                if (field := unknown_field(error)) not in _NEWER_FIELDS:
                     raise
                 setattr(request, field, _NEWER_FIELDS[field])
                 self._omitted_until[field] = self._port.steady() + _OLD_NODE_S
-                continue
             except Conflict as error:
                 accept(error, accepts, self._port.warnings)
-                continue
             except NotFound as error:
-                if isinstance(request, _NEED_UPGRADE) and error.message.startswith("this node does not answer"):
+                if isinstance(request, _NEED_UPGRADE) and reason_of(error) == "unknown_request":
                     hint = "if it runs version 0.2.0, upgrade all nodes, and run `fdn upgrade confirm`"
                     raise Conflict(error.message, hint=hint) from None
                 raise
-            except Unreachable as error:
-                tries += 1
-                if not error.transient or tries > 3:
-                    raise
-            await self._port.sleep(_PAUSE_S * tries)
 
     async def submit(self, name: str, task: NewTask) -> str:
         """Store one task, and return the id of the task that stands for it."""
         if self._port.blocks or len(task.packed) > INLINE_BYTES_MAX:
             return (await self.submit_all(name, [task]))[0]
         stored: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        if name not in self._submissions:
-            self._background.spawn(self._send_submissions(name))
+        is_first = name not in self._submissions
         self._submissions.setdefault(name, []).append((task, stored))
+        if is_first:  # only now, because an eager task factory runs the task at once
+            self._background.spawn(self._send_submissions(name))
         return await stored
 
     async def submit_all(self, name: str, tasks: Sequence[NewTask]) -> list[str]:
@@ -161,9 +153,10 @@ class TaskSender:
             if self._port.blocks or ends_at < self._port.steady() + 1:  # a short wait still gets one answer
                 return next(iter(await self.poll(name, [task_id], ends_at)), None)
         ended: asyncio.Future[TaskEnd] = asyncio.get_running_loop().create_future()
-        if name not in self._waits:
-            self._background.spawn(self._send_waits(name))
+        is_first = name not in self._waits
         self._waits.setdefault(name, {}).setdefault(task_id, []).append(ended)
+        if is_first:
+            self._background.spawn(self._send_waits(name))
         if timeout_s is None:
             return await ended
         try:
@@ -174,21 +167,8 @@ class TaskSender:
 
     async def poll(self, name: str, ids: list[str], ends_at: float, *, once: bool = False) -> list[TaskEnd]:
         """Return the first ends among `ids`. Return none at `ends_at`, or with `once` after one long poll."""
-        outage_s = 0.0
-        while True:
-            began = self._port.steady()
-            wait_s = max(0.0, min(_WAIT_S, ends_at - began))
-            try:
-                ends = await self._port.ask(AwaitTasks(name, ids, wait_s), wait_s + self._port.timeout_s)
-                if ends or once or wait_s < _WAIT_S:
-                    return ends
-                outage_s = 0.0
-            except (Unreachable, DeadlineExceeded, NoQuorum, NotLeader, Overloaded) as error:
-                outage_s += _PAUSE_S + min(self._port.timeout_s, self._port.steady() - began)
-                is_final = isinstance(error, Unreachable) and not error.transient
-                if is_final or outage_s > _OUTAGE_S_MAX or self._port.steady() >= ends_at:
-                    raise
-                await self._port.sleep(_PAUSE_S)
+        poll = functools.partial(AwaitTasks, name, ids)
+        return await self._port.watch(poll, lambda ends: ends or once, timeout_s=ends_at - self._port.steady())
 
     async def _send_submissions(self, name: str) -> None:
         """Send one request at a time, so that the submissions of its round trip form the next batch."""

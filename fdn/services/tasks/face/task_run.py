@@ -4,7 +4,7 @@ import contextlib
 import copy
 import math
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
 import msgspec
@@ -21,6 +21,7 @@ from fdn.services.tasks.objections import reused_id
 from fdn.services.tasks.records import UPDATE, FlowExport
 from fdn.services.tasks.requests import (
     CancelTasks,
+    FlowAnswer,
     GetTask,
     ListSteps,
     NewTask,
@@ -270,14 +271,15 @@ class TaskRun(Handle, Generic[_R]):
         from fdn.messages.payloads import MISFITS, decoder_of
 
         timeout_s = self._port.timeout_s if timeout is None else to_seconds("timeout", timeout, required=True)
-        ends_at = self._port.steady() + timeout_s
-        while True:
-            request.wait_s = max(0.0, min(_ANSWER_S_MAX, ends_at - self._port.steady()))
-            if (answer := await self._sender.ask(request, request.wait_s + self._port.timeout_s)).packed:
-                break
-            if request.wait_s < _ANSWER_S_MAX:
-                text = f"workflow {self.name} {self.id} has not answered {what} within {timeout_s:g} s"
-                raise DeadlineExceeded(text, hint=hint)
+
+        def ask(wait_s: float) -> Awaitable[FlowAnswer]:
+            request.wait_s = wait_s
+            return self._sender.ask(request, wait_s + self._port.timeout_s)
+
+        answer = await self._port.poll(ask, lambda it: it.packed, timeout_s=timeout_s, wait_s=_ANSWER_S_MAX, outage_s=0)
+        if not answer.packed:
+            text = f"workflow {self.name} {self.id} has not answered {what} within {timeout_s:g} s"
+            raise DeadlineExceeded(text, hint=hint)
         if answer.is_of_other_update and isinstance(request, UpdateWorkflow) and not request.accepts:
             # Version 0.3.0 raises no objection.
             self._port.warnings.warn(SIGNAL_ID_REUSED, *reused_id(self.name, UPDATE + request.update))

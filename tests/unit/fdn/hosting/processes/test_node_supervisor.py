@@ -21,6 +21,7 @@ from fdn.hosting.processes.node_supervisor import (
     supervise,
 )
 from fdn.hosting.processes.watching import SourceWatch
+from fdn.values.backoff import Backoff
 
 STAND_IN = """
 import json, os, pathlib, signal, sys
@@ -81,8 +82,7 @@ def _stand_ins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         return [sys.executable, "-S", "-c", STAND_IN, name, *joins]
 
     monkeypatch.setattr(leash, "command", command)
-    monkeypatch.setattr(node_supervisor, "_PAUSE_S", 0.01)
-    monkeypatch.setattr(node_supervisor, "_PAUSE_MAX_S", 0.02)
+    monkeypatch.setattr(node_supervisor, "_BACKOFF", Backoff(0.01, 0.02))
 
 
 def behave(name: str, how: str) -> None:

@@ -25,7 +25,9 @@ async def test_the_last_error_tells_of_the_earlier_tries(first, is_retryable):
     async def sleep(seconds):
         pass
 
-    port = types.SimpleNamespace(ask=ask, sleep=sleep, steady=float, timeout_s=10.0, declare_repeated=str)
+    port = types.SimpleNamespace(
+        ask_once=ask, is_closed=bool, sleep=sleep, steady=float, timeout_s=10.0, declare_repeated=str
+    )
     with pytest.raises(Unreachable) as raised:
         await TaskSender(port).ask(DeleteSchedule("work", "daily"))
     assert raised.value.retryable == is_retryable

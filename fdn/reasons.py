@@ -1,0 +1,43 @@
+"""Reason codes: what a program may branch on when an error's class says too little.
+
+A node puts the code into the fact `reason`. Nodes before 0.4.0 say these things only in words. This module alone reads
+their wording, so a message can be improved without breaking a reader. Older clients still read the same words, so the
+sentences below must stay as long as those clients are supported.
+
+    unknown_request   The node lacks the request.
+    unknown_field     The node lacks a field of the request. The fact `field` names it.
+    too_large         The answer exceeds one message. Any requested change was applied.
+    transferring      The leader of consensus is handing over.
+    fenced, conflict  Consensus has refused the token of a hold, or the options of a claim.
+    lost              A hold has ended before its release.
+
+This module is not public API.
+"""
+
+import re
+from typing import Final
+
+from fdn.errors import Error
+
+__all__ = ("reason_of", "unknown_field")
+
+# The patterns are narrow, because a message may quote a user's text.
+_OLD_WORDING: Final = {
+    "unknown_request": r"^this node does not answer ",
+    "unknown_field": r"^\S+ has the unknown field `|unknown field `ttl_s`",  # the latter: keys of version 0.1.0
+    "too_large": r"^too much for one answer|frame_bytes_max leaves",
+    "transferring": r"leadership is being handed over",
+}
+
+
+def reason_of(error: Error) -> str:
+    """Return the reason code of an error from any release, or an empty string."""
+    worded = (reason for reason, words in _OLD_WORDING.items() if re.search(words, error.message))
+    return str(error.facts.get("reason") or next(worded, ""))
+
+
+def unknown_field(error: Error) -> str:
+    """Return the field for which a node has refused a request, or an empty string."""
+    if reason_of(error) != "unknown_field":
+        return ""
+    return str(error.facts.get("field") or error.message.partition("unknown field `")[2].partition("`")[0])
