@@ -247,7 +247,7 @@ class Assembly:
             identity,
             agreed,
             credit,
-            features=(*DATA_FEATURES, HANDLED, MATCH),
+            features=(*DATA_FEATURES, HANDLED, MATCH, "subscription_end"),
             probe=self._sharing.checked_probe,
             sees=self._sharing.sees,
             bulk=settings.data.bulk_window_bytes,

@@ -44,6 +44,7 @@ from fdn.coordination.locks.lease import LeaseState
 from fdn.coordination.quorum import QuorumRow
 from fdn.coordination.requests.messages import LineShown
 from fdn.events.delivery.classes import DeliveryClass
+from fdn.events.handler_options import OrderedBy
 from fdn.handlers.draining import DrainReport
 from fdn.messages.blob import Blob
 from fdn.messages.interceptors import Interceptor
@@ -1113,6 +1114,8 @@ class BlockingClientVerbs:
         """Return a reusable barrier."""
     def capacity(self, /, service: str = ..., *, utilization: float | None = ...) -> CapacityReport:
         """Return the knee of each service, and the instances that the next 7 days need."""
+    def cast_many(self, target: str, payloads: Iterable[Any]) -> None:
+        """Cast each payload in order, as a loop over `cast` would. A list or tuple leaves in batches."""
     @property
     def children(self) -> BlockingChildren:
         """The cluster's supervision trees: `node.children`."""
@@ -1362,6 +1365,8 @@ class BlockingClientVerbs:
         *,
         payload: TypeForm[Decoded] | None = ...,
         queue: str = ...,
+        concurrency: int = ...,
+        ordered_by: OrderedBy | None = ...,
         retries: int | None = ...,
         timeout: Duration | None = ...,
     ) -> ClientSubscription[Decoded]:
@@ -1374,6 +1379,8 @@ class BlockingClientVerbs:
         *,
         payload: TypeForm[Decoded] | None = ...,
         queue: str = ...,
+        concurrency: int = ...,
+        ordered_by: OrderedBy | None = ...,
         retries: int | None = ...,
         timeout: Duration | None = ...,
         durable: str,

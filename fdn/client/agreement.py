@@ -14,6 +14,7 @@ from fdn.client.driver import Driver, converter
 from fdn.client.scopes import meta_of, remaining_s
 from fdn.client.verbs import node_timeout_s, resolved
 from fdn.errors import Error
+from fdn.events.handler_options import OrderedBy, check_concurrency
 from fdn.faces import add_handles
 from fdn.messages.rerun_pauses import subscription_retries
 from fdn.shared_verbs import SharedVerbs
@@ -215,6 +216,16 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         )
         return self._STREAM(self, opening, items, timeout, None if returns is None else converter(returns), target)
 
+    async def cast_many(self, target: str, payloads: Iterable[Any]) -> None:
+        """Cast each payload in order, as a loop over `cast` would. A list or tuple leaves in batches.
+
+        Raises:
+            Error: As `cast` raises it. The payloads before the failed one were sent.
+        """
+        # Any other iterable runs the program's code, which may block, or use this client.
+        for batch in [payloads] if type(payloads) in (list, tuple) else zip(payloads):
+            await self._finish(self._verbs.cast_each(target, batch, meta_of(None, 0)))
+
     async def flush(self, timeout: Duration | None = None) -> None:
         """Wait until the node has received every event that this client has published.
 
@@ -232,6 +243,8 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         *,
         payload: TypeForm[Decoded] | None = None,
         queue: str = "",
+        concurrency: int = 1,
+        ordered_by: OrderedBy | None = None,
         retries: int | None = None,
         timeout: Duration | None = None,
     ) -> ClientSubscription[Decoded]: ...
@@ -244,6 +257,8 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         *,
         payload: TypeForm[Decoded] | None = None,
         queue: str = "",
+        concurrency: int = 1,
+        ordered_by: OrderedBy | None = None,
         retries: int | None = None,
         timeout: Duration | None = None,
         durable: str,
@@ -258,6 +273,8 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         *,
         payload: Any = None,
         queue: str = "",
+        concurrency: int = 1,
+        ordered_by: OrderedBy | None = None,
         retries: int | None = None,
         timeout: Duration | None = None,
         durable: str = "",
@@ -275,6 +292,10 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
             payload: The payload type for iteration. None yields plain values. Events of another type are logged and
                 dropped.
             queue: A consumer group. Each event reaches one member of the group in the whole cluster.
+            concurrency: The number of concurrent runs of the handler, in tasks or on threads. Above 1, events start in
+                order and may finish in any order.
+            ordered_by: Keeps events with one key sequential under `concurrency`. Pass the name of a payload field, or
+                a function of the event.
             retries: The number of reruns after the handler raises. The pauses double from 0.1 s to 5 s.
                 None is 0, or 5 with `durable`.
             timeout: The time limit for the members' confirmations. None uses the node's `events.subscribe_timeout_s`; 0
@@ -287,15 +308,17 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
             ConfigError: The pattern, the handler or an option is invalid.
             Overloaded: The node has too many subscriptions, or their names exceed its record.
         """
+        order: dict[str, Any] = {"concurrency": concurrency, "ordered_by": ordered_by}
         if durable or since is not None or backoff is not None:
             options = {"queue": queue, "retries": retries, "durable": durable, "since": since, "backoff": backoff}
-            opening = self._subscribe_durably(pattern, handler, payload=payload, timeout=timeout, **options)
+            opening = self._subscribe_durably(pattern, handler, payload=payload, timeout=timeout, **options, **order)
             return cast("DurableSubscription[Any]", await resolved(opening))
+        check_concurrency(handler, concurrency, ordered_by)
         retries = subscription_retries(retries, handler)
         convert = None if payload is None else converter(payload)
         inbox = await resolved(self._do(self._verbs.subscribe(pattern, queue, timeout)))
         inbox.has_handler = handler is not None
-        return self._SUBSCRIPTION(self, inbox, handler, retries, convert)
+        return self._SUBSCRIPTION(self, inbox, handler, retries, convert, **order)
 
     async def ping(self, channel: str = "data", timeout: Duration | None = None) -> float:
         """Round trip to the node on one channel, in seconds."""

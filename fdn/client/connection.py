@@ -102,6 +102,7 @@ class ClientLink:
         dialled: Whether it has a socket.
         ready: Whether the node has said WELCOME.
         matches: Whether the node applies `match` on this channel.
+        ends_subscriptions: Whether the node answers the drain of a subscription with END.
         has_streams: Whether the node may store some subjects in durable streams.
         resolving: Whether the driver is looking up the endpoint's host name.
         accepted: Whether the endpoint has accepted the TCP connection.
@@ -117,7 +118,7 @@ class ClientLink:
         self.epoch = 0
         self.dialled = False
         self.ready = False
-        self.matches = self.has_streams = False
+        self.matches = self.has_streams = self.ends_subscriptions = False
         self.endpoint = ""
         self.gives_up_at = 0.0
         self.resolving = self.accepted = False
@@ -495,6 +496,7 @@ class ClientConnection:
             self._channel_failure = None
             link.matches = isinstance(features := body.get("features"), list) and "match" in features
             link.has_streams = isinstance(features, list) and "streams" in features
+            link.ends_subscriptions = isinstance(features, list) and "subscription_end" in features
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))
             self._announce(link, now)
         elif (identity := _identity(body)) is None:

@@ -335,9 +335,20 @@ class Core(Owner):
         """The oldest event; there must be one."""
         return inbox.take()
 
-    def report_handled(self, inbox: Inbox) -> None:
-        """Tell the node that the event last taken from `inbox` is handled."""
-        number, inbox.unreported = inbox.unreported, 0
+    def drain(self, inbox: Inbox) -> None:
+        """Ask the node to send its remaining events, and then END. An older node stops at once. Idempotent."""
+        if inbox.is_draining or not inbox.expects_events:
+            return
+        inbox.is_draining = True
+        link = self.connection.links["events"]
+        if link.ready:
+            self._put("events", QueuedEnvelope(Kind.UNSUBSCRIBE, "drain", inbox.number))
+        else:
+            inbox.on_drained()
+
+    def report_handled(self, inbox: Inbox, token: object = None) -> None:
+        """Tell the node that the event of `token`, or else the event last taken from `inbox`, is handled."""
+        number = inbox.finish(token)
         if number and not inbox.closed:
             self._put("events", QueuedEnvelope(Kind.HANDLED, "", inbox.number, encode(number)))
 
@@ -437,7 +448,8 @@ class Core(Owner):
             case "events":
                 self.stream_changes += self.connection.links[channel].has_streams
                 for inbox in self._inboxes.values():
-                    self._say_subscribe(inbox)
+                    if not inbox.is_draining:
+                        self._say_subscribe(inbox)
 
     def awaits_answers(self) -> bool:
         """Whether something that was sent is not answered yet."""
@@ -465,6 +477,9 @@ class Core(Owner):
             service.on_lost()
         for inbox in self._inboxes.values():
             inbox.on_lost()
+            if inbox.is_draining and inbox.expects_events:
+                self.warn(f"the drain of {inbox.pattern} has lost its connection, so events may be missing")
+                inbox.on_drained()
         if not self._reconnect:
             self._end_for_good(error)
 
@@ -561,6 +576,8 @@ class Core(Owner):
             inbox = self._inboxes[received.id]
             if received.kind == Kind.REPLY:
                 inbox.on_confirmed(received.body)
+            elif received.kind == Kind.END:
+                inbox.on_drained()
             elif received.kind == Kind.ERROR:
                 del self._inboxes[received.id]
                 inbox.on_ended(received.body)

@@ -8,13 +8,16 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from fdn.client.scopes import handling
+from fdn.client.verbs import resolved
 from fdn.errors import Error
+from fdn.events.handler_options import OrderedBy, own_subscription_var
 from fdn.messages.rerun_pauses import rerun_pauses
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
     from logging import Logger
 
+    from fdn.client.concurrent_runs import ConcurrentRuns
     from fdn.warnings.log import WarningLog
 
 __all__ = ("EventReader",)
@@ -26,13 +29,16 @@ class EventReader(Generic[_Event]):
     """The base of a subscription. One subclass provides the events, and one the way to wait."""
 
     _BLOCKS = False
+    _runs: "ConcurrentRuns | None" = None
+    _ended: Any = None  # with a handler, a flag that is set at the end of its loop
     _reported: object = None  # stands for the last event that a new loop has found unhandled
 
     if TYPE_CHECKING:
         pattern: str
 
         # The source of the events provides these.
-        def mark_handled(self) -> None: ...
+        def _defer_report(self) -> Callable[[], None]: ...  # returns what reports the last event as handled
+        def _is_closed(self) -> bool: ...
         def _meta_of(self, event: _Event) -> Mapping[int, Any]: ...
         def _retried(self, event: _Event) -> _Event: ...
 
@@ -40,7 +46,13 @@ class EventReader(Generic[_Event]):
         async def _read(self) -> _Event | None: ...
         async def _pause(self, seconds: float) -> None: ...
         def _start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None: ...
+        def _new_flag(self) -> Any: ...  # an `Event` of asyncio or threading
         def _ends_task(self, error: BaseException) -> bool: ...
+
+    def mark_handled(self) -> None:
+        """Report the last event as handled without requesting the next one."""
+        if self._runs is None:  # otherwise, the last event may belong to another run
+            self._defer_report()()
 
     @property
     def _log(self) -> "Logger":
@@ -55,18 +67,41 @@ class EventReader(Generic[_Event]):
         self._reported = unhandled
         report_new_loop(warnings, self.pattern, is_repeated=is_repeated)
 
-    def _begin_handling(self, handler: Callable[[Any], Any] | None, retries: int) -> None:
-        if handler is not None:
-            self._handler = handler
-            self._retries = retries
-            self._start(self._handle_all)
+    def _begin_handling(
+        self, handler: Callable[[Any], Any] | None, retries: int, concurrency: int, ordered_by: OrderedBy | None
+    ) -> None:
+        if handler is None:
+            return
+        if concurrency > 1:
+            from fdn.client.concurrent_runs import ConcurrentRuns
+
+            self._runs = ConcurrentRuns(self, concurrency, ordered_by)
+        self._handler = handler
+        self._retries = retries
+        self._ended = self._new_flag()
+        self._start(self._handle_all)
+
+    async def _wait_handled(self) -> None:
+        """Wait for the end of the handler's loop, unless the handler itself is the caller."""
+        if self._ended is not None and own_subscription_var.get() is not self:
+            await resolved(self._ended.wait())
 
     async def _handle_all(self) -> None:
+        own_subscription_var.set(self)
+        handle = self._handle if self._runs is None else self._runs.begin
         try:
-            while (event := await self._read()) is not None:
-                await self._handle(event)
-        except Error as error:
-            self._log.error("the subscription to %s has ended: %s", self.pattern, error)
+            try:
+                while (event := await self._read()) is not None:
+                    await handle(event)
+            except Error as error:
+                self._log.error("the subscription to %s has ended: %s", self.pattern, error)
+            if self._runs is not None:
+                await self._runs.finish()
+        finally:
+            self._on_loop_ended()
+
+    def _on_loop_ended(self) -> None:
+        self._ended.set()
 
     async def _handle(self, event: _Event) -> None:
         """Run the handler until it returns, or has used up its retries."""

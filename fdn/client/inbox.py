@@ -104,6 +104,8 @@ class Inbox:
         signal: Fires when any of these changes, and for each event.
         has_handler: Whether a handler reads the events. A program that iterates decides itself when to stop.
         unreported: Number of the at-least-once event that the reader has taken and not reported, or 0.
+        is_draining: Whether the program wants no further events.
+        is_drained: Whether the last event of a drain has arrived.
     """
 
     def __init__(self, pattern: str, queue: str, number: int, timeout_ms: int | None) -> None:
@@ -117,13 +119,48 @@ class Inbox:
         self.closed = False
         self.has_handler = False
         self.unreported = 0
+        self.is_draining = self.is_drained = False
         self.signal = Signal()
+        self._running: dict[object, int] = {}  # the numbers of the events in concurrent runs, in ascending order
+        self._finished = 0  # the highest number of a handled event
         self._waiting: collections.deque[ClientEvent] = collections.deque()
         self._missed = 0
 
     def __len__(self) -> int:
         """Events to read."""
         return len(self._waiting)
+
+    @property
+    def expects_events(self) -> bool:
+        """Whether further events may arrive."""
+        return not (self.closed or self.is_drained) and self.error is None
+
+    def on_drained(self) -> None:
+        """The last event has arrived."""
+        self.is_drained = True
+        self.signal.fire()
+
+    def defer_report(self) -> object:
+        """Keep the last event unreported while later events are taken. Return its token for `finish`."""
+        token = object()
+        if self.unreported:
+            self._running[token], self.unreported = self.unreported, 0
+        return token
+
+    def finish(self, token: object = None) -> int:
+        """Note that the event of `token`, or else the last event, is handled. Return the number to report, or 0.
+
+        A report covers all earlier events, so it stops before the oldest running event.
+        """
+        if token is None:
+            number, self.unreported = self.unreported, 0
+        else:
+            number = self._running.pop(token, 0)
+        if not number:
+            return 0
+        self._finished = max(self._finished, number)
+        oldest = next(iter(self._running.values()), self._finished + 1)
+        return oldest - 1 if number < oldest else 0
 
     def count_unhandled(self) -> int:
         """Count the events that wait for a handler. The node gives a numbered event back to its group."""
@@ -152,7 +189,8 @@ class Inbox:
 
     def on_lost(self) -> None:
         """Mark a gap after a lost connection: events published until the next connection are missed."""
-        self.unreported = 0
+        self.unreported = self._finished = 0
+        self._running.clear()
         for event in self._waiting:
             event._number = 0  # the next connection numbers its events from 1
         if self.confirmed:

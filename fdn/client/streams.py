@@ -15,6 +15,7 @@ from fdn.client.pending import Pending, ReplyStream
 from fdn.client.serving import ServedName
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.errors import BadRequest
+from fdn.events.handler_options import OrderedBy
 from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
@@ -181,25 +182,49 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         handler: Callable[[ClientEvent], Any] | None,
         retries: int = 0,
         convert: Callable[[Any], Any] | None = None,
+        *,
+        concurrency: int = 1,
+        ordered_by: OrderedBy | None = None,
     ) -> None:
         self.pattern = inbox.pattern
         self.queue = inbox.queue
         self._client = client
         self._convert = convert
         self._inbox = inbox
-        self._begin_handling(handler, retries)
+        self._begin_handling(handler, retries, concurrency, ordered_by)
 
     def __repr__(self) -> str:
-        return f"<subscription {self.pattern!r} queue={self.queue!r} pending={len(self._inbox)}>"
+        return f"<subscription {self.pattern!r} queue={self.queue!r} pending={self.pending}>"
 
     @property
     def unaware(self) -> tuple[str, ...]:
         """The names of the members that had not confirmed the subscription when `subscribe` returned."""
         return self._inbox.unaware
 
-    def mark_handled(self) -> None:
-        """Report the last event as handled without requesting the next one."""
-        self._client._now(self._client._core.report_handled, self._inbox)
+    @property
+    def pending(self) -> int:
+        """The number of events that wait to be read or handled."""
+        return len(self._inbox) + (0 if self._runs is None else self._runs.order.held)
+
+    def _defer_report(self) -> Callable[[], None]:
+        client, inbox = self._client, self._inbox
+        if self._runs is None:
+            return lambda: client._now(client._core.report_handled, inbox)
+        if not inbox.unreported:
+            return lambda: None
+        return functools.partial(client._now, client._core.report_handled, inbox, client._now(inbox.defer_report))
+
+    def _is_closed(self) -> bool:
+        return self._inbox.closed
+
+    async def _drain(self) -> None:
+        await self._client._finish(self._client._verbs.drain_inbox(self._inbox))
+        await self._wait_handled()
+
+    def _on_loop_ended(self) -> None:
+        if self._inbox.is_drained:
+            self._unsubscribe()
+        super()._on_loop_ended()
 
     def _check_new_loop(self) -> None:
         if self._inbox.unreported:
@@ -216,6 +241,8 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
             except BadRequest as misfit:
                 client._core.warn(f"dropped an event of {event.subject}: {misfit.message}")
                 client._core.report_handled(inbox)
+        if event is END and not inbox.has_handler:  # after a drain, the node has kept the subscription for the reports
+            client._core.unsubscribe(inbox)
         return None
 
     def _unsubscribe(self) -> None:
@@ -237,7 +264,6 @@ class ClientSubscription(BaseSubscription[Decoded]):
     """
 
     _reader: "asyncio.Task[Any] | None" = None  # the task that has read last
-    _task: "asyncio.Task[None] | None" = None
 
     async def __aenter__(self) -> "ClientSubscription[Decoded]":
         return self
@@ -270,8 +296,19 @@ class ClientSubscription(BaseSubscription[Decoded]):
         if sys.exception() is None:
             self._mark_own()
         self._unsubscribe()
-        if self._task is not None:
-            await end_task(self._task)
+        if others := [task for task in self._tasks if task is not load_asyncio().current_task()]:
+            for task in others:
+                task.cancel()
+            self._ended.set()  # a task that is cancelled before its first step cannot do so
+            await load_asyncio().wait(others)
+
+    async def drain(self) -> None:
+        """End the subscription without losing events. Return when the members have stopped sending.
+
+        An iterator can still read the queued events. A handler has finished them when this call returns, unless the
+        handler itself is the caller.
+        """
+        await self._drain()
 
     async def aclose(self) -> None:
         """Alias of `close`, for `contextlib.aclosing`."""
@@ -298,7 +335,17 @@ class ClientSubscription(BaseSubscription[Decoded]):
         await load_asyncio().sleep(seconds)
 
     def _start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        self._task = load_asyncio().create_task(work(), name=f"fdn-client-{self.pattern}")
+        task = load_asyncio().create_task(work(), name=f"fdn-client-{self.pattern}")
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
+
+    @functools.cached_property
+    def _tasks(self) -> "dict[asyncio.Task[None], None]":
+        """The handler's loop and its concurrent runs."""
+        return {}
+
+    def _new_flag(self) -> Any:
+        return load_asyncio().Event()
 
     def _ends_task(self, error: BaseException) -> bool:
         from fdn.exits import ends_task

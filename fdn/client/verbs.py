@@ -203,6 +203,11 @@ class Verbs:
             _check_match(link)
         self.core.cast(target, body, headers, wishes)
 
+    def cast_each(self, target: str, payloads: Iterable[Any], wishes: Mapping[int, Any]) -> Steps[None]:
+        """Queue a cast for each payload. The driver sends when the queue is full, and at the end."""
+        for payload in payloads:
+            yield from self.cast(target, payload, None, wishes)
+
     # -- streams
 
     def open(
@@ -507,10 +512,29 @@ class Verbs:
             raise
         return inbox
 
+    def drain_inbox(self, inbox: Inbox) -> Steps[None]:
+        """Want no more events. Return when the last event is in the inbox."""
+        link = self._connection.links["events"]
+        if link.ready and inbox.expects_events:
+            with contextlib.suppress(Unreachable):  # the core logs a lost connection
+                yield from self.ping("events", None)  # the drain must not overtake this client's own events
+        self.core.drain(inbox)
+        if inbox.expects_events and not link.ends_subscriptions:
+            self.core.warn_once(f"{link.endpoint} is too old to drain a subscription, so events in flight may be lost")
+            with contextlib.suppress(Unreachable):
+                yield from self.ping("events", None)  # its answer follows the last event
+            inbox.on_drained()
+        deadline_at = self._deadline_at(None) + _SUBSCRIBE_S
+        while inbox.expects_events:
+            if self._clock() >= deadline_at:
+                late = f"draining {inbox.pattern}: no answer from {self._connection.endpoint} in time"
+                raise DeadlineExceeded(late, hint="drain again, or close the subscription")
+            yield Wait(inbox.signal, deadline_at)
+
     def next_event(self, inbox: Inbox, until: float) -> Steps[ClientEvent | object | None]:
         """The next event, None when none came `until` then, or `END`."""
         while not len(inbox):
-            if inbox.closed:
+            if inbox.closed or inbox.is_drained:
                 return END
             if inbox.error is not None:
                 raise inbox.error

@@ -88,8 +88,9 @@ class EventGateway:
         self._no_options = NO_OPTIONS if settings.events.parallelism > 1 else None
         self._publishing: dict[Session, collections.deque[WaitingEvent]] = {}
         self._forwarding: dict[tuple[Session, int], asyncio.Task[None]] = {}
-        self._patterns: dict[tuple[Session, int], str] = {}  # of what is in `_forwarding`
+        self._subscriptions: dict[tuple[Session, int], Subscription[Any]] = {}  # of what is in `_forwarding`
         self._tasks: set[asyncio.Task[None]] = set()
+        self._draining: set[tuple[Session, int]] = set()
         self._storing = 0
         self._runs = ClientRuns(events, self._default_timeout_s, loop, self._start, self._refuse)
         self._drops = events.recorder.drops
@@ -246,14 +247,18 @@ class EventGateway:
             return
         timeout_s = None if wanted.timeout_ms is None else max(0.0, wanted.timeout_ms / 1000)
         task = self._start(self._serve(origin, envelope.id, subscription, timeout_s))
-        self._forwarding[key], self._patterns[key] = task, envelope.to
+        self._forwarding[key], self._subscriptions[key] = task, subscription
         task.add_done_callback(lambda _: self._forget(key, subscription))
 
     def on_unsubscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """An UNSUBSCRIBE came in."""
-        task = self._forwarding.get((origin, envelope.id)) if isinstance(origin, Session) else None
-        if task is not None:
-            task.cancel()
+        if not isinstance(origin, Session) or (key := (origin, envelope.id)) not in self._forwarding:
+            return
+        if envelope.to != "drain":
+            self._forwarding[key].cancel()
+        elif key not in self._draining:
+            self._draining.add(key)
+            self._start(self._subscriptions[key].drain())
 
     def on_handled(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """A HANDLED came in. A client reports on a subscription; a node reports to the courier."""
@@ -276,13 +281,14 @@ class EventGateway:
 
     def judge_again(self, object_to: Callable[[str, str, str], Error | None]) -> None:
         """Other rules are in force now: end what clients may not hear any more."""
-        for (session, number), pattern in list(self._patterns.items()):
-            if denied := object_to(session.peer, "subscribe", pattern):
+        for (session, number), subscription in list(self._subscriptions.items()):
+            if denied := object_to(session.peer, "subscribe", subscription.pattern):
                 self._forwarding[session, number].cancel()
                 self._fail(session, number, denied)
 
     def _forget(self, key: tuple[Session, int], subscription: Subscription[Any]) -> None:
-        del self._forwarding[key], self._patterns[key]
+        del self._forwarding[key], self._subscriptions[key]
+        self._draining.discard(key)
         if not subscription.closed:  # its task was cancelled before the first step
             self._start(subscription.close())
 
@@ -293,6 +299,11 @@ class EventGateway:
             await self._events.announced(subscription, timeout_s)
             session.answer(Envelope(Kind.REPLY, "", number, 0, None, encode(subscription.unaware)))
             await self._forward(session, number, subscription)
+            if (session, number) in self._draining:
+                outlet = session.outlet()
+                while not outlet.try_send(Envelope(Kind.END, "", number, 0, None, None)):
+                    await outlet.wait_room()
+                await self._loop.create_future()  # the receipts wait for the client's reports, until it unsubscribes
         except Error as error:
             self._fail(session, number, error)
         finally:

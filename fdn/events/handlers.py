@@ -7,12 +7,14 @@ them waits in the subscription's bounded queue.
 
 import asyncio
 import contextvars
-from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping
+import functools
+from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from typing import Any, ClassVar
 
 import msgspec
 
 from fdn.errors import ConfigError
+from fdn.events.handler_options import OrderedBy, check_concurrency, field_of, own_subscription_var
 from fdn.events.key_order import KeyOrder
 from fdn.events.queue import Delivery, Gap, OverflowPolicy
 from fdn.events.subscriptions import Subscription, wake
@@ -34,9 +36,6 @@ __all__ = ("HandledSubscription", "OrderedBy", "key_function")
 
 _copy_context = contextvars.copy_context
 _UNLIMITED = 2**62  # the events' own queue is the bound; there is at most one turn for each
-
-
-OrderedBy = str | Callable[..., Hashable]
 
 
 class _Turn(msgspec.Struct, eq=False):  # made for every event: a plain class costs three times as much
@@ -126,8 +125,7 @@ class HandledSubscription(Subscription[Any]):
             recorder=recorder,
         )
         self._now = self._meters.now
-        if concurrency < 1:
-            raise ConfigError(f"concurrency={concurrency}", hint="expected at least 1")
+        check_concurrency(handler, concurrency, ordered_by)
         self._signature = signature_of(f"of {pattern}", handler)
         self._function = self._signature.adapt(handler)
         self._node_name = node_name
@@ -144,7 +142,11 @@ class HandledSubscription(Subscription[Any]):
         self._order: KeyOrder[_Turn] | None = None
         if self._key_of is not None and concurrency > 1:
             self._order = KeyOrder(events_max)
-        self._workers = Workers(self._begin, self._end, concurrency, _UNLIMITED, loop, pattern, observer=observer)
+        context = _copy_context()  # the workers keep a copy
+        context.run(own_subscription_var.set, self)
+        self._workers = context.run(
+            Workers, self._begin, self._end, concurrency, _UNLIMITED, loop, pattern, observer=observer
+        )
         self._observer = observer
         self._turns = 0
         self._missed = 0  # dropped since the last event was taken
@@ -177,8 +179,9 @@ class HandledSubscription(Subscription[Any]):
     async def drain(self) -> None:
         """Want no more events, and return when those that have come are handled; then it is closed."""
         await super().drain()
-        await self.wait_idle()
-        await self.close()
+        if own_subscription_var.get() is not self:  # otherwise, the workers close after the last event
+            await self.wait_idle()
+            await self.close()
 
     async def wait_idle(self) -> None:
         """Return when no event waits for the handler and none is being handled."""
@@ -211,7 +214,7 @@ class HandledSubscription(Subscription[Any]):
 
     def _close_when_idle(self) -> None:
         # Not awaited by `close`: a handler may well close its own subscription.
-        if not self._unfinished and self._closing is None:
+        if not self.busy and self._closing is None:
             self._closing = self._loop.create_task(self._workers.close())
 
     # -- where it arrives
@@ -464,4 +467,4 @@ def key_function(ordered_by: OrderedBy, signature: Signature, pattern: str) -> C
                 hint="name one of its parameters, or give a function of them",
             )
         return lambda *arguments: arguments[signature.names.index(name)]
-    return lambda payload=None: payload.get(name) if isinstance(payload, Mapping) else getattr(payload, name)
+    return functools.partial(field_of, name)

@@ -18,6 +18,7 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.errors import ConfigError, Error, Overloaded
+from fdn.events.handler_options import check_concurrency
 from fdn.events.handlers import HandledSubscription, OrderedBy
 from fdn.events.interests import Interests
 from fdn.events.local_subscriptions import Local, LocalSubscriptions
@@ -172,12 +173,8 @@ class Events:
             "detach": self._detach,
             "withdraw": self._withdraw,
         }
+        check_concurrency(handler, concurrency, ordered_by)
         if handler is None:
-            if concurrency != 1 or ordered_by is not None:
-                raise ConfigError(
-                    f"concurrency={concurrency}, ordered_by={ordered_by!r} without a handler",
-                    hint="omit these options, or pass a handler: an iterating subscriber controls its own concurrency",
-                )
             subscription: Subscription[Any] = Subscription(pattern, decoder=decoder, **shape)
         else:
             subscription = HandledSubscription(

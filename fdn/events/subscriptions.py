@@ -302,7 +302,8 @@ class Subscription(Generic[I_co]):
     async def drain(self) -> None:
         """End the subscription without losing events. Return when the members have stopped sending.
 
-        An iterator can still read the queued events. A handler has finished them when this call returns.
+        An iterator can still read the queued events. A handler has finished them when this call returns, unless the
+        handler itself is the caller.
         """
         if not self._closed:
             await self._withdraw(self)

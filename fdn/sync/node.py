@@ -20,6 +20,7 @@ from fdn.app import App
 from fdn.calls.retry import Retry
 from fdn.client.verbs import resolved
 from fdn.errors import Error
+from fdn.events.handler_options import OrderedBy, check_concurrency
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event
 from fdn.exits import run_loop
@@ -220,6 +221,8 @@ class Node(BlockingNodeVerbs):
         queue: str = "",
         policy: str = "wait",
         queue_max: int | None = None,
+        concurrency: int = 1,
+        ordered_by: OrderedBy | None = None,
         retries: int | None = None,
         timeout: Duration | None = None,
     ) -> "NodeSubscription[T]": ...
@@ -234,6 +237,8 @@ class Node(BlockingNodeVerbs):
         queue: str = "",
         policy: str = "wait",
         queue_max: int | None = None,
+        concurrency: int = 1,
+        ordered_by: OrderedBy | None = None,
         retries: int | None = None,
         timeout: Duration | None = None,
         durable: str,
@@ -250,6 +255,8 @@ class Node(BlockingNodeVerbs):
         queue: str = "",
         policy: str = "wait",
         queue_max: int | None = None,
+        concurrency: int = 1,
+        ordered_by: OrderedBy | None = None,
         retries: int | None = None,
         timeout: Duration | None = None,
         durable: str = "",
@@ -259,16 +266,19 @@ class Node(BlockingNodeVerbs):
         """Blocking form of `fdn.Node.subscribe`. Iterate over the result, or pass `handler`.
 
         The handler receives each event or `Gap` in turn, on its own thread. Its exceptions are logged.
+        With `concurrency`, it runs on that many threads. A function in `ordered_by` receives the event.
         """
         options: dict[str, Any] = {"payload": payload, "queue": queue, "policy": policy, "queue_max": queue_max}
+        order: dict[str, Any] = {"concurrency": concurrency, "ordered_by": ordered_by}
         if durable or since is not None or backoff is not None:
             from fdn.services.streams.consumers.blocking import subscribe_node
 
-            options |= {"retries": retries, "durable": durable, "since": since, "backoff": backoff}
+            options |= {"retries": retries, "durable": durable, "since": since, "backoff": backoff, **order}
             return self._do(lambda: subscribe_node(self._node, pattern, handler, timeout=timeout, **options))
+        check_concurrency(handler, concurrency, ordered_by)
         retries = subscription_retries(retries, handler)
         subscription = self._do(lambda: self._node.subscribe(pattern, timeout=timeout, **options))
-        return NodeSubscription(self, subscription, handler, retries)
+        return NodeSubscription(self, subscription, handler, retries, **order)
 
     def serve(
         self,

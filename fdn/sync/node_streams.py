@@ -13,6 +13,7 @@ import msgspec
 
 from fdn.calls.streams import Stream
 from fdn.errors import BadRequest, Error
+from fdn.events.handler_options import OrderedBy
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription, meta_to_forward
 from fdn.messages.receipt import Receipt
@@ -56,6 +57,9 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         subscription: Subscription[Event[T] | Gap],
         handler: Callable[[Event[Any] | Gap], Any] | None,
         retries: int = 0,
+        *,
+        concurrency: int = 1,
+        ordered_by: OrderedBy | None = None,
     ) -> None:
         self.pattern = subscription.pattern
         self.queue = subscription.queue
@@ -64,7 +68,8 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         self._fetched: collections.deque[tuple[Event[T] | Gap, Receipt | None]] = collections.deque()
         self._receipt: Receipt | None = None  # of the event that the reader has taken last
         self._receipts: dict[Receipt, None] = {}  # of all fetched, unhandled events; belongs to the loop
-        self._begin_handling(handler, retries)
+        self._was_closed = False
+        self._begin_handling(handler, retries, concurrency, ordered_by)
 
     def __repr__(self) -> str:
         return f"<blocking {self._subscription!r}>"
@@ -81,9 +86,23 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
             raise BadRequest(f"timeout={timeout!r}", hint="expected seconds, not below 0")
         return self._next(timeout)
 
-    def mark_handled(self) -> None:
-        """Report the last event as handled without requesting the next one."""
+    @property
+    def pending(self) -> int:
+        """The number of events that wait to be read or handled."""
+        return self._subscription.pending + len(self._fetched) + (0 if self._runs is None else self._runs.order.held)
+
+    async def _drain(self) -> None:
+        self._node._do_unless_stopped(self._subscription.drain)
+        await self._wait_handled()
+
+    def _is_closed(self) -> bool:
+        return self._was_closed
+
+    def _defer_report(self) -> Callable[[], None]:
         receipt, self._receipt = self._receipt, None
+        return functools.partial(self._report, receipt)
+
+    def _report(self, receipt: Receipt | None) -> None:
         if receipt is not None and self._node._loop is not None:
             with contextlib.suppress(RuntimeError):  # the node has stopped
                 self._node._loop.call_soon_threadsafe(self._on_handled, receipt)
@@ -93,6 +112,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
             self._report_new_loop(self._subscription._warnings, self._receipt)
 
     def _unsubscribe(self) -> None:
+        self._was_closed = True
         self._fetched.clear()
         self._node._do_unless_stopped(self._close)
 
@@ -124,7 +144,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         self._reader = threading.get_ident()
         while True:
             if self._receipt is not None:
-                self.mark_handled()
+                self._defer_report()()
             if not self._fetched:
                 self._node._do(lambda: self._fetch(timeout))
             try:

@@ -1,5 +1,6 @@
 """The bases of the streamed replies and subscriptions of both blocking classes."""
 
+import functools
 import sys
 import threading
 import time
@@ -7,6 +8,7 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from fdn.client.event_reader import EventReader
+from fdn.runner.threads import WorkerThreads
 from fdn.sync.blocking import Run, run_at_once
 
 __all__ = ("BlockingReader", "BlockingStream")
@@ -54,6 +56,7 @@ class BlockingReader(EventReader[T]):
 
         def _next(self, timeout: float | None = None) -> T | None: ...
         def _check_new_loop(self) -> None: ...
+        async def _drain(self) -> None: ...
         def _unsubscribe(self) -> None: ...
 
     def __enter__(self) -> Self:
@@ -79,6 +82,14 @@ class BlockingReader(EventReader[T]):
             self.mark_handled()
         self._unsubscribe()
 
+    def drain(self) -> None:
+        """End the subscription without losing events. Return when the members have stopped sending.
+
+        An iterator can still read the queued events. A handler has finished them when this call returns, unless the
+        handler itself is the caller.
+        """
+        run_at_once(self._drain)
+
     async def _read(self) -> T | None:
         return self._next()
 
@@ -86,7 +97,18 @@ class BlockingReader(EventReader[T]):
         time.sleep(seconds)  # noqa: ASYNC251
 
     def _start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        threading.Thread(target=run_at_once, args=(work,), name=f"fdn-sync-{self.pattern}", daemon=True).start()
+        self._threads.submit(functools.partial(run_at_once, work))
+
+    @functools.cached_property
+    def _threads(self) -> WorkerThreads:
+        return WorkerThreads(f"fdn-sync-{self.pattern}")
+
+    def _on_loop_ended(self) -> None:
+        self._threads.end()
+        super()._on_loop_ended()
+
+    def _new_flag(self) -> threading.Event:
+        return threading.Event()
 
     def _ends_task(self, error: BaseException) -> bool:
         return False  # no signal and no cancellation reaches a handler's thread

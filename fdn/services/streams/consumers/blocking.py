@@ -85,6 +85,10 @@ class BlockingDurableSubscription(Generic[T]):
         """Let the running handler finish, and give all other events back. Repeated calls are harmless."""
         self._do(self._subscription.close)
 
+    def drain(self) -> None:
+        """Alias of `close`, which loses no event."""
+        self.close()
+
     def wait_closed(self) -> None:
         """Wait until the subscription has ended. Raises `error` if it has stopped by itself."""
         self._do(self._subscription.wait_closed)

@@ -1,0 +1,95 @@
+"""Runs a subscription's handler for several events at once, in tasks or on threads.
+
+One reader takes the events in order, and starts a run for each. An event whose key is being handled is held back, and
+that key's run takes it next. The reader waits while all runs are busy or too many events are held back. Further events
+then stay in the subscription's own bounded queue.
+
+The lock guards the count and the keys. No user code but a key's hash runs under it, and nothing waits under it.
+"""
+
+import functools
+import threading
+from collections.abc import Callable, Hashable
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from fdn.client.verbs import resolved
+from fdn.events.handler_options import OrderedBy, field_of, own_subscription_var
+from fdn.events.key_order import KeyOrder
+
+if TYPE_CHECKING:
+    from fdn.client.event_reader import EventReader
+
+__all__ = ("ConcurrentRuns",)
+
+_HELD_MAX: Final = 8192  # as many as a client's queue holds
+_Taken: TypeAlias = tuple[Any, Callable[[], None]]  # an event, and the function that reports it as handled
+
+
+class ConcurrentRuns:
+    """The runs of one subscription with `concurrency` above 1.
+
+    Attributes:
+        order: The keys that are being handled, and the events that they hold back.
+    """
+
+    def __init__(self, reader: "EventReader[Any]", concurrency: int, ordered_by: OrderedBy | None) -> None:
+        self.order: KeyOrder[_Taken] = KeyOrder(_HELD_MAX)
+        self._reader = reader
+        self._concurrency = concurrency
+        self._ordered_by = ordered_by
+        self._running = 0
+        self._lock = threading.Lock()
+        self._changed = reader._new_flag()
+
+    async def begin(self, event: Any) -> None:
+        """Start the event that was read last, or hold it back. Return when there is room for another event."""
+        report = self._reader._defer_report()
+        try:
+            hash(key := self._key_of(event))
+        except (Exception, SystemExit) as error:  # as on a node, an event without a key has failed
+            self._reader._log_failure(error)
+            report()
+            return
+        with self._lock:
+            if may_begin := self.order.begin(key):
+                self._running += 1
+            else:
+                self.order.hold(key, (event, report))
+        if may_begin:
+            self._reader._start(functools.partial(self._run, key, (event, report)))
+        await self._wait(lambda: self._running < self._concurrency and not self.order.full)
+
+    async def finish(self) -> None:
+        """Wait for the end of all runs. The end of the subscription has dropped the events that remain."""
+        await self._wait(lambda: not self._running)
+        if dropped := len(self.order.clear()):
+            self._reader._log.warning(
+                "the subscription to %s ends with %d unhandled event(s)", self._reader.pattern, dropped
+            )
+
+    def _key_of(self, event: Any) -> Hashable:
+        if self._ordered_by is None or not hasattr(event, "payload"):  # a gap has none
+            return object()
+        if isinstance(self._ordered_by, str):
+            return field_of(self._ordered_by, event.payload)
+        return self._ordered_by(event)
+
+    async def _run(self, key: Hashable, taken: _Taken | None) -> None:
+        own_subscription_var.set(self._reader)
+        try:
+            while taken is not None:
+                event, report = taken
+                await self._reader._handle(event)
+                report()
+                with self._lock:
+                    taken = None if self._reader._is_closed() else self.order.done(key)
+                self._changed.set()
+        finally:
+            with self._lock:
+                self._running -= 1
+            self._changed.set()
+
+    async def _wait(self, is_reached: Callable[[], bool]) -> None:
+        while not is_reached():
+            await resolved(self._changed.wait())
+            self._changed.clear()  # before the next look, so that no change is missed

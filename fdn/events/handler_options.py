@@ -1,0 +1,30 @@
+"""The meaning of a subscription's `concurrency`, `ordered_by` and `drain`. Clients import this module, too."""
+
+from collections.abc import Callable, Hashable, Mapping
+from contextvars import ContextVar
+from typing import Final, TypeAlias
+
+from fdn.errors import ConfigError
+
+__all__ = ("OrderedBy", "check_concurrency", "field_of", "own_subscription_var")
+
+OrderedBy: TypeAlias = str | Callable[..., Hashable]
+# The subscription whose handler runs this code, or has started its task. Such code cannot wait for the handlers' end.
+own_subscription_var: Final[ContextVar[object]] = ContextVar("fdn_own_subscription", default=None)
+
+
+def check_concurrency(handler: object, concurrency: int, ordered_by: OrderedBy | None) -> None:
+    """Raise `ConfigError` unless a subscription with this handler can obey the options."""
+    if handler is None and (concurrency != 1 or ordered_by is not None):
+        raise ConfigError(
+            f"concurrency={concurrency}, ordered_by={ordered_by!r} without a handler",
+            hint="omit these options, or pass a handler: an iterating subscriber controls its own concurrency",
+        )
+    if concurrency < 1:
+        raise ConfigError(f"concurrency={concurrency}", hint="expected at least 1")
+
+
+def field_of(name: str, payload: object = None) -> Hashable:
+    """Return the key of a payload under `ordered_by=name`. Maps without that field share one key."""
+    key: Hashable = payload.get(name) if isinstance(payload, Mapping) else getattr(payload, name)
+    return key

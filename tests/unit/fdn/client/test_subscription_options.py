@@ -1,0 +1,152 @@
+"""`concurrency`, `ordered_by`, `drain` and `cast_many` mean on each class what they mean on a node."""
+
+import asyncio
+import queue
+import threading
+
+import pytest
+
+import fdn
+import fdn.sync
+from fdn.testing import Cluster, virtual
+
+pytestmark = pytest.mark.timeout(120)
+on_node_and_client = pytest.mark.parametrize("is_client", [False, True])
+
+
+def payload_of(given):
+    return getattr(given, "payload", given)
+
+
+@on_node_and_client
+@pytest.mark.parametrize(("ordered_by", "most"), [(None, 3), ("key", 2), (lambda it: payload_of(it)["key"], 2)])
+@virtual
+async def test_a_drain_finishes_concurrent_events_in_the_order_of_their_keys(is_client, ordered_by, most):
+    running, counts, done = [], [], []
+
+    async def handle(given):
+        running.append(given)
+        counts.append(len(running))
+        await asyncio.sleep(20 - payload_of(given)["n"])
+        running.remove(given)
+        done.append(payload_of(given)["n"])
+
+    async with Cluster(1) as cluster, cluster.client() as client:
+        face = client if is_client else cluster[0]
+        subscription = await face.subscribe("a", handle, concurrency=3, ordered_by=ordered_by)
+        for n in range(8):
+            await face.publish("a", {"key": n // 4, "n": n})
+        await subscription.drain()
+        assert (max(counts), sorted(done)) == (most, [*range(8)])
+        assert (sorted(done, key=lambda n: n // 4) == [*range(8)]) == bool(ordered_by)
+        assert await cluster[0].publish("a") == 0
+
+
+@on_node_and_client
+@pytest.mark.parametrize("concurrency", [1, 2])
+@virtual
+async def test_a_handler_drains_its_own_subscription(is_client, concurrency):
+    done = []
+
+    async def handle(given):
+        if payload_of(given) < concurrency:
+            await asyncio.sleep(1)
+            await asyncio.gather(subscription.drain())
+        done.append(payload_of(given))
+
+    async with Cluster(1) as cluster, cluster.client() as client:
+        subscription = await (client if is_client else cluster[0]).subscribe("a", handle, concurrency=concurrency)
+        for n in range(600):
+            await cluster[0].publish("a", n)
+        await asyncio.sleep(5)
+        assert sorted(done) == [*range(600)]
+
+
+@pytest.mark.parametrize("is_old_node", [False, True])
+@virtual
+async def test_an_iterator_reads_the_rest_after_a_drain(is_old_node, caplog):
+    async with Cluster(1) as cluster, cluster.client() as client:
+        events = await client.subscribe("a")
+        client._core.connection.links["events"].ends_subscriptions = not is_old_node
+        for n in range(5):
+            await cluster[0].publish("a", n)
+        await events.drain()
+        await events.drain()
+        assert events.pending == 5
+        assert [event.payload async for event in events] == [*range(5)]
+        assert await cluster[0].publish("a") == 0
+        assert ("too old" in caplog.text) == is_old_node
+
+
+@pytest.mark.parametrize(("end", "again"), [("close", [1, 2]), ("drain", [])])
+@virtual
+async def test_a_later_event_does_not_acknowledge_a_running_event(end, again):
+    async with Cluster(1) as cluster, cluster.client() as client:
+        slow = await client.subscribe("a", lambda it: asyncio.sleep(3 * (it.payload == 1)), queue="q", concurrency=3)
+        for n in range(3):
+            await cluster[0].publish("a", n, delivery="at_least_once")
+        await asyncio.sleep(1)
+        seen = []
+        await client.subscribe("a", lambda event: seen.append(event.payload), queue="q")
+        await getattr(slow, end)()
+        await asyncio.sleep(10)
+        assert seen == again
+
+
+@virtual
+async def test_one_slow_key_holds_back_a_bounded_number_of_events(monkeypatch, caplog):
+    monkeypatch.setattr("fdn.client.concurrent_runs._HELD_MAX", 3)
+    async with Cluster(1) as cluster, cluster.client() as client:
+        subscription = await client.subscribe("a", lambda _: asyncio.sleep(2), concurrency=2, ordered_by="key")
+        for key in (["cannot be hashed"], *[1] * 10):
+            await cluster[0].publish("a", {"key": key})
+        await asyncio.sleep(1)
+        assert (len(subscription._inbox), subscription.pending) == (6, 9)
+        assert "unhashable" in caplog.text
+        await subscription.drain()
+        assert subscription.pending == 0
+
+
+@virtual
+async def test_a_client_refuses_options_that_cannot_work():
+    async with Cluster(1) as cluster, cluster.client() as client:
+        for handler, option, value in (None, "concurrency", 2), (None, "ordered_by", "id"), (print, "concurrency", 0):
+            with pytest.raises(fdn.ConfigError, match=option):
+                await client.subscribe("a", handler, **{option: value})
+        assert await cluster[0].publish("a") == 0
+
+
+@pytest.mark.parametrize("kind", [list, iter])
+@virtual
+async def test_cast_many_sends_the_payloads_before_a_failed_one(kind):
+    async with Cluster(1) as cluster, cluster.client() as client:
+        seen = []
+        cluster[0].serve("take", lambda n: seen.append(n))
+        with pytest.raises(fdn.BadRequest):
+            await client.cast_many("take", kind([1, 2, object(), 3]))
+        await asyncio.sleep(1)
+        assert seen == [1, 2]
+
+
+@on_node_and_client
+def test_blocking_classes_run_events_on_several_threads(is_client):
+    both_keys, published = threading.Barrier(2, timeout=60), threading.Event()
+    done, casts = [], queue.SimpleQueue()
+
+    def handle(event):
+        both_keys.wait()
+        if event.payload["n"] == 0 and published.wait(60):
+            subscription.drain()
+        done.append(event.payload["n"])
+
+    with fdn.sync.Node() as node, fdn.sync.Client(node.endpoint, timeout=60) as client:
+        face = client if is_client else node
+        subscription = face.subscribe("a", handle, concurrency=4, ordered_by="key")
+        for n in range(8):
+            node.publish("a", {"key": n // 4, "n": n})
+        published.set()
+        subscription.drain()
+        assert sorted(done, key=lambda n: n // 4) == [*range(8)]
+        node.serve("take", lambda n: casts.put(n), threads=0)
+        face.cast_many("take", [1, 2])
+        assert [casts.get(timeout=60) for _ in range(2)] == [1, 2]
