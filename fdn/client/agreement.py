@@ -211,7 +211,7 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
             headers=headers,
             streams_reply=True,
             streams_request=items is not None,
-            wishes=meta_of(key, priority, match),
+            wishes=meta_of(self, target, headers, key, priority, match),
             whole=remaining_s(target),
         )
         return self._STREAM(self, opening, items, timeout, None if returns is None else converter(returns), target)
@@ -224,7 +224,7 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         """
         # Any other iterable runs the program's code, which may block, or use this client.
         for batch in [payloads] if type(payloads) in (list, tuple) else zip(payloads):
-            await self._finish(self._verbs.cast_each(target, batch, meta_of(None, 0)))
+            await self._finish(self._verbs.cast_each(target, batch, meta_of(self, target, None, None, 0)))
 
     async def flush(self, timeout: Duration | None = None) -> None:
         """Wait until the node has received every event that this client has published.

@@ -205,7 +205,7 @@ class Client(ClientVerbs):
             VersionMismatch: The connected node is too old for `match`.
         """
         convert: Callable[[Any], Decoded] | None = None if returns is None else converter(returns)
-        wishes = meta_of(key, priority, match)
+        wishes = meta_of(self, target, headers, key, priority, match)
         if channel == "data":
             timeout = within_deadline(target, timeout, self._verbs.timeout_s)
         if items is None:
@@ -235,7 +235,7 @@ class Client(ClientVerbs):
         match: str | None = None,
     ) -> None:
         """Send a one-way message, at most once and in order. `call` describes the arguments."""
-        await self._do(self._verbs.cast(target, payload, headers, meta_of(key, priority, match)))
+        await self._do(self._verbs.cast(target, payload, headers, meta_of(self, target, headers, key, priority, match)))
 
     async def publish(
         self,
@@ -265,7 +265,7 @@ class Client(ClientVerbs):
             NotFound: No stream stores the subject, although the call demands one or the client has known one.
             Overloaded: With `delivery`, the node's resend buffer is full.
         """
-        wishes = meta_of(key, priority)
+        wishes = meta_of(self, subject, headers, key, priority)
         if delivery is not None or id is not None or durable:
             self._check_expiry(delivery)
             return await self._do(self._verbs.publish_surely(subject, payload, headers, wishes, delivery, id, durable))

@@ -130,7 +130,7 @@ class Driver:
         """Check a handler, and return the steps that offer it."""
         from fdn.client.handlers import Handler
 
-        handler = Handler(name, function)
+        handler = Handler(name, function, self._warnings)
         if self._BLOCKS and handler.is_async:
             raise ConfigError(f"handler {name} is an `async def`", hint="serve it with fdn.Client, or make it a `def`")
         if not self._BLOCKS and handler.takes_items and not handler.is_async:

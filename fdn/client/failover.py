@@ -67,6 +67,11 @@ class PartitionFailover(Owner):
         self._is_needed = self._is_decided = False
         self.found = ""
 
+    @property
+    def lost_members(self) -> int:
+        """The number of members from which the client's node has confirmed that it is cut off."""
+        return 0 if self._own is None else len(self._own.lost)
+
     def on_notice(self, now: float) -> None:
         """The node may be cut off, or its side has changed."""
         self._end_search()

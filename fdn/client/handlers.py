@@ -2,14 +2,16 @@
 
 import collections.abc
 import inspect
-import types
 import typing
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any, NamedTuple
 
+from fdn.client.plain_types import checker_for, classes_of, is_plain
 from fdn.client.serving import ClientJob
 from fdn.errors import BadRequest, ConfigError
 from fdn.values import annotations
+from fdn.warnings.log import WarningLog
+from fdn.warnings.messages import WRONG_PLAIN_TYPE
 
 __all__ = ("ClientContext", "Handler")
 
@@ -18,11 +20,6 @@ _STREAMS = (
     collections.abc.AsyncIterable,
     collections.abc.Iterator,
     collections.abc.Iterable,
-)
-# A handler receives values of these types as they arrive, without a check.
-_PLAIN = (
-    *(Any, object, type(None), bool, int, float, str, bytes, list, dict),
-    *(collections.abc.Mapping, collections.abc.Sequence, typing.Union, types.UnionType),
 )
 _VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
@@ -49,7 +46,7 @@ class Handler:
     One parameter: the payload is its value. None: the payload is nil. Several: the payload is a map by name, or a list
     by position. A parameter annotated `ClientContext` takes no part, nor does one annotated `Iterator[T]` or
     `AsyncIterator[T]`: it is given the items that the caller streams. A parameter whose annotation is not plain, such
-    as a Struct, a pydantic model or a UUID, is decoded as on a node.
+    as a Struct, a pydantic model or a UUID, is decoded as on a node. A wrong plain value goes to `warnings`.
 
     Attributes:
         function: The function.
@@ -62,7 +59,7 @@ class Handler:
         ConfigError: It takes `*args`, `**kwargs` or two streams, or an annotation cannot be resolved.
     """
 
-    def __init__(self, name: str, function: Callable[..., Any]) -> None:
+    def __init__(self, name: str, function: Callable[..., Any], warnings: WarningLog | None = None) -> None:
         try:
             parameters = annotations.signature(function).parameters
             hints = annotations.hints_of(_annotated(function), include_extras=False)
@@ -91,10 +88,13 @@ class Handler:
         whole = annotations.hints_of(called)  # with their constraints
         kinds = {each: whole.get(each, Any) for each in self._names}
         kinds |= {each: next(iter(typing.get_args(hints[each])), Any) for each in streams}
-        if typed := {each: kind for each, kind in kinds.items() if not _is_plain(kind)}:
+        if typed := {each: kind for each, kind in kinds.items() if not is_plain(kind)}:
             from fdn.client.typed import converters_for
 
             self._converters = converters_for(name, typed, [*self._required, *streams])
+        for each, kind in kinds.items():
+            if warnings is not None and each not in typed and object not in classes_of(kind):
+                self._converters[each] = _checking(name, parameters[each], kind, warnings)
 
     def call(self, job: ClientJob, items: Any) -> Any:
         """Call the function for a job: what it returns, be it a value, a coroutine or a generator.
@@ -136,17 +136,23 @@ class Handler:
         return BadRequest(f"{self._name} takes {', '.join(self._names)}", hint="send a map by name, or a list in order")
 
 
+def _checking(name: str, parameter: inspect.Parameter, kind: Any, warnings: WarningLog) -> Callable[[Any], Any]:
+    """Return a converter that changes no value, and reports a value of another type than `kind`."""
+    classes, fit = classes_of(kind), checker_for(kind)
+
+    def check(value: Any) -> Any:
+        if not isinstance(value, classes) and value is not parameter.default and not fit((value,)):
+            detail = f"the received {type(value).__name__} does not fit {inspect.formatannotation(kind)}"
+            warnings.warn_or_refuse(WRONG_PLAIN_TYPE, f"parameter {parameter.name} of handler {name}", detail)
+        return value
+
+    return check
+
+
 def _annotated(function: Callable[..., Any]) -> Callable[..., Any]:
     """Where annotations stand: an object with `__call__` has them there."""
-    is_plain = inspect.isroutine(function) or inspect.isclass(function)
-    return function if is_plain else getattr(function, "__call__", function)  # noqa: B004
-
-
-def _is_plain(hint: Any) -> bool:
-    origin = typing.get_origin(hint)
-    if origin is typing.Literal or typing.is_typeddict(hint) or isinstance(hint, typing.TypeVar):
-        return True
-    return (origin or hint) in _PLAIN and all(map(_is_plain, typing.get_args(hint)))
+    is_direct = inspect.isroutine(function) or inspect.isclass(function)
+    return function if is_direct else getattr(function, "__call__", function)  # noqa: B004
 
 
 def _is_stream(hint: Any) -> bool:

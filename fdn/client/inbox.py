@@ -43,7 +43,7 @@ class ClientEvent(_EventFields[Decoded]):
     # Attributes beside the tuple, so that an event unpacks into six values.
     attempt = 1
     _number = 0  # for HANDLED; 0 if the node expects no report
-    _traced: Mapping[int, Any] = types.MappingProxyType({})  # the envelope's meta, if it holds a trace
+    _traced: Mapping[int, Any] = types.MappingProxyType({})  # the envelope's meta, if it holds a trace or headers
 
     @property
     def node_id(self) -> str:
@@ -83,7 +83,7 @@ def event_of(received: ReceivedEnvelope) -> ClientEvent:
         event.attempt += before
     if Meta.SEQUENCE in meta and isinstance(number := meta[Meta.SEQUENCE], int):
         event._number = number
-    if Meta.TRACE in meta:
+    if headers or Meta.TRACE in meta:
         event._traced = meta
     return event
 

@@ -13,6 +13,7 @@ from fdn.errors import DeadlineExceeded
 from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
+    from fdn.client.driver import Driver
     from fdn.scopes.context import Scope
 
 __all__ = ("handling", "has_own_expiry", "meta_of", "remaining_s", "replied", "within_deadline")
@@ -20,27 +21,44 @@ __all__ = ("handling", "has_own_expiry", "meta_of", "remaining_s", "replied", "w
 _UNSCOPED = contextlib.nullcontext()
 
 
-def meta_of(key: str | bytes | None, priority: int, match: str | None = None) -> dict[int, Any]:
+def meta_of(
+    client: "Driver", target: str, headers: object, key: str | bytes | None, priority: int, match: str | None = None
+) -> dict[int, Any]:
     """Return the meta of a message sent now: key, priority, match, trace, expiry and the headers of `fdn.headers`.
 
-    The headers of a handled message are not inherited, because a client may talk to another cluster.
+    The headers of a handled message are not inherited, because a client may talk to another cluster. The client
+    warns of them, unless the sender has chosen its own `headers`.
     """
     meta, scope = wishes_of(key, priority), _scope()
     if match:
         from fdn.client.typed import match_of
 
         meta[Meta.MATCH] = match_of(match).text
-    if scope is not None and (added := getattr(scope, "added", None)):
+    if scope is None:
+        return meta
+    if added := getattr(scope, "added", None):
         meta[Meta.HEADERS] = added
-    if scope is not None and (scope.expires_at or scope.inherited_expiry_at):
+    if scope.headers and headers is None:
+        _report_omitted(client, target, scope.headers.keys() - (added or ()))
+    if scope.expires_at or scope.inherited_expiry_at:
         from fdn.scopes.context import expiry_ms
 
         meta[Meta.EXPIRES_MS] = expiry_ms(scope)
-    if scope is not None and scope.trace_id:
+    if scope.trace_id:
         meta[Meta.TRACE] = scope.trace_id, scope.span_id, scope.flags
         if scope.tracestate:
             meta[Meta.TRACESTATE] = scope.tracestate
     return meta
+
+
+def _report_omitted(client: "Driver", target: str, names: set[str]) -> None:
+    """Warn of omitted headers. System requests and fdn's own headers do not concern the program."""
+    omitted = sorted(name for name in names if not name.startswith(("fdn.", "fdn-")))
+    if omitted and not str(target).startswith("fdn."):
+        from fdn.warnings.messages import HEADERS_NOT_FORWARDED
+
+        detail = f"it omits the incoming header(s) {', '.join(omitted)}"
+        client._warnings.warn(HEADERS_NOT_FORWARDED, f"a client's message to {target}", detail)
 
 
 def has_own_expiry() -> bool:
@@ -76,7 +94,8 @@ def within_deadline(target: str, timeout: Duration | None, default_s: float) -> 
 
 def handling(meta: Mapping[int, Any], deadline_at: float = 0.0) -> contextlib.AbstractContextManager[None]:
     """Run a handler in the trace and under the deadline of its message."""
-    return _entered(meta, deadline_at) if deadline_at or Meta.TRACE in meta or _scope() else _UNSCOPED
+    needs_scope = deadline_at or Meta.TRACE in meta or Meta.HEADERS in meta or _scope()
+    return _entered(meta, deadline_at) if needs_scope else _UNSCOPED
 
 
 def replied() -> None:

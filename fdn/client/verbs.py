@@ -286,6 +286,16 @@ class Verbs:
             or (yield from self._store(subject, body, headers, wishes, None, False)) is None
         ):
             self.core.publish(subject, body, headers, wishes)
+            if self.core.failover.due_at:
+                self._report_cut()
+
+    def _report_cut(self) -> None:
+        """Warn of an event outside a stream, if the node is cut off."""
+        if lost := self.core.failover.lost_members:
+            from fdn.warnings.messages import PUBLISHED_WHILE_CUT_OFF
+
+            detail = f"the node is cut off, so subscribers on {lost} lost member(s) miss the events"
+            self.warnings.warn(PUBLISHED_WHILE_CUT_OFF, f"publish through {self._connection.endpoint}", detail)
 
     def begin_storing(self, subject: str, payload: Any, wishes: Mapping[int, Any]) -> Pending | None:
         """Queue an event of a known stream, if that needs no wait. Otherwise return None: use `publish` then.
@@ -336,6 +346,7 @@ class Verbs:
         if published is None:
             pending = Pending(subject, "events", self.core.new_number(), deadline_at)
             yield from self._hand_over(pending, body, headers, wishes, True)
+            self._report_cut()
         if id is None or published is None:
             return None
         if any(published[2:3]):  # the receipt's third element tells that another subject has used the id

@@ -154,7 +154,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
     ) -> Decoded:
         """Blocking form of `fdn.Client.call`: call a service anywhere in the cluster, and return the result."""
         convert: Callable[[Any], Decoded] | None = None if returns is None else converter(returns)
-        wishes = meta_of(key, priority, match)
+        wishes = meta_of(self, target, headers, key, priority, match)
         if channel == "data":
             timeout = within_deadline(target, timeout, self._verbs.timeout_s)
         if items is None:
@@ -183,7 +183,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         match: str | None = None,
     ) -> None:
         """Send a one-way message, at most once and in order. `fdn.Client.call` describes the arguments."""
-        self._do(self._verbs.cast(target, payload, headers, meta_of(key, priority, match)))
+        self._do(self._verbs.cast(target, payload, headers, meta_of(self, target, headers, key, priority, match)))
 
     def publish(
         self,
@@ -198,7 +198,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         durable: bool = False,
     ) -> Published | None:
         """Blocking form of `fdn.Client.publish`: publish an event to all subscribers of `subject`."""
-        wishes = meta_of(key, priority)
+        wishes = meta_of(self, subject, headers, key, priority)
         if delivery is not None or id is not None or durable:
             self._check_expiry(delivery)
             return self._do(self._verbs.publish_surely(subject, payload, headers, wishes, delivery, id, durable))

@@ -4,7 +4,16 @@ from typing import Final
 
 from fdn.warnings.kinds import WarningKind
 
-__all__ = ("BLOCK_LOSES_CONTEXT", "BUFFER_IN_USE", "DELIVERY_ENDS_EARLY", "MESSAGE_OPTION_IGNORED", "UNKNOWN_ARGUMENT")
+__all__ = (
+    "BLOCK_LOSES_CONTEXT",
+    "BUFFER_IN_USE",
+    "DELIVERY_ENDS_EARLY",
+    "HEADERS_NOT_FORWARDED",
+    "MESSAGE_OPTION_IGNORED",
+    "PUBLISHED_WHILE_CUT_OFF",
+    "UNKNOWN_ARGUMENT",
+    "WRONG_PLAIN_TYPE",
+)
 
 UNKNOWN_ARGUMENT: Final = WarningKind(
     id="unknown_argument",
@@ -36,4 +45,23 @@ BLOCK_LOSES_CONTEXT: Final = WarningKind(
     harm="A block of `fdn.headers`, `fdn.deadline` or `fdn.trace` encloses a `yield`, and each step runs in its own "
     "copy of the context. FastAPI runs a plain `def` dependency in that way, so the block misses the endpoint.",
     remedy="write the generator as `async def`, or open the block around the sending code",
+)
+WRONG_PLAIN_TYPE: Final = WarningKind(
+    id="wrong_plain_type",
+    harm="A client's handler runs with a value that contradicts a plain annotation, such as text for an `int`. "
+    "A node refuses such a request.",
+    remedy="correct the caller's value, or widen the annotation",
+    is_refused=True,
+)
+HEADERS_NOT_FORWARDED: Final = WarningKind(
+    id="headers_not_forwarded",
+    harm="A handler calls, casts or publishes through a client, which omits the headers of the handled message. "
+    "A node forwards them.",
+    remedy="pass the incoming headers to fdn.headers or as headers=, or pass headers={} to send none",
+)
+PUBLISHED_WHILE_CUT_OFF: Final = WarningKind(
+    id="published_while_cut_off",
+    harm="A client publishes through a node that has lost its leader, or at least half of the members. "
+    "Subscribers on the lost members miss the event, and the client stays at that node.",
+    remedy="store the subject in a durable stream, or connect the client to another node",
 )

@@ -1,4 +1,5 @@
 import asyncio
+from unittest import mock
 
 import pytest
 
@@ -22,5 +23,5 @@ def test_a_handler_passes_on_its_trace_but_no_headers():
     with handling({Meta.TRACE: [b"t" * 16, b"s" * 8, 1], Meta.HEADERS: {"user": "ada"}}):
         span = fdn.current_span()
         assert span.parent_id == (b"s" * 8).hex()
-        assert meta_of(None, 0) == {Meta.TRACE: (b"t" * 16, bytes.fromhex(span.span_id), 1)}
-    assert meta_of(None, 0) == {}
+        assert meta_of(mock.Mock(), "x", {}, None, 0) == {Meta.TRACE: (b"t" * 16, bytes.fromhex(span.span_id), 1)}
+    assert meta_of(mock.Mock(), "x", {}, None, 0) == {}

@@ -1,4 +1,5 @@
 import datetime
+from unittest import mock
 
 import numpy
 import pytest
@@ -21,4 +22,4 @@ def test_a_match_is_not_sent_to_a_node_that_would_ignore_it():
     world = World()
     world.connect("data")
     with pytest.raises(fdn.VersionMismatch, match="match="):
-        world.run(world.verbs.cast("x", None, None, meta_of(None, 0, "gpu"))).value()
+        world.run(world.verbs.cast("x", None, None, meta_of(mock.Mock(), "x", {}, None, 0, "gpu"))).value()

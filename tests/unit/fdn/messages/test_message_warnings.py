@@ -5,6 +5,7 @@ import contextlib
 import contextvars
 import threading
 from collections.abc import AsyncIterator
+from typing import Any, Literal
 
 import pytest
 
@@ -131,3 +132,69 @@ async def test_a_block_whose_steps_run_in_copies_of_the_context(caplog):
         with reported(caplog, "block_loses_context"):
             interleave(lambda generator: contextvars.copy_context().run(next, generator, None))
             assert "dependency" in caplog.text
+
+
+@STRICT
+@virtual
+async def test_a_wrong_plain_type_for_a_clients_handler(strict, caplog):
+    cases = [
+        (int, 50, "secret"),
+        (float, 1, None),
+        (str | None, None, b"secret"),
+        (list[int], [1], [1, "secret"]),
+        (dict[str, list[float]] | None, {"a": [1.5]}, {"a": ["secret"]}),
+        (list[int] | list[str], ["a"], [1, "secret"]),
+        (dict[str, Any], {"a": None}, []),
+        (Literal["a", "b"], "a", 1),
+    ]
+    async with Cluster(1) as cluster, cluster.client(strict=strict) as client:
+        for number, (kind, right, wrong) in enumerate(cases):
+
+            def echo(value, limit=None):
+                return value
+
+            echo.__annotations__ = {"value": kind, "limit": int}
+            await client.serve(f"echo{number}", echo)
+            assert await client.call(f"echo{number}", [right, None]) == right
+            with reported(caplog, "wrong_plain_type", strict):
+                assert await client.call(f"echo{number}", [wrong]) == wrong
+
+
+@pytest.mark.parametrize("verb", ["call", "cast", "publish"])
+@pytest.mark.parametrize("place", ["node", "client", "subscription"])
+@virtual
+async def test_a_client_inside_a_handler_drops_the_incoming_headers(verb, place, caplog):
+    async def relay(given):
+        way = getattr(given, "payload", given)
+        await client.members()
+        with fdn.headers({"tenant": "a"} if way == "block" else {}):
+            await getattr(client, verb)("end", headers={} if way == "argument" else None)
+
+    async def send(way, **headers):
+        await (node.publish if place == "subscription" else node.cast)("relay", way, headers=headers)
+        await asyncio.sleep(1)
+
+    async with Cluster(1) as cluster, cluster.client(strict=True) as client:
+        node = cluster[0]
+        node.serve("end", lambda: None)
+        if place == "node":
+            node.serve("relay", relay)
+        else:
+            await (client.serve if place == "client" else client.subscribe)("relay", relay)
+        await send("plain")
+        await send("block", tenant="secret")
+        await send("argument", tenant="secret")
+        with reported(caplog, "headers_not_forwarded"):
+            await send("plain", tenant="secret")
+
+
+@pytest.mark.parametrize("delivery", [None, "at_least_once"])
+@virtual
+async def test_a_client_publishes_through_a_node_that_is_cut_off(delivery, caplog):
+    async with Cluster(3) as cluster, cluster.client(cluster[0]) as alone, cluster.client(cluster[1]) as other:
+        await alone.publish("a", delivery=delivery)
+        cluster.partition([cluster[0]], [cluster[1], cluster[2]])
+        await asyncio.sleep(30)
+        await other.publish("a", delivery=delivery)
+        with reported(caplog, "published_while_cut_off"):
+            await alone.publish("a", "secret", delivery=delivery)
