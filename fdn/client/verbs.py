@@ -29,6 +29,7 @@ from fdn.errors import (
 )
 from fdn.messages.published import Published
 from fdn.messages.subjects import Patterns, valid_event_id, valid_pattern, valid_queue, valid_subject
+from fdn.values.backoff import Backoff
 from fdn.values.durations import NO_LIMIT_S, Duration, to_seconds
 
 if TYPE_CHECKING:
@@ -747,8 +748,7 @@ class _Tries:
 
     def __init__(self, retry: Any, chance: Callable[[], float]) -> None:
         self._left = getattr(retry, "attempts", retry) or 0
-        self._pause_s = getattr(retry, "pause_s", _RETRY_PAUSE_S)
-        self._pause_s_max = getattr(retry, "pause_max_s", _RETRY_PAUSE_S_MAX)
+        self._retry = retry
         self._chance = chance
         self._made = 0
         self._may_have_run = False
@@ -770,4 +770,6 @@ class _Tries:
         self._made += 1
         if self._made == 1:
             return 0.0
-        return float(self._chance() * min(self._pause_s_max, self._pause_s * 2.0 ** (self._made - 2)))
+        first_s = getattr(self._retry, "pause_s", _RETRY_PAUSE_S)
+        max_s = getattr(self._retry, "pause_max_s", _RETRY_PAUSE_S_MAX)
+        return Backoff(first_s, max_s, jitter=1.0).pause_s(self._made - 1, self._chance())
