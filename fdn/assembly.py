@@ -70,6 +70,7 @@ from fdn.transports.limits import Limits
 from fdn.transports.transport import Transport
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Identity
+from fdn.transports.wire.runs import EVENT_RUNS
 from fdn.warnings.log import WarningLog
 
 if TYPE_CHECKING:
@@ -247,7 +248,7 @@ class Assembly:
             identity,
             agreed,
             credit,
-            features=(*DATA_FEATURES, HANDLED, MATCH, "subscription_end"),
+            features=(*DATA_FEATURES, HANDLED, MATCH, EVENT_RUNS, "subscription_end"),
             probe=self._sharing.checked_probe,
             sees=self._sharing.sees,
             bulk=settings.data.bulk_window_bytes,
@@ -326,8 +327,11 @@ class Assembly:
     def _put_access_before(self, access: "Access", kept: NodeIdentity) -> Callable[[], None]:
         """Install the access checks in front of the handlers. Return the function to call when the rules change."""
         guard, handlers = access.guard(kept.node), self._data.handlers
-        for kind, act in ((Kind.CALL, "call"), (Kind.CAST, "call"), (Kind.RUN, "call"), (Kind.EVENT, "publish")):
+        for kind, act in ((Kind.CALL, "call"), (Kind.CAST, "call"), (Kind.EVENT, "publish")):
             handlers[kind] = guard.before(act, handlers[kind])
+        handlers[Kind.RUN] = by_channel(
+            guard.before("call", self._dispatcher.on_run), guard.before("publish", self._event_gateway.on_run)
+        )
         handlers[Kind.SUBSCRIBE] = by_channel(
             guard.before("serve", self._client_services.on_subscribe),
             guard.before("subscribe", self._event_gateway.on_subscribe),
@@ -484,6 +488,7 @@ class Assembly:
         self._events.for_clients = self._event_gateway
         self._data.handlers[Kind.HANDLED] = self._event_gateway.on_handled
         self._data.handlers[Kind.EVENT] = self._events.on_event
+        self._data.handlers[Kind.RUN] = by_channel(self._dispatcher.on_run, self._event_gateway.on_run)
         self._data.handlers[Kind.SUBSCRIBE] = by_channel(
             self._client_services.on_subscribe, self._event_gateway.on_subscribe
         )

@@ -76,6 +76,8 @@ class Caller(PendingCalls):
     Attributes:
         attempts: The open attempts that have a retry left.
         here: This node as the origin of its own calls.
+        links: The links that calls have used, by node.
+        next_id: Returns an id that no open call has.
         rng: The source of randomness for pauses.
         streams: The calls with streams; set before anything comes in.
     """
@@ -107,6 +109,7 @@ class Caller(PendingCalls):
         self._connector = Connector(node, links, loop, refuses=settings.data.when_full == "refuse")
         super().__init__(node, self._connector, dispatcher, settings, loop, rng)
         self._data_links = links
+        self.links = self._links
         self._backlogs = CallBacklogs()
         self._directory = directory
         self._routes = directory.routes
@@ -402,13 +405,19 @@ class Caller(PendingCalls):
         return None if pause is None or now + pause + retry_needs_s(error) >= deadline_at else pause
 
     async def way(
-        self, target: str, deadline_at: float, tried: Sequence[str] = (), options: SendOptions | None = None
+        self,
+        target: str,
+        deadline_at: float,
+        tried: Sequence[str] = (),
+        options: SendOptions | None = None,
+        first: str = "",
     ) -> Way:
         """The way to one of the nodes that offer `target`, with room for a message.
 
         Args:
             tried: Nodes to be asked only if there is no other.
             options: As for `cast_with`.
+            first: The node whose turn the call has taken already. A second turn would skip that node for good.
 
         Raises:
             As `cast`.
@@ -416,7 +425,8 @@ class Caller(PendingCalls):
         note_callee(target)
         route = self.route(target, options)
         key = None if options is None or tried else options.key
-        first = route.next_but(tried) if key is None else route.of_key(key)
+        if tried or first not in route.nodes:
+            first = route.next_but(tried) if key is None else route.of_key(key)
         node, connection = await self._connector.reach(route, first, tried, deadline_at)
         if connection is None:
             return Way(route, node, None, self.here.send, lambda: DirectOutlet(self.here.send))
@@ -441,6 +451,40 @@ class Caller(PendingCalls):
     def check_ready(self, target: str) -> None:
         """See `Directory.check_ready`."""
         self._directory.check_ready(target)
+
+    def plain_route(self, target: str, body: Body) -> Route | None:
+        """Return the route on which a client's message may be switched, or None if it needs the general path."""
+        route = self._routes.get(target)
+        if route is None or self.observer is not None or type(body) is Parcel or len(body) > self._large_bytes:
+            return None
+        return None if route.is_actor and self._backlogs else route  # `call` refuses early under overload
+
+    def pass_casts(self, route: Route, bodies: Sequence[Body], scope: Scope | None) -> bool:
+        """Send a client's casts at once. Return False, and send none, unless every node of the route has room."""
+        connections: dict[str, Connection] = {}
+        for node in route.nodes:
+            if node != self._node:
+                link = self._links.get(node)
+                if link is None or link.connection is None or link.connection.full:
+                    return False
+                connections[node] = link.connection
+        self._leave_run()  # or it would count these casts again
+        to, expires_at = route.to, 0.0 if scope is None else expiry_of(scope)
+        for body in bodies:
+            connection = connections.get(route.only or route.next())
+            if connection is not None and scope is None:
+                connection.send_cast(to, body)
+            else:
+                meta = None if scope is None else inherited_meta(scope)
+                (connection or self.here).send(Envelope(_CAST, to, 0, 0, meta, body), expires_at)
+        self._n_casts += len(bodies)
+        self._cast_meters[to].untimed += len(bodies)
+        return True
+
+    def on_relay_failed(self, error: Error, node: str, target: str, timeout_s: float) -> None:
+        """Learn of an overload from the error of a call that has not passed through `call`."""
+        if (route := self._routes.get(target)) is not None and route.is_actor:
+            self._backlogs.on_error(error, node, route.to, None, timeout_s, self._now())
 
     def relays_plainly(self, target: str) -> bool:
         """Return whether `call` may relay a client's call: it has one answer, and this node's own calls keep room."""

@@ -1,35 +1,30 @@
 """Services of clients: this node offers them in the client's stead, and passes calls on.
 
-Several clients may serve one name; a call goes to the one with the least under way. Wire format: spec 0001, section
-4.7.
+This module keeps the offers. `fdn.calls.serving_clients` and `fdn.calls.client_jobs` pass the calls on.
+Wire format: spec 0001, section 4.7.
 """
 
 import asyncio
-import collections
-import dataclasses
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from fdn._dataclass import dataclass
+from fdn.calls.client_jobs import ClientJobs
 from fdn.calls.client_liveness import ClientLiveness
 from fdn.calls.client_probe import ClientProbe
-from fdn.calls.relay import relay
-from fdn.calls.stream_calls import OpenCall, StreamCaller
-from fdn.errors import BadRequest, Error, NotFound, Overloaded, Unreachable, to_wire
+from fdn.calls.serving_clients import Provider, ServingClients
+from fdn.calls.stream_calls import StreamCaller
+from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
 from fdn.handlers.dispatch import Dispatcher
-from fdn.handlers.jobs import CallJob
-from fdn.handlers.request_items import RequestItems
 from fdn.handlers.services import Service
 from fdn.messages.payloads import encode
 from fdn.parts import DURABLE_PREFIX, TASK_PREFIX
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.links.sessions import Session
-from fdn.scopes.context import current_meta, current_scope
 from fdn.settings import Settings
-from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.transports.wire.envelope import Envelope, Kind
 
 if TYPE_CHECKING:
     from fdn.calls.client_workers import ClientWorkers
@@ -37,10 +32,6 @@ if TYPE_CHECKING:
 __all__ = ("ClientServices", "Serving")
 
 _log = logging.getLogger("fdn.messaging.client_services")
-_YEAR_S: Final = 86_400.0 * 365
-_QUIET_S: Final = 0.1  # after which a client must answer a ping before it gets a call that another could take
-_PATIENCE_S: Final = 0.25  # for that answer
-_raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
 
 class Serving(msgspec.Struct, frozen=True):
@@ -58,45 +49,6 @@ class Serving(msgspec.Struct, frozen=True):
 
 
 _serving_decoder = msgspec.msgpack.Decoder(Serving | None)
-
-
-@dataclass(slots=True, eq=False)
-class _Provider:
-    """One client that serves one name.
-
-    Attributes:
-        running: Calls that it has, and what is on its way to it.
-        calls: Those that it is to answer.
-    """
-
-    session: Session
-    liveness: ClientLiveness
-    number: int
-    concurrency: int
-    running: int = 0
-    calls: set[OpenCall] = dataclasses.field(default_factory=set)
-
-
-class _Served:
-    """One name, and the clients that serve it."""
-
-    __slots__ = ("providers", "service", "waiting")
-    service: Service
-
-    def __init__(self) -> None:
-        self.providers: list[_Provider] = []
-        self.waiting: collections.deque[asyncio.Future[None]] = collections.deque()  # until a provider has room
-
-    def wake_one(self) -> None:
-        while self.waiting:
-            waiter = self.waiting.popleft()
-            if not waiter.done():
-                waiter.set_result(None)
-                return
-
-    def wake_all(self) -> None:
-        while self.waiting:
-            self.wake_one()
 
 
 class ClientServices:
@@ -138,7 +90,7 @@ class ClientServices:
         self._each_max = settings.events.client_subscriptions_max
         self._owner_max = max(1, self._max // 2)  # a client that connects often leaves room for others
         self._under_way_max = settings.calls.client_service_calls_max
-        self._served: dict[str, _Served] = {}
+        self._served: dict[str, ServingClients] = {}
         self._by_number: dict[tuple[Session, int], str] = {}
         self._unannounced: list[tuple[Session, int]] = []  # names that arrive together share one announcement
         self._has_withdrawn = False  # since the last announcement of withdrawals
@@ -255,18 +207,14 @@ class ClientServices:
         served = self._served.get(name)
         if served is None:
             served = self._offer(name, serving)
-        served.providers.append(_Provider(session, self._liveness_of(session), number, serving.concurrency))
+        served.providers.append(Provider(session, self._liveness_of(session), number, serving.concurrency))
         self._by_number[session, number] = name
         self._probe.watch(session)
         served.service.trouble = ""
         served.wake_all()
 
-    def _offer(self, name: str, serving: Serving) -> _Served:
-        served = _Served()
-
-        def relay_job(job: Any) -> Coroutine[Any, Any, object]:
-            return self._relay(served, job)
-
+    def _offer(self, name: str, serving: Serving) -> ServingClients:
+        served = ServingClients(self._streams, self._node, self._dispatcher.recorder.drops, self._give_up)
         service = served.service = Service(
             name,
             _elsewhere,
@@ -274,9 +222,9 @@ class ClientServices:
             capabilities=serving.capabilities,
             concurrency=self._under_way_max,
             mailbox_max=self._under_way_max,
-            relay=relay_job,
+            relay=served.relay,
         )
-        self._dispatcher.add(service)
+        self._dispatcher.add(service, ClientJobs(served, self._dispatcher, self._streams, self._loop))
         self._served[name] = served
         return served
 
@@ -303,6 +251,7 @@ class ClientServices:
         provider = next(p for p in served.providers if p.session is session and p.number == number)
         served.providers.remove(provider)
         gone = Unreachable(f"client {session.peer} serves {name} no longer", hint="call again", maybe_carried_out=True)
+        self._streams.switch.promote(lambda call: call.callee is session)
         for call in sorted(provider.calls, key=lambda it: it.call_id):
             self._streams.fail(call, gone)
         if served.providers:
@@ -324,100 +273,6 @@ class ClientServices:
         finally:  # also when this node stops just then
             await ending
 
-    # -- one call
-
-    async def _relay(self, served: _Served, job: Any) -> object:
-        envelope = job.envelope
-        meta = {int(MetaKey.ORIGIN): job.origin.peer}
-        if (scope := current_scope()) is not None and scope.trace_id:
-            meta[int(MetaKey.PARENT_SPAN)] = scope.parent_id
-        is_call = isinstance(job, CallJob) and job.sender is not None
-        while True:
-            try:
-                provider = await self._pick(served, envelope.to)
-            except NotFound as gone:
-                if is_call:
-                    raise
-                self._dispatcher.recorder.drops.report("cast", envelope.to, gone.message)
-                return None
-            provider.running += 1
-            try:
-                if not await self._takes_it(served, provider):
-                    continue
-                if is_call:
-                    answer = await self._pass_on(provider, job, meta)
-                    provider.liveness.heard_at = self._loop.time()
-                    return answer
-                await self._pass_cast(provider, envelope, meta, job.deadline_at)
-                return None
-            except _Untaken:
-                self._give_up(provider.session, "it takes nothing")
-            finally:
-                provider.running -= 1
-                served.wake_one()
-
-    async def _takes_it(self, served: _Served, provider: _Provider) -> bool:
-        """Return whether to send to a client. A call that is sent is never taken back, so a doubt is cleared before."""
-        liveness = provider.liveness
-        if not liveness.is_told or self._loop.time() - liveness.heard_at < _QUIET_S:
-            return True
-        if all(it is provider or it.liveness.is_blocked for it in served.providers):
-            return True
-        return await liveness.answers(_PATIENCE_S) and provider in served.providers
-
-    async def _pass_on(self, provider: _Provider, job: CallJob, meta: dict[int, Any]) -> object:
-        envelope, incoming, sender = job.envelope, job.incoming, job.sender
-        assert sender is not None
-        items = None if incoming is None else RequestItems(incoming, _raw)
-        try:
-            call = await self._streams.open_to_client(
-                provider.session, envelope.to, envelope.body, items, meta, job.deadline_at
-            )
-        except Unreachable as untaken:
-            raise _Untaken from untaken
-        provider.calls.add(call)
-        try:
-            if incoming is not None:
-                incoming.open()
-            left_s = job.deadline_at - self._loop.time() if job.deadline_at else _YEAR_S
-            return await relay(call, sender, left_s, lambda error: encode(to_wire(error, node=self._node)))
-        finally:
-            provider.calls.discard(call)
-
-    async def _pass_cast(
-        self, provider: _Provider, envelope: Envelope, meta: dict[int, Any], deadline_at: float
-    ) -> None:
-        outlet = provider.session.outlet()
-        cast = Envelope(Kind.CAST, envelope.to, 0, 0, {**current_meta(), **meta}, envelope.body)
-        if deadline_at:
-            cast.deadline_ms = max(1, int((deadline_at - self._loop.time()) * 1000))
-        try:
-            while not outlet.try_send(cast):
-                await outlet.wait_room()
-        except Unreachable as untaken:
-            raise _Untaken from untaken
-
-    async def _pick(self, served: _Served, name: str) -> _Provider:
-        """The client whose turn it is, once one has room."""
-        while True:
-            if not served.providers:
-                raise NotFound(f"no client serves {name!r} any more", hint="`fdn service ls` shows what is offered")
-            free = [it for it in served.providers if not it.liveness.is_blocked] or served.providers
-            provider = min(free, key=lambda provider: provider.running / provider.concurrency)
-            if provider.running < provider.concurrency:
-                # To the end of the line, so that those with as little to do take turns.
-                served.providers.remove(provider)
-                served.providers.append(provider)
-                return provider
-            freed = self._loop.create_future()
-            served.waiting.append(freed)
-            try:
-                await freed
-            except asyncio.CancelledError:
-                if freed.done() and not freed.cancelled():
-                    served.wake_one()  # it was for us, and we do not use it
-                raise
-
     def _start(self, coroutine: Any) -> None:
         task: asyncio.Task[None] = self._loop.create_task(coroutine, name="fdn-client-services")
         self._tasks.add(task)
@@ -425,10 +280,6 @@ class ClientServices:
 
     def _fail(self, session: Session, number: int, error: Error) -> None:
         session.answer(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))
-
-
-class _Untaken(Exception):
-    """A client has not taken what was for it: another may."""
 
 
 async def _elsewhere(body: msgspec.Raw) -> None:

@@ -2,7 +2,10 @@
 
 A client's CALL or CAST is made again by this node, balanced like its own, with the client's deadline, trace and
 headers. Payloads and the items of streams pass through as they are, each stream within the windows of both sides.
-A call of an actor has one answer, so it goes on as a plain call.
+
+A plain message leaves at once, without a task: see `fdn.calls.switch`. Streams, retries, send options, observers and
+full links take the general path. While a task has yet to send a client's message, that client's later messages get
+tasks too, so that none overtakes it.
 
 A cast waits for room without a timeout, and keeps its batch's credit meanwhile, which slows its client down.
 The node logs a cast that it must drop. It sends no ERROR, because that would make a released client's `flush` raise.
@@ -12,10 +15,11 @@ have the same.
 """
 
 import asyncio
-import collections
 import contextlib
+import contextvars
+import functools
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -24,54 +28,78 @@ from fdn.calls.client_probe import ClientProbe
 from fdn.calls.relay import relay
 from fdn.calls.retry import Retries, Retry
 from fdn.calls.stream_calls import OpenCall, StreamCaller
+from fdn.calls.switch import SwitchedCall
 from fdn.errors import BadRequest, DeadlineExceeded, Denied, Error, Overloaded, Unreachable, to_wire
 from fdn.handlers.jobs import STREAMED
 from fdn.handlers.request_items import RequestItems, announces_items, receive_items, take_item
 from fdn.handlers.stream_flow import REPLY_STREAM, StreamReceiver, StreamSender, Window, read_window
+from fdn.messages.directory import Route
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.parts import DATA_REQUESTS, MEMBERS_ONLY
 from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.data.outlets import send_to_client
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
+from fdn.runtime.links.link import Link
 from fdn.runtime.links.sessions import Session
-from fdn.scopes.context import forwarded_scope, patient_scope, scope_var
+from fdn.scopes.context import Scope, forwarded_scope, inherited_meta, patient_scope, scope_var
 from fdn.settings import Settings
+from fdn.transports.parcel import Body
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.transports.wire.runs import bodies_of
 
 __all__ = ("Gateway",)
 
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 _TRIES_MAX = 3  # at nodes that are about to stop
+_SYSTEM: Final = (*MEMBERS_ONLY, *DATA_REQUESTS)
+_PLAIN_META: Final = frozenset({MetaKey.TRACE, MetaKey.TRACESTATE, MetaKey.HEADERS, MetaKey.EXPIRES_MS})
+# Plain numbers: looking up an enum member costs as much as making an envelope.
+_CALL: Final = int(Kind.CALL)
+_REPLY: Final = int(Kind.REPLY)
+_WINDOW: Final = int(MetaKey.WINDOW)
 
 
-class _Forwarded:
+class _Forwarded(SwitchedCall, eq=False):
     """One CALL of a client.
 
     Attributes:
-        sender: Of the streamed reply.
+        began: The loop time of its arrival.
+        scope: Its trace and headers. None for a switched call that has neither.
+        node: The node whose turn it has taken, or empty.
+        link: The link to that node; None for this node.
+        first: See `OpenCall.first`.
+        task: None while the call is switched.
+        ticket: The credit of its batch, until the task begins.
+        sender: Of the streamed reply; None while the call is switched.
         incoming: The request stream, or None.
         watched: Whether the client is probed as long as this is under way.
     """
 
-    __slots__ = ("_ticket", "envelope", "incoming", "origin", "sender", "task", "watched")
+    gateway: "Gateway"
+    origin: Session
+    envelope: Envelope
+    began: float
+    timeout_s: float
+    scope: Scope | None = None
+    node: str = ""
+    link: Link | None = None
+    first: "asyncio.Future[None] | None" = None
+    task: "asyncio.Task[None] | None" = None
+    ticket: Ticket | None = None
+    sender: StreamSender | None = None
+    incoming: StreamReceiver | None = None
+    watched: bool = False
 
-    def __init__(self, origin: Origin, envelope: Envelope) -> None:
-        self.origin = origin
-        self.envelope = envelope
-        self._ticket: Ticket | None = None
-        self.sender: StreamSender
-        self.incoming: StreamReceiver | None = None
-        self.watched = False
-        self.task: asyncio.Task[None]
+    def pass_reply(self, body: Body) -> bool:
+        return self.gateway.pass_reply(self, body)
 
-    def hold(self, ticket: Ticket) -> None:
-        """Keep the credit of its batch until `release`."""
-        ticket.held += 1
-        self._ticket = ticket
+    def promote(self) -> "asyncio.Task[None]":
+        return self.task or self.gateway.promote(self)
 
     def release(self) -> None:
         """Release the batch's credit. Idempotent."""
-        ticket, self._ticket = self._ticket, None
+        ticket, self.ticket = self.ticket, None
         if ticket is not None:
             ticket.release()
 
@@ -107,12 +135,17 @@ class Gateway:
         self._in_flight_max = settings.calls.in_flight_max
         self._client_max = settings.calls.client_calls_max
         self._owner_max = max(1, self._in_flight_max // 2)  # a client that connects often leaves room for others
-        self._by_client: collections.Counter[Origin] = collections.Counter()
-        self._by_owner: collections.Counter[object] = collections.Counter()  # one owner may have several connections
+        self._by_client: dict[Origin, dict[int, _Forwarded]] = {}
+        self._by_owner: dict[object, int] = {}  # one owner may have several connections
+        self._in_flight = 0
+        self._unsent: dict[Origin, set[object]] = {}  # the tasks that have yet to send their message
         self._default_timeout_s = settings.calls.timeout_s
         self._retries = Retries(Retry(settings.calls.retries), loop.time())
         self._window: Window = (settings.calls.stream_window_items, settings.calls.stream_window_bytes)
-        self._forwarded: dict[tuple[Origin, int], _Forwarded] = {}
+        self._switch = streams.switch
+        self._now = caller.recorder.now
+        self._meters = caller.recorder.tables["call.out"] if caller.recorder.is_on else None
+        self._context = contextvars.copy_context()  # a local handler's answer may start a task
         self._no_options = NO_OPTIONS if settings.data.parallelism > 1 else None
         self._casts: dict[asyncio.Task[None], None] = {}
         self._drops = caller.recorder.drops
@@ -123,44 +156,82 @@ class Gateway:
     @property
     def count(self) -> int:
         """Calls and casts of clients under way."""
-        return len(self._forwarded) + len(self._casts)
+        return self._in_flight + len(self._casts)
 
     def forward(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Take a client's CALL or CAST."""
-        if envelope.kind != Kind.CALL:
-            self._take_cast(envelope, ticket)
+        if envelope.kind != _CALL:
+            self._take_cast(origin, envelope, ticket)
             return
-        owner = _owner(origin)
-        if (
-            len(self._forwarded) >= self._in_flight_max
-            or self._by_client[origin] >= self._client_max
-            or self._by_owner[owner] >= self._owner_max
-        ):
+        assert isinstance(origin, Session)
+        calls, owner = self._by_client.get(origin) or {}, origin.owner
+        owned = self._by_owner.get(owner, 0)
+        if self._in_flight >= self._in_flight_max or len(calls) >= self._client_max or owned >= self._owner_max:
             self._fail(origin, envelope.id, self._full(origin))
             return
         self._n_calls += 1
-        key = (origin, envelope.id)
-        if key in self._forwarded:
+        if envelope.id in calls:
             self._fail(origin, envelope.id, BadRequest(f"call {envelope.id} is under way", hint="choose another id"))
             return
-        forwarded = _Forwarded(origin, envelope)
-        self._give_streams(forwarded)
-        forwarded.hold(ticket)
-        forwarded.task = self._loop.create_task(self._forward(forwarded), name="fdn-gateway")
-        self._forwarded[key] = forwarded
-        self._by_client[origin] += 1
-        self._by_owner[owner] += 1
-        forwarded.task.add_done_callback(lambda _: self._done(key))
+        timeout_s = envelope.deadline_ms / 1000 or self._default_timeout_s
+        forwarded = calls[envelope.id] = _Forwarded(self, origin, envelope, self._now(), timeout_s)
+        self._by_client[origin] = calls
+        self._by_owner[owner] = owned + 1
+        self._in_flight += 1
+        if envelope.meta:
+            forwarded.scope = forwarded_scope(envelope.meta, forwarded.began + timeout_s)
+        route = self._plain_route(origin, envelope)
+        if route is None or not self._streams.has_room() or not self._pass_call(forwarded, route):
+            ticket.held += 1
+            forwarded.ticket = ticket
+            self._unsent.setdefault(origin, set()).add(self._start(forwarded, None))
+
+    def pass_run(self, origin: Origin, run: Envelope) -> int:
+        """Send the casts of a client's RUN at once. Return their number, or 0 if they must be forwarded singly."""
+        if (route := self._plain_route(origin, run)) is None:
+            return 0
+        bodies = bodies_of(run)
+        return len(bodies) if self._caller.pass_casts(route, bodies, None) else 0
+
+    def pass_reply(self, forwarded: _Forwarded, body: Body) -> bool:
+        """See `SwitchedCall.pass_reply`."""
+        session, envelope, meters = forwarded.origin, forwarded.envelope, self._meters
+        reply = Envelope(_REPLY, "", envelope.id, 0, None, body)
+        try:
+            if not send_to_client(session.listener, session.source, session.hello.features, reply):
+                return False
+        except BadRequest:
+            return False  # the task reports that the body is too large
+        if meters is not None:
+            meter = meters.known.get(envelope.to) or meters[envelope.to]
+            meter.done(forwarded.began, forwarded.scope, forwarded.node, forwarded.call_id)
+        if forwarded.first is not None:
+            forwarded.first.set_result(None)
+        self._forget(forwarded)
+        return True
+
+    def promote(self, forwarded: _Forwarded) -> "asyncio.Task[None]":
+        """See `SwitchedCall.promote`."""
+        target, node = forwarded.envelope.to, forwarded.node
+        send_exempt = self._caller.here.send if forwarded.link is None else forwarded.link.send_exempt
+        call = self._streams.reopen(forwarded, target.partition("@")[0], node, send_exempt)
+        call.ends_at = forwarded.began + forwarded.timeout_s
+        call.first = forwarded.first
+        task = self._start(forwarded, call)
+        if self._meters is not None:
+            recorded = self._meters, target, forwarded.began, forwarded.scope
+            call.on_end = functools.partial(self._caller.recorder.end, recorded, node, call_id=call.call_id)
+        return task
 
     def cancel(self, origin: Origin, call_id: int) -> None:
         """The client gave this call up."""
-        forwarded = self._forwarded.get((origin, call_id))
+        forwarded = self._by_client.get(origin, {}).get(call_id)
         if forwarded is not None:
-            forwarded.task.cancel()
+            forwarded.promote().cancel()
 
     def on_item(self, origin: Origin, envelope: Envelope) -> None:
         """An ITEM, or the END, of a client's request stream."""
-        forwarded = self._forwarded.get((origin, envelope.id))
+        forwarded = self._by_client.get(origin, {}).get(envelope.id)
         if forwarded is None or forwarded.incoming is None:
             return
         if not take_item(forwarded.incoming, envelope):
@@ -168,29 +239,30 @@ class Gateway:
             overrun = BadRequest("more was sent than granted", hint="keep to CREDIT")
             forwarded.incoming.end(overrun, at_once=True)
             self._fail(origin, envelope.id, overrun)
-            forwarded.task.cancel()
+            forwarded.promote().cancel()
 
     def on_credit(self, origin: Origin, envelope: Envelope) -> None:
         """A client's CREDIT for a streamed reply."""
-        forwarded = self._forwarded.get((origin, envelope.id))
+        forwarded = self._by_client.get(origin, {}).get(envelope.id)
         window = read_window(envelope.body)
-        if forwarded is not None and window is not None:
+        if forwarded is not None and forwarded.sender is not None and window is not None:
             forwarded.sender.grant(window)
 
     def session_closed(self, session: Session) -> None:
         """Cancel the calls of a client whose session has ended. Its casts continue, because they have no waiting
         caller.
         """
-        for key in [key for key in self._forwarded if key[0] is session]:
-            self._forwarded[key].task.cancel()
+        for forwarded in self._by_client.get(session, {}).values():
+            forwarded.promote().cancel()
 
     def judge_again(self, object_to: Callable[[str, str, str], Error | None]) -> None:
         """Other rules are in force now: end the calls, and so the streams, that clients may not make any more."""
-        for (origin, number), forwarded in list(self._forwarded.items()):
+        for forwarded in self._calls():
+            origin = forwarded.origin
             target = forwarded.envelope.to.partition("@")[0]
             if forwarded.envelope.to not in DATA_REQUESTS and (denied := object_to(origin.peer, "call", target)):
-                forwarded.task.cancel()
-                self._fail(origin, number, denied)
+                forwarded.promote().cancel()
+                self._fail(origin, forwarded.envelope.id, denied)
 
     async def drain(self) -> None:
         """Return when nothing is under way; bound it with a timeout."""
@@ -204,10 +276,64 @@ class Gateway:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _tasks(self) -> list[asyncio.Task[None]]:
-        return [*(forwarded.task for forwarded in self._forwarded.values()), *self._casts]
+    def _calls(self) -> list[_Forwarded]:
+        return [forwarded for calls in self._by_client.values() for forwarded in calls.values()]
 
-    def _take_cast(self, envelope: Envelope, ticket: Ticket) -> None:
+    def _tasks(self) -> list[asyncio.Task[None]]:
+        return [*(forwarded.promote() for forwarded in self._calls()), *self._casts]
+
+    def _plain_route(self, origin: Origin, envelope: Envelope) -> Route | None:
+        """Return the route of a message that needs no task, or None."""
+        if origin in self._unsent or self._no_options is not None or envelope.to.startswith(_SYSTEM):
+            return None
+        if envelope.meta and not _PLAIN_META.issuperset(envelope.meta):
+            return None
+        return self._caller.plain_route(envelope.to, envelope.body)
+
+    def _pass_call(self, forwarded: _Forwarded, route: Route) -> bool:
+        """Switch a call. Return False if the node whose turn it is cannot take it at once."""
+        envelope = forwarded.envelope
+        node = forwarded.node = route.only or route.next()
+        send: Callable[[Envelope, float], None]
+        if node == self._node:
+            try:
+                self._caller.check_ready(envelope.to)
+            except Error:
+                return False
+            send = self._caller.here.send
+        else:
+            link = forwarded.link = self._caller.links.get(node)
+            if link is None or link.connection is None or link.connection.full:
+                return False
+            send = link.connection.send
+        meta = None if forwarded.scope is None else inherited_meta(forwarded.scope, True)
+        if not route.is_actor:  # the answer may be a stream
+            meta = meta or {}
+            meta[_WINDOW] = self._window
+        if route.watch is not None:
+            forwarded.first = self._loop.create_future()
+            route.watch(node, forwarded.first)
+        deadline_at = forwarded.began + forwarded.timeout_s
+        forwarded.callee = node
+        forwarded.call_id = call_id = self._caller.next_id()
+        forwarded.bucket = self._switch.deadlines.add(forwarded, deadline_at)
+        self._switch.calls[call_id] = forwarded  # first, because a local handler may answer inside `send`
+        send(Envelope(_CALL, route.to, call_id, 0, meta, envelope.body), deadline_at)
+        return True
+
+    def _on_sent(self, origin: Origin, task: object) -> None:
+        """Note that a task has sent its message, or never will. Idempotent."""
+        if (unsent := self._unsent.get(origin)) is not None:
+            unsent.discard(task)
+            if not unsent:
+                del self._unsent[origin]
+
+    def _take_cast(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        if (route := self._plain_route(origin, envelope)) is not None:
+            has_scope = envelope.meta or envelope.deadline_ms
+            scope = patient_scope(envelope.meta, envelope.deadline_ms, self._now()) if has_scope else None
+            if self._caller.pass_casts(route, (envelope.body,), scope):
+                return
         if len(self._casts) >= self._in_flight_max:
             self.dropped += 1
             self._drops.report("cast", envelope.to, f"{len(self._casts)} casts of clients wait (calls.in_flight_max)")
@@ -215,73 +341,96 @@ class Gateway:
 
         def on_done(task: asyncio.Task[None]) -> None:
             del self._casts[task]
+            self._on_sent(origin, task)
             ticket.release()
             if reason := "the node has stopped" if task.cancelled() else task.exception():
                 self._drops.report("cast", envelope.to, reason)
 
         ticket.held += 1
-        task = self._loop.create_task(self._forward_cast(envelope), name="fdn-gateway")
+        task = self._loop.create_task(self._forward_cast(origin, envelope), name="fdn-gateway")
         self._casts[task] = None
+        self._unsent.setdefault(origin, set()).add(task)
         task.add_done_callback(on_done)
 
-    async def _forward_cast(self, envelope: Envelope) -> None:
+    async def _forward_cast(self, origin: Origin, envelope: Envelope) -> None:
         _check_public(envelope.to)
         scope_var.set(patient_scope(envelope.meta, envelope.deadline_ms, self._loop.time()))
         options = options_from_wire(envelope.meta) or self._no_options
-        if options is None:
-            await self._cast(envelope.to, envelope.body)
-        else:
+        if options is not None:
             await self._cast_with(envelope.to, envelope.body, options)
+        elif (route := self._caller.plain_route(envelope.to, envelope.body)) is None or not self._caller.pass_casts(
+            route, (envelope.body,), scope_var.get()
+        ):
+            await self._cast(envelope.to, envelope.body)
+        self._on_sent(origin, asyncio.current_task())  # before the next batch is read, which `on_done` is not
 
     def _full(self, origin: Origin) -> Overloaded:
         count, whose, bound = self._owner_max, "clients of one name", "half of calls.in_flight_max"
-        if len(self._forwarded) >= self._in_flight_max:
+        if self._in_flight >= self._in_flight_max:
             count, whose, bound = self._in_flight_max, "clients", "calls.in_flight_max"
-        elif self._by_client[origin] >= self._client_max:
+        elif len(self._by_client.get(origin, ())) >= self._client_max:
             count, whose, bound = self._client_max, "this client", "calls.client_calls_max"
         return Overloaded(
             f"node {self._node} forwards {count} calls of {whose} ({bound})",
             hint="use another node as well, or make fewer at once",
         )
 
-    def _give_streams(self, forwarded: _Forwarded) -> None:
+    def _start(self, forwarded: _Forwarded, call: OpenCall | None) -> "asyncio.Task[None]":
+        """Give a call its streams and its task. `call` is its first try, if that has been sent."""
         origin, envelope = forwarded.origin, forwarded.envelope
+        forwarded.scope = forwarded.scope or Scope(deadline_at=forwarded.began + forwarded.timeout_s)
         window = read_window((envelope.meta or {}).get(MetaKey.WINDOW))
         forwarded.sender = StreamSender(REPLY_STREAM, envelope.id, origin.outlet(), window, self._loop)
         if announces_items(envelope):
             forwarded.incoming = receive_items(origin, envelope.id, self._window, self._loop)
-        if (window is not None or forwarded.incoming is not None) and isinstance(origin, Session):
+        if window is not None or forwarded.incoming is not None:
             forwarded.watched = True  # its stream may be silent for as long as it grants, or sends, nothing
             self._probe.watch(origin)
 
-    def _done(self, key: tuple[Origin, int]) -> None:
-        forwarded = self._forwarded.pop(key)
-        forwarded.release()  # a task that is cancelled before its first step has not
-        self._by_client[forwarded.origin] -= 1
-        if not self._by_client[forwarded.origin]:
-            del self._by_client[forwarded.origin]
-        owner = _owner(forwarded.origin)
-        self._by_owner[owner] -= 1
-        if not self._by_owner[owner]:
-            del self._by_owner[owner]
-        if forwarded.watched and isinstance(forwarded.origin, Session):
-            self._probe.release(forwarded.origin)
+        def on_done(task: asyncio.Task[None]) -> None:
+            # A task that is cancelled before its first step has cleaned nothing up.
+            forwarded.release()
+            if call is not None:
+                call.close()
+            self._on_sent(origin, task)
+            self._forget(forwarded)
 
-    async def _forward(self, forwarded: _Forwarded) -> None:
+        work = self._forward(forwarded, forwarded.sender, call)
+        forwarded.task = self._loop.create_task(work, name="fdn-gateway", context=self._context.copy())
+        forwarded.task.add_done_callback(on_done)
+        return forwarded.task
+
+    def _forget(self, forwarded: _Forwarded) -> None:
+        origin = forwarded.origin
+        calls, owner = self._by_client[origin], origin.owner
+        self._switch.remove(forwarded)
+        self._in_flight -= 1
+        self._by_owner[owner] -= 1
+        del calls[forwarded.envelope.id]
+        if not calls:
+            del self._by_client[origin]
+            if not self._by_owner[owner]:
+                del self._by_owner[owner]
+        if forwarded.watched:
+            self._probe.release(origin)
+
+    async def _forward(self, forwarded: _Forwarded, sender: StreamSender, call: OpenCall | None) -> None:
         forwarded.release()
-        envelope, sender = forwarded.envelope, forwarded.sender
-        timeout_s = envelope.deadline_ms / 1000 or self._default_timeout_s
-        scope_var.set(forwarded_scope(envelope.meta, self._loop.time() + timeout_s))
+        envelope, timeout_s = forwarded.envelope, forwarded.timeout_s
+        scope_var.set(forwarded.scope)
         options = options_from_wire(envelope.meta) or self._no_options
         try:
-            _check_public(envelope.to)
-            self._caller.check_ready(envelope.to)  # the stop would cut new work off; a refusal is safe to repeat
+            if call is None:
+                _check_public(envelope.to)
+                self._caller.check_ready(envelope.to)  # the stop would cut new work off; a refusal is safe to repeat
             if envelope.to in DATA_REQUESTS:
+                self._on_sent(forwarded.origin, forwarded.task)
                 answer = await self._ask_part(forwarded, sender, timeout_s)
-            elif options is self._no_options and self._is_plain(forwarded):
+            elif not forwarded.node and options is self._no_options and self._is_plain(forwarded):
+                self._on_sent(forwarded.origin, forwarded.task)
                 answer = await self._caller.call(envelope.to, envelope.body, timeout_s, _raw, None, options)
             else:
-                answer = await self._call(forwarded, sender, timeout_s, options)
+                answer = await self._call(forwarded, sender, options, call)
         except Error as error:
             kind, answer = Kind.ERROR, encode(to_wire(error, node=self._node))
         else:
@@ -316,15 +465,17 @@ class Gateway:
             raise DeadlineExceeded(f"{envelope.to} has not ended within {timeout_s:g} s") from None
 
     async def _call(
-        self, forwarded: _Forwarded, sender: StreamSender, timeout_s: float, options: SendOptions | None
+        self, forwarded: _Forwarded, sender: StreamSender, options: SendOptions | None, call: OpenCall | None
     ) -> object:
-        envelope, incoming = forwarded.envelope, forwarded.incoming
+        envelope, incoming, timeout_s = forwarded.envelope, forwarded.incoming, forwarded.timeout_s
         tried: list[str] = []
         while True:
-            call: OpenCall | None = None
             try:
                 items = None if incoming is None else RequestItems(incoming, _raw)
-                call = await self._streams.open(envelope.to, envelope.body, items, timeout_s, tried, options)
+                call = call or await self._streams.open(
+                    envelope.to, envelope.body, items, timeout_s, tried, options, forwarded.node
+                )
+                self._on_sent(forwarded.origin, forwarded.task)
                 if incoming is not None:
                     incoming.open()
                 has_retry = incoming is None and (envelope.meta or {}).get(MetaKey.RETRIES)
@@ -333,6 +484,8 @@ class Gateway:
                     return await relay(call, sender, timeout_s, lambda error: encode(to_wire(error, node=self._node)))
             except Error as error:
                 tried.append("" if call is None else call.node)
+                call = None
+                self._caller.on_relay_failed(error, tried[-1], envelope.to, timeout_s)
                 if error.facts.get("not_begun") and incoming is None and len(tried) < _TRIES_MAX:
                     continue  # that node went away just then, and surely has not done it
                 pause = None
@@ -350,7 +503,3 @@ class Gateway:
 def _check_public(target: str) -> None:
     if target.startswith(MEMBERS_ONLY):
         raise Denied(f"only members may call {target}", hint="call the public name of the service")
-
-
-def _owner(origin: Origin) -> object:
-    return origin.owner if isinstance(origin, Session) else origin.peer

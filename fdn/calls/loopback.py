@@ -8,6 +8,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from msgspec import Raw
+
 from fdn.calls.open_calls import OpenCalls
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.payloads import arrive
@@ -59,7 +61,8 @@ class Loopback:
         Args:
             deadline_at: As loop time; 0.0 for none.
         """
-        arrive(envelope)
+        if type(envelope.body) is not Raw:
+            arrive(envelope)
         if deadline_at:
             envelope.deadline_ms = max(_EPSILON_MS, int((deadline_at - self._loop.time()) * 1000))
         match envelope.kind:
@@ -78,7 +81,8 @@ class Loopback:
         """Nothing is ever on its way."""
 
     def _on_answer(self, envelope: Envelope) -> None:
-        arrive(envelope)
+        if type(envelope.body) is not Raw:
+            arrive(envelope)
         match envelope.kind:
             case Kind.REPLY:
                 self._answers.on_reply(self, envelope, _NO_TICKET)

@@ -59,14 +59,11 @@ class PendingCalls:
         self._deadlines: Deadlines[int] = Deadlines(self._on_deadline, loop)
         self._buckets = self._deadlines.by_tick
         self._ids = process_numbers(rng)
+        self.next_id = self._ids.__next__
         self._links = connector.links  # the hot path looks here first
         self.here = Loopback(node, dispatcher, self, loop)
         self.streams: OpenCalls
         self._n_late = self._n_cancelled = self._n_stray = 0
-
-    def next_id(self) -> int:
-        """An id that no open call has."""
-        return next(self._ids)
 
     def fail_peer(self, node: str, reason: str) -> None:
         """Calls in flight to `node` cannot be answered any more."""

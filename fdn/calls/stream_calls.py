@@ -18,6 +18,7 @@ import msgspec
 
 from fdn.calls.caller import Caller
 from fdn.calls.pending_calls import lost_call
+from fdn.calls.switch import Switch, SwitchedCall
 from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, Error, Overloaded, Unreachable, from_wire, may_have_run
 from fdn.handlers.stream_flow import (
     REPLY_STREAM,
@@ -188,6 +189,8 @@ class StreamCaller:
 
     Attributes:
         overruns: Items that came past what was granted.
+        switch: The calls that this node passes on, and that may yet turn out to be streams.
+        next_id: Returns an id that no open call has.
     """
 
     def __init__(self, caller: Caller, node: str, settings: Settings, loop: asyncio.AbstractEventLoop) -> None:
@@ -200,12 +203,18 @@ class StreamCaller:
         self._open: dict[int, OpenCall] = {}
         self._closed = False
         self.overruns = 0
+        self.switch = Switch(loop)
+        self.next_id = caller.next_id
         caller.streams = self
 
     @property
     def count(self) -> int:
         """Calls that are open now."""
-        return len(self._open)
+        return len(self._open) + len(self.switch.calls)
+
+    def has_room(self) -> bool:
+        """Return whether one more call may be opened or switched."""
+        return len(self._open) + len(self.switch.calls) < self._open_max and not self._closed
 
     async def open(
         self,
@@ -215,6 +224,7 @@ class StreamCaller:
         timeout_s: float,
         tried: Sequence[str] = (),
         options: SendOptions | None = None,
+        first: str = "",
     ) -> OpenCall:
         """Send the CALL to one of the nodes that offer `target`.
 
@@ -223,12 +233,13 @@ class StreamCaller:
             timeout_s: To get the CALL out.
             tried: Nodes to be asked only if there is no other.
             options: As for `Caller.cast_with`; the items, both ways, go over the same lane.
+            first: As for `Caller.way`.
 
         Raises:
             As `Caller.cast`.
         """
         if self._observer is None:
-            return await self._send_call(target, payload, items, timeout_s, tried, options)
+            return await self._send_call(target, payload, items, timeout_s, tried, options, first)
         observer, recorder = self._caller.observer, self._caller.recorder
         token = None if observer is None else begin(observer, "call.out", target)
         recorded = recorder.begin("call.out", target, None)
@@ -239,7 +250,7 @@ class StreamCaller:
                 end(observer, token, node, error)
 
         try:
-            call = await self._send_call(target, payload, items, timeout_s, tried, options)
+            call = await self._send_call(target, payload, items, timeout_s, tried, options, first)
         except BaseException as error:
             on_end("", 0, error)
             raise
@@ -256,12 +267,13 @@ class StreamCaller:
         timeout_s: float,
         tried: Sequence[str],
         options: SendOptions | None,
+        first: str,
     ) -> OpenCall:
         body = self._caller.checked_body(target, payload)
         scope = scope_var.get()
         deadline_at = scope.deadline_at if scope is not None and scope.deadline_at else 0.0
         soon = self._loop.time() + timeout_s
-        way = await self._caller.way(target, min(soon, deadline_at) if deadline_at else soon, tried, options)
+        way = await self._caller.way(target, min(soon, deadline_at) if deadline_at else soon, tried, options, first)
         exempt: Callable[[Envelope], object] = (
             way.link.send_exempt if way.link is not None else lambda envelope: way.send(envelope, 0.0)
         )
@@ -300,13 +312,20 @@ class StreamCaller:
             call.close()
             raise
 
+    def reopen(self, switched: SwitchedCall, to: str, node: str, send_exempt: Callable[[Envelope], object]) -> OpenCall:
+        """Replace a switched call by an open call with the same id."""
+        del self.switch.calls[switched.call_id]
+        return self._add(switched.call_id, to, node, switched.callee, send_exempt)
+
     def fail_peer(self, who: object, error: Exception) -> None:
         """Calls to this node (or client's session) cannot be answered any more."""
+        self.switch.promote(lambda call: call.callee == who)
         for call in [call for call in self._open.values() if call.who == who]:
             self.fail(call, error)
 
     def fail_services(self, node: str, services: Container[str], reason: str) -> None:
         """End the calls to some services of a node."""
+        self.switch.promote(lambda call: call.callee == node)
         for call in list(self._open.values()):
             if call.who == node and call.to.rpartition(".")[0] in services:
                 self.fail(call, lost_call(node, reason))
@@ -351,6 +370,9 @@ class StreamCaller:
 
     def on_reply(self, origin: Origin, envelope: Envelope) -> bool:
         """A REPLY came. Whether it was to one of these calls."""
+        switched, sender = self.switch.calls.get(envelope.id), origin if origin.is_client else origin.peer
+        if switched is not None and switched.callee == sender and switched.pass_reply(envelope.body):
+            return True
         call = self._call_of(origin, envelope)
         if call is None:
             return False
@@ -386,6 +408,8 @@ class StreamCaller:
     def close(self) -> None:
         """End all that is open; what is opened from now on fails."""
         self._closed = True
+        self.switch.promote(lambda call: True)
+        self.switch.deadlines.close()
         for call in list(self._open.values()):
             self.fail(call, self._stopped())
 
@@ -402,23 +426,26 @@ class StreamCaller:
     ) -> OpenCall:
         if self._closed:
             raise self._stopped()
-        if len(self._open) >= self._open_max:
+        if not self.has_room():
             raise Overloaded(
-                f"{len(self._open)} streams of this node are open (calls.in_flight_max)",
+                f"{self.count} streams of this node are open (calls.in_flight_max)",
                 hint="open fewer at once, or raise calls.in_flight_max",
             )
-        call_id = self._caller.next_id()
+        call = self._add(self.next_id(), to, node, who, send_exempt)
+        if items is not None:
+            items_outlet = observed_items(self._observer, outlet(), to, node)
+            call.sender = StreamSender(REQUEST_STREAM, call.call_id, items_outlet, (0, 0), self._loop)
+            call.pump = self._loop.create_task(self._send_items(call, call.sender, items), name=f"fdn-items-{to}")
+        return call
 
+    def _add(
+        self, call_id: int, to: str, node: str, who: object, send_exempt: Callable[[Envelope], object]
+    ) -> OpenCall:
         def grant(window: Window) -> None:
             send_exempt(Envelope(Kind.CREDIT, REPLY_STREAM, call_id, 0, None, encode(window)))
 
         received = StreamReceiver(self.window, grant, self._loop)
-        call = OpenCall(to, node, who, call_id, received, send_exempt, self._cancel)
-        if items is not None:
-            items_outlet = observed_items(self._observer, outlet(), to, node)
-            call.sender = StreamSender(REQUEST_STREAM, call_id, items_outlet, (0, 0), self._loop)
-            call.pump = self._loop.create_task(self._send_items(call, call.sender, items), name=f"fdn-items-{to}")
-        self._open[call_id] = call
+        call = self._open[call_id] = OpenCall(to, node, who, call_id, received, send_exempt, self._cancel)
         return call
 
     def _envelope(self, call: OpenCall, body: Any, has_items: bool, meta: dict[int, Any]) -> Envelope:
@@ -498,10 +525,11 @@ class StreamCaller:
 
     def _call_of(self, origin: Origin, envelope: Envelope) -> OpenCall | None:
         """Return the call of this message, if it comes from the callee. A client is identified by its session."""
-        call = self._open.get(envelope.id)
-        if call is None:
-            return None
-        return call if call.who == (origin if origin.is_client else origin.peer) else None
+        call, sender = self._open.get(envelope.id), origin if origin.is_client else origin.peer
+        if call is None and (switched := self.switch.calls.get(envelope.id)) is not None and switched.callee == sender:
+            switched.promote()
+            call = self._open[envelope.id]
+        return call if call is not None and call.who == sender else None
 
     @staticmethod
     def _stopped() -> Unreachable:

@@ -4,14 +4,17 @@ A client's events are published by this node, in their order, with the client's 
 are this node's own, with queues that drop their oldest: a client that does not read must cost bounded memory, and must
 not hold up publishers. What it missed is told with the next event.
 
+Consecutive events without meta travel as runs, from and to the clients that have the feature. A run goes straight to
+each subscribing client whose queue is empty. Anything that cannot take a whole run gets its events singly.
+
 An event that wants no ACK waits for room without a timeout. It keeps its batch's credit, which slows its client down.
 The deadline of an event for a stream limits only the wait for its ACK, because clients derive it from their timeout.
 """
 
 import asyncio
 import collections
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final
 
 import msgspec
 
@@ -35,10 +38,13 @@ from fdn.runtime.links.sessions import Session
 from fdn.scopes.context import forwarded_scope, patient_scope, scope_var
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.transports.wire.runs import EVENT_RUNS, bodies_of, members, split_run
 
 __all__ = ("EventGateway", "Wanted")
 
 _GIVEN_UP = "a subscriber had no room until the node stopped, or until links.sessions_max departed clients waited"
+_RUN: Final = int(Kind.RUN)  # looking up an enum member costs as much as making an envelope
+_RUN_BYTES_MAX: Final = 16 * 1024  # as in any batch to a client, because `answers_hwm` of them may wait
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
 
@@ -100,8 +106,16 @@ class EventGateway:
 
     # -- what a client publishes
 
+    def on_run(self, origin: Origin, run: Envelope, ticket: Ticket) -> None:
+        """Take a RUN of EVENTs. A run without credit is split, so that each event counts towards the limit."""
+        if origin.is_client and not isinstance(ticket, NoTicket):
+            self.publish(origin, Envelope(_RUN, run.to, body=run.body), ticket)
+        else:
+            for event in split_run(run, Kind.EVENT):
+                self._events.on_event(origin, event, ticket)
+
     def publish(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """Take a client's EVENT."""
+        """Take a client's EVENT or RUN."""
         assert isinstance(origin, Session)
         waiting = self._publishing.get(origin)
         if waiting is None:
@@ -124,7 +138,15 @@ class EventGateway:
                 if gate.is_active and may_run and has_room and self._runs.take(session, waiting):
                     continue
                 envelope, ticket, arrived_at = waiting.popleft()
+                passed = None
                 try:
+                    if (passed := self._pass_on(envelope)) is not None:
+                        await passed
+                        continue
+                    if envelope.kind == _RUN:
+                        envelope, *rest = split_run(envelope, Kind.EVENT)
+                        ticket.held += len(rest)
+                        waiting.extendleft((event, ticket, arrived_at) for event in reversed(rest))
                     options = options_from_wire(envelope.meta) or self._no_options
                     if (gate.is_active or envelope.id) and await self._begin_storing(session, envelope, ticket):
                         may_run = False
@@ -140,14 +162,25 @@ class EventGateway:
                 except Error as error:
                     self._refuse(session, envelope, error)
                 except asyncio.CancelledError:
-                    for unsent in (envelope, *(each[0] for each in waiting)):
-                        self._drops.report("event", unsent.to, _GIVEN_UP)
+                    if passed is None:
+                        self._drops.report("event", envelope.to, _GIVEN_UP)
+                    for unsent, _, _ in waiting:
+                        self._drops.report("event", unsent.to, _GIVEN_UP, members(unsent) if unsent.kind == _RUN else 1)
                     raise
                 finally:
                     ticket.release()
         finally:
             del self._publishing[session], self._publishers[session]
             self._departed.pop(session, None)
+
+    def _pass_on(self, envelope: Envelope) -> Awaitable[int] | None:
+        """See `Publisher.pass_on`."""
+        if envelope.meta is not None or envelope.id or envelope.deadline_ms:
+            return None
+        if self._no_options is not None or self._events.observer is not None:
+            return None
+        bodies = bodies_of(envelope) if envelope.kind == _RUN else [envelope.body]
+        return self._events.publisher.pass_on(envelope.to, bodies)
 
     async def _begin_storing(self, session: Session, envelope: Envelope, ticket: Ticket) -> bool:
         """Publish a stream's event in a task, so that many share one sync. Returns False for an ordinary event."""
@@ -315,6 +348,19 @@ class EventGateway:
     async def _forward(self, session: Session, number: int, subscription: Subscription[Any]) -> None:
         missed, outlet = 0, session.outlet()
         reports = subscription.queue and HANDLED in session.hello.features
+        queue, meters = subscription._queue, self._events.recorder.tables["event.in"]
+        takes_runs = EVENT_RUNS in session.hello.features
+        is_waiting = False  # for room, with an event that has left the queue
+
+        def pass_on(subject: str, bodies: Sequence[msgspec.Raw]) -> bool:
+            if len(bodies) == 1 or queue.items or missed or is_waiting or sum(map(len, bodies)) > _RUN_BYTES_MAX:
+                return False
+            if not outlet.try_send(Envelope(_RUN, subject, number, 0, {MetaKey.ORIGIN: self._node}, encode(bodies))):
+                return False
+            meters[subject].untimed += len(bodies)
+            return True
+
+        subscription._pass_on = pass_on if takes_runs else None
         async for event in subscription:
             if isinstance(event, Gap):
                 missed += event.count
@@ -330,6 +376,12 @@ class EventGateway:
             if missed:
                 meta[int(MetaKey.MISSED)] = missed
             envelope = Envelope(Kind.EVENT, event.subject, number, 0, meta, event.payload)
+            room = _RUN_BYTES_MAX - len(event.payload)
+            may_run = takes_runs and len(meta) == 1 and type(event.payload) is msgspec.Raw
+            if may_run and (bodies := queue.take_run(event.subject, event.origin, room)):
+                envelope = Envelope(_RUN, event.subject, number, 0, meta, encode([event.payload, *bodies]))
+                meters[event.subject].untimed += len(bodies)
+            is_waiting = True
             try:
                 while not outlet.try_send(envelope):
                     await outlet.wait_room()  # what comes meanwhile waits in the subscription's queue, or is dropped
@@ -338,6 +390,7 @@ class EventGateway:
                 missed += 1
             else:
                 missed = 0
+            is_waiting = False
 
     def _receipts_of(self, session: Session, number: int) -> ClientReceipts:
         if (session, number) not in self._receipts:

@@ -6,6 +6,8 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, Final
 
+from msgspec import Raw
+
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable, may_have_run
 from fdn.events.interests import Interests, QueueGroup, SubjectRoute
 from fdn.events.local_subscriptions import LocalSubscriptions
@@ -192,6 +194,31 @@ class Publisher:
         event = Envelope(_EVENT, subject, 0, 0, meta if options is None else options.add_to(meta), body)
         return self._send_to_all(route, event, deadline_at, options)
 
+    def pass_on(self, subject: str, bodies: Sequence[Raw]) -> Awaitable[int] | None:
+        """Send a client's events without meta at once. Await the result, which gives the loop its turn when it is due.
+
+        Returns:
+            None if nothing was sent: a stream, a group or a tree is involved, or a receiver lacks room for all.
+        """
+        route, size = self._routes.get(subject), sum(map(len, bodies))
+        if route is None or route.groups or len(route.nodes) > self._direct_max or size > self._large_bytes:
+            return None
+        here = self._here.of(subject).plain if self._node in route.nodes else ()
+        connections = self._connections([node for node in route.nodes if node != self._node])
+        if connections is None or not all(subscription._takes(len(bodies), size) for subscription in here):
+            return None
+        for connection in connections:
+            for body in bodies:
+                connection.send(Envelope(_EVENT, subject, 0, 0, None, body))
+        for subscription in here:
+            if subscription._pass_on is None or not subscription._pass_on(subject, bodies):
+                for body in bodies:
+                    subscription.deliver(Delivery(Envelope(_EVENT, subject, 0, 0, None, body), self._node), _NO_TICKET)
+        self.published += len(bodies)
+        self.sent += len(bodies) * len(connections)
+        self._meters[subject].untimed += len(bodies)
+        return self._sent_to_none if self.published < self._turn_at else self._after_a_turn(0)
+
     def route(self, subject: str) -> SubjectRoute:
         """Return the receivers of a subject's events.
 
@@ -270,19 +297,26 @@ class Publisher:
         """Send to all if all are other nodes that can take it now, and to none otherwise."""
         if route.groups or len(route.nodes) > self._direct_max:
             return False
-        connections: list[Connection] = []
-        for node in route.nodes:
-            link = self._links.get(node)
-            connection = None if link is None else link.connection
-            if connection is None or connection.full:
-                return False
-            connections.append(connection)
+        connections = self._connections(route.nodes)
+        if connections is None:
+            return False
         for connection in connections:
             if deadline_at:  # what is left of it is written into the envelope when it leaves
                 event = Envelope(_EVENT, event.to, 0, 0, event.meta, event.body)
             connection.send(event, deadline_at)
         self.sent += len(connections)
         return True
+
+    def _connections(self, nodes: Sequence[str]) -> list[Connection] | None:
+        """Return the connections to some nodes, or None unless all are open and have room."""
+        connections = []
+        for node in nodes:
+            link = self._links.get(node)
+            connection = None if link is None else link.connection
+            if connection is None or connection.full:
+                return None
+            connections.append(connection)
+        return connections
 
     async def _send_to_all(
         self, route: SubjectRoute, event: Envelope, deadline_at: float, options: SendOptions | None = None

@@ -23,6 +23,7 @@ __all__ = ("Delivery", "Dropped", "EventQueue", "Gap", "OverflowPolicy")
 
 # A body is a view into the batch that it came in. Small ones are copied out, or each could keep 64 KiB alive.
 _COPIED_BYTES_MAX: Final = 16 * 1024
+_RUN_EVENTS_MAX: Final = 511  # beside the event that a run begins with
 
 
 class OverflowPolicy(enum.StrEnum):
@@ -131,6 +132,12 @@ class EventQueue:
         """The larger of the used shares of the two limits."""
         return max(self.count / self._events_max, self.size / self._bytes_max)
 
+    def takes(self, count: int, size: int) -> bool:
+        """Return whether some events with `size` bytes in all can be put without a wait for room."""
+        if self._policy is not OverflowPolicy.WAIT:
+            return True
+        return not self.full and self.count + count <= self._events_max and self.size + size <= self._bytes_max
+
     def put(self, delivery: Delivery, ticket: Ticket) -> None:
         """Take one event. Never waits."""
         if self.full and not self._take_full(ticket):
@@ -161,6 +168,19 @@ class EventQueue:
             return item
         assert type(item) is Dropped
         return Gap(item.count)
+
+    def take_run(self, subject: str, origin: str, bytes_max: int) -> list[msgspec.Raw]:
+        """Take the next events that have this subject and origin and no meta. Return their bodies."""
+        bodies = []
+        while self.items and type(item := self.items[0]) is Delivery and len(bodies) < _RUN_EVENTS_MAX:
+            envelope = item.envelope
+            bytes_max -= len(envelope.body)
+            is_plain = envelope.meta is None and not item.deadline_at and item.receipt is None
+            if bytes_max < 0 or not is_plain or envelope.to != subject or item.origin != origin:
+                break
+            bodies.append(envelope.body)
+            self.take()
+        return bodies
 
     def release(self) -> None:
         """Give back the credit that is held, and keep what came: there will be no more."""

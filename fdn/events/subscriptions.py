@@ -8,7 +8,7 @@ import contextvars
 import functools
 import sys
 import types
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
@@ -169,6 +169,9 @@ class Subscription(Generic[I_co]):
         self._reads = 0
         self._unhandled: dict[asyncio.Task[Any] | None, Receipt] = {}  # of the last event of each reading task
         self.deliver: Callable[[Delivery, Ticket], None] = self._queue.put
+        self._takes = self._queue.takes
+        # Set by a reader that passes events on. It may take a client's run past the queue, and returns whether it has.
+        self._pass_on: Callable[[str, Sequence[msgspec.Raw]], bool] | None = None
         self._observer = observer
         if observer is not None:
             self.deliver = self._put_observed

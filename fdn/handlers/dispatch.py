@@ -58,6 +58,8 @@ class ClientForwarder(Protocol):
 
     def forward(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None: ...
 
+    def pass_run(self, origin: Origin, run: Envelope) -> int: ...
+
     def cancel(self, origin: Origin, call_id: int) -> None: ...
 
     def on_item(self, origin: Origin, envelope: Envelope) -> None: ...
@@ -115,8 +117,11 @@ class Dispatcher(QueuedJobs):
 
     # -- services
 
-    def add(self, service: Service) -> None:
+    def add(self, service: Service, switch: Workers | None = None) -> None:
         """Serve it from now on.
+
+        Args:
+            switch: Replaces the workers of a relayed service, unless interceptors or observers must surround its jobs.
 
         Raises:
             ConfigError: A service of this name, or one of its targets, is served already.
@@ -137,9 +142,11 @@ class Dispatcher(QueuedJobs):
             )
         self._services[service.name] = service
         self._methods.update(service.methods)
-        workers = Workers(
-            self._begin,
-            self._end,
+        if self._intercepts or self.observer is not None:
+            switch = None
+        workers = switch or Workers(
+            self.begin_job,
+            self.end_job,
             service.concurrency,
             service.mailbox_max,
             self._loop,
@@ -150,6 +157,7 @@ class Dispatcher(QueuedJobs):
         self._workers[service.name] = workers
         for method in service.methods.values():
             method.workers = workers
+            method.is_switched = workers is switch
             self._hints.add(method.target)
             if self._intercepts:  # interceptors are coroutines, and need the arguments
                 method.inline, method.fast_decode, method.decode_run = False, None, None
@@ -278,14 +286,20 @@ class Dispatcher(QueuedJobs):
             # A cast without a deadline has no time limit, because no caller waits for it.
             deadline_at = self._now() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
             job = Job(method, origin, envelope, ticket, deadline_at)
-            if method.workers.put(job):
-                ticket.held += 1
-                self._unfinished += 1
-            else:
+            ticket.held += 1
+            self._unfinished += 1
+            if not method.workers.put(job):
                 self._refuse(job)
 
     def on_run(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """A RUN came in: CASTs to one method that were sent one behind the other."""
+        if (
+            origin.is_client
+            and self.for_clients is not None
+            and (passed := self.for_clients.pass_run(origin, envelope))
+        ):
+            self._n_casts += passed
+            return
         method = self._methods.get(envelope.to)
         if method is not None and method.decode_run is not None and self._accepting:
             try:

@@ -31,18 +31,22 @@ from fdn.messages.meters import RunTimer
 from fdn.messages.observers import Observer, report_fault
 from fdn.scopes.context import get_scope, scope_var, set_scope
 
-__all__ = ("Run", "WorkItem", "Workers", "loop_pass")
+__all__ = ("GRACE_S", "Run", "WorkItem", "Workers", "loop_pass")
 
 _JOBS_PER_PASS_MAX = 256  # jobs that one worker may finish without waiting before the loop gets its turn
 _SLICE_S = 0.005  # the same in seconds, while calls wait: their replies leave only in the loop's turn
 # The caller is told of its deadline by its own timer, a tick late at most. The handler's end comes after that.
-_GRACE_S = 2 * TICK_S
+GRACE_S = 2 * TICK_S
 
 
 class WorkItem(Protocol):
     """A handler's run, as the workers see it."""
 
     deadline_at: float  # loop time, or 0.0 for none
+
+
+class _Cancellable(Protocol):
+    def cancel(self) -> bool: ...
 
 
 class Run:
@@ -142,11 +146,11 @@ class Workers:
         self._name = name
         self._jobs: collections.deque[WorkItem | Run] = collections.deque()
         self._more = 0  # messages that wait beyond one for each thing in `_jobs`, before any of a run is taken
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[Any]] = set()
         self._task_count = 0  # ever started, for their names
         self._resting: list[asyncio.Future[None]] = []
         self._awake = 0  # workers that will look at the queue without being woken
-        self._running: dict[WorkItem, _Waiting] = {}  # jobs whose handler waits
+        self._running: dict[WorkItem, _Cancellable] = {}  # jobs whose handler waits
         self._deadlines: Deadlines[_Waiting] = Deadlines(_Waiting.expire, loop)
         self._closing = False
         self._slice_ends_at = 0.0
@@ -447,7 +451,7 @@ class Workers:
         self._awake -= 1
         if self._jobs and not self._awake:
             self._wake_one()
-        held = self._deadlines.add(waiting, job.deadline_at + _GRACE_S) if job.deadline_at else None
+        held = self._deadlines.add(waiting, job.deadline_at + GRACE_S) if job.deadline_at else None
         result: Any = None
         failure: BaseException | None = None
         rest = _Rest(coroutine, context.run, waits_for)

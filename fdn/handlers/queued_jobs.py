@@ -150,7 +150,7 @@ class QueuedJobs:
             deadline_at = now() + (envelope.deadline_ms / 1000 or self._default_timeout_s)
             job = CallJob(method, origin, envelope, ticket, deadline_at)
             if method.has_streams or method.relay is not None or (envelope.meta and announces_items(envelope)):
-                misuse = self._give_streams(job)
+                misuse = None if method.is_switched and not announces_items(envelope) else self.give_streams(job)
                 if misuse is not None:
                     self._answer_error(origin, envelope.id, misuse)
                     return
@@ -164,14 +164,15 @@ class QueuedJobs:
             # A cast without a deadline has no time limit, because no caller waits for it.
             deadline_at = self._now() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
             job = Job(method, origin, envelope, ticket, deadline_at, receipt=receipt)
-        if method.workers.put(job):
-            ticket.held += 1
-            self._unfinished += 1
-        else:
+        ticket.held += 1  # first, because a switched job begins inside `put`
+        self._unfinished += 1
+        if not method.workers.put(job):
             self._refuse(job)
 
     def _refuse(self, job: Job) -> None:
         """The mailbox is full."""
+        job.ticket.held -= 1
+        self._unfinished -= 1
         if self._all_observers is not None:
             job.report_unbegun(self._all_observers, self._overloaded(job.method))
         self._n_overloaded += 1
@@ -185,7 +186,7 @@ class QueuedJobs:
     def _report_dropped(self, cast: Job, reason: object) -> None:
         self.recorder.drops.report("cast", cast.envelope.to, reason)
 
-    def _give_streams(self, job: CallJob) -> Error | None:
+    def give_streams(self, job: CallJob) -> Error | None:
         """What a call with streams needs beside its job; an error if caller and handler do not agree on them."""
         method, origin, envelope = job.method, job.origin, job.envelope
         sends, takes = announces_items(envelope), method.signature.stream_name is not None
@@ -205,7 +206,19 @@ class QueuedJobs:
             job.incoming = receive_items(origin, envelope.id, self._stream_window, self._loop)
         return None
 
-    def _begin(self, job: Job) -> Coroutine[Any, Any, Any] | None:
+    def begin_switched(self, job: Job) -> bool:
+        """Begin a job that runs no code on this node. Return False if it is void; otherwise `end_job` must follow."""
+        job.ticket.release()
+        job.began = self._now()
+        if job.cancelled or (job.receipt is not None and not job.receipt.begin()):
+            self._finish(job)
+            return False
+        if job.deadline_at and (left_s := job.deadline_at - job.began) < _BEGIN_S and self._drops(job, left_s):
+            return False
+        job.scope = scope_of(job.envelope, job.deadline_at)
+        return True
+
+    def begin_job(self, job: Job) -> Coroutine[Any, Any, Any] | None:
         """The coroutine that does the job, to be run in the context that this is called in; None if the job is void."""
         job.ticket.release()
         method, envelope = job.method, job.envelope
@@ -282,7 +295,8 @@ class QueuedJobs:
             self._call_meters[target].failed_again("DeadlineExceeded")
         job.origin.answer(Envelope(_ERROR, "", job.envelope.id, 0, None, self._refusals[target]))
 
-    def _end(self, job: Job, result: Any, error: BaseException | None, expired: bool) -> None:
+    def end_job(self, job: Job, result: Any, error: BaseException | None, expired: bool) -> None:
+        """Record the outcome of a job that has begun, and answer its caller."""
         if job.receipt is not None:
             job.receipt.end(error)
         is_call = type(job) is CallJob

@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any
 
+from msgspec import Raw
+
 from fdn.errors import BadRequest, Error, Overloaded, to_wire
 from fdn.handlers.services import Method
 from fdn.messages.payloads import encode
@@ -44,7 +46,7 @@ class Results:
         Raises:
             BadRequest: The result cannot be sent, or is too large.
         """
-        if type(result) is bytes and len(result) < self.plain_bytes:
+        if (type(result) is bytes or type(result) is Raw) and len(result) < self.plain_bytes:
             return result
         body = encode(result)
         if body is not None and len(body) > self._body_bytes_max:

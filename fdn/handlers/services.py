@@ -89,6 +89,7 @@ class Method:
         idempotent: Whether it is marked as one that may run twice.
         relay: Does the job, decoding nothing, for a method that a client or another cluster serves through this node;
             else None.
+        is_switched: Whether its relayed jobs begin without a task, and get a reply stream only when they need one.
         workers: Where its jobs are run; set by the dispatcher.
         service: The service it belongs to.
     """
@@ -105,6 +106,7 @@ class Method:
         "inline",
         "is_coroutine",
         "is_stream",
+        "is_switched",
         "place",
         "plain",
         "relay",
@@ -156,6 +158,7 @@ class Method:
         self.fresh_context = service.fresh_context
         self.has_streams = self.is_stream or takes_stream
         self.relay = relay
+        self.is_switched = False
         self.workers: Workers | None = None
 
     def failure(self, error: BaseException) -> BaseException:

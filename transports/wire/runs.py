@@ -1,4 +1,4 @@
-"""Runs: CASTs to one address that follow one another, in one envelope whose body is the array of their bodies.
+"""Runs: consecutive CASTs or EVENTs for one address, in one envelope whose body is the array of their bodies.
 
 Their common fields are written, read and looked up once. A receiver that knows the body type decodes all bodies in one
 call. Wire format: `docs/spec/0001-wire.md`, section 4.16.
@@ -10,8 +10,9 @@ import msgspec
 
 from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("RUN_BYTES_MAX", "members", "split_run")
+__all__ = ("EVENT_RUNS", "RUN_BYTES_MAX", "bodies_of", "members", "split_run")
 
+EVENT_RUNS: Final = "event_runs"  # the feature of nodes and clients that take a RUN of EVENTs from each other
 RUN_BYTES_MAX: Final = 128 * 1024  # few octets can become many objects, and a run is decoded as a whole
 _CAST: Final = int(Kind.CAST)
 _FIXARRAY, _ARRAY16 = 0x90, 0xDC
@@ -28,6 +29,11 @@ def members(run: Envelope) -> int:
     return head[0] - _FIXARRAY if _FIXARRAY <= head[0] < _FIXARRAY + 16 else 0
 
 
-def split_run(run: Envelope) -> list[Envelope]:
-    """The CASTs that a received RUN stands for."""
-    return [Envelope(_CAST, run.to, 0, 0, None, body) for body in _bodies.decode(run.body)]
+def bodies_of(run: Envelope) -> list[msgspec.Raw]:
+    """Return the encoded bodies in a received RUN."""
+    return _bodies.decode(run.body)
+
+
+def split_run(run: Envelope, kind: int = _CAST) -> list[Envelope]:
+    """Return the CASTs or EVENTs that a received RUN stands for."""
+    return [Envelope(kind, run.to, 0, 0, None, body) for body in _bodies.decode(run.body)]

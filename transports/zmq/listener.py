@@ -36,6 +36,7 @@ from fdn.transports.zmq.zap import USER_ID, guard
 __all__ = ("ZmqListener",)
 
 logger = logging.getLogger("transports.zmq.listener")
+_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)  # joining two flags takes as long as a send
 _UNBIND_MS_MAX = 200
 _KEEPALIVE_S = 5
 _LARGE_BYTES = 64 * 1024  # of an answer: `answers_hwm` bounds smaller ones well enough
@@ -205,7 +206,7 @@ class ZmqListener:
             return SendOutcome.FULL
         try:
             # Whether the peer is there and has room is decided at the first part; the second cannot fail.
-            self._socket.send(source, zmq.NOBLOCK | zmq.SNDMORE)
+            self._socket.send(source, _MORE)
             if attachments:
                 send_message(self._socket, frame, attachments)
             else:

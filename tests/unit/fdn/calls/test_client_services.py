@@ -259,10 +259,9 @@ async def test_room_that_was_for_a_call_given_up_in_that_moment_goes_to_the_next
         served = services._served["job"]
         (provider,) = served.providers
         provider.running = 1
-        picks = [asyncio.create_task(services._pick(served, "job")) for _ in range(2)]
+        picks = [asyncio.create_task(served._wait_turn()) for _ in range(2)]
         await asyncio.sleep(0.1)
-        provider.running = 0
-        served.wake_one()
+        served.release(provider)
         picks[0].cancel()
         assert await picks[1] is provider
         assert picks[0].cancelled()
@@ -383,13 +382,13 @@ async def test_what_is_being_withdrawn_when_the_node_stops_leaves_no_workers():
         async def hangs(timeout_s: float) -> None:
             await asyncio.Event().wait()
 
+        workers = node._dispatcher._workers["job"]
         services._announce = hangs
         client.say(Kind.UNSUBSCRIBE, 1)
         await asyncio.sleep(0.1)
-        workers = [task for task in asyncio.all_tasks() if task.get_name().startswith("fdn-job-")]
-        assert workers
         await services.close()
-        assert all(task.done() for task in workers)
+        assert workers.full
+        assert not [task for task in asyncio.all_tasks() if task.get_name().startswith("fdn-job")]
 
 
 @virtual

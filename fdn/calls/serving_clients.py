@@ -1,0 +1,217 @@
+"""The clients that serve one name: whose turn it is, and the general path of a job to one of them.
+
+A call goes to the client with the least under way. A call that is sent is never taken back, so a doubt about a client's
+liveness is cleared before. Wire format: spec 0001, section 4.7.
+"""
+
+import asyncio
+import collections
+import dataclasses
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+
+from fdn._dataclass import dataclass
+from fdn.calls.client_liveness import ClientLiveness
+from fdn.calls.relay import relay
+from fdn.calls.stream_calls import OpenCall, StreamCaller
+from fdn.errors import NotFound, Unreachable, to_wire
+from fdn.handlers.jobs import CallJob, Job
+from fdn.handlers.request_items import RequestItems
+from fdn.handlers.services import Service
+from fdn.messages.drops import DropLog
+from fdn.messages.payloads import encode
+from fdn.runtime.links.sessions import Session
+from fdn.scopes.context import current_meta, current_scope
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+
+__all__ = ("Provider", "ServingClients")
+
+_YEAR_S: Final = 86_400.0 * 365
+_QUIET_S: Final = 0.1  # after which a client must answer a ping before it gets a call that another could take
+_PATIENCE_S: Final = 0.25  # for that answer
+_raw = msgspec.msgpack.Decoder(msgspec.Raw)
+
+
+@dataclass(slots=True, eq=False)
+class Provider:
+    """One client that serves one name.
+
+    Attributes:
+        running: Calls that it has, and what is on its way to it.
+        calls: The calls that it is to answer, except the switched ones.
+        is_full: Whether a cast waits for room on its connection. No later job may overtake that cast.
+    """
+
+    session: Session
+    liveness: ClientLiveness
+    number: int
+    concurrency: int
+    running: int = 0
+    calls: set[OpenCall] = dataclasses.field(default_factory=set)
+    is_full: bool = False
+
+    def load(self) -> float:
+        """Return the used share of its concurrency; 1 if it takes no job now."""
+        return 1.0 if self.is_full else self.running / self.concurrency
+
+
+class ServingClients:
+    """One name, and the clients that serve it.
+
+    Args:
+        give_up: Ends a client's session, for this reason.
+
+    Attributes:
+        on_room: Called when a provider may have room that no task waits for.
+    """
+
+    service: Service
+
+    def __init__(
+        self, streams: StreamCaller, node: str, drops: DropLog, give_up: Callable[[Session, str], None]
+    ) -> None:
+        self.providers: list[Provider] = []
+        self.on_room: Callable[[], None] = lambda: None
+        self._streams = streams
+        self._node = node
+        self._drops = drops
+        self._give_up = give_up
+        self._loop = asyncio.get_running_loop()
+        self._waiting: collections.deque[asyncio.Future[None]] = collections.deque()  # until a provider has room
+
+    def take_turn(self) -> Provider | None:
+        """Count a job for the client whose turn it is, until `release`. Return None if no client has room."""
+        providers = self.providers
+        if not providers:
+            return None
+        provider = providers[0]
+        if len(providers) > 1:
+            provider = min([it for it in providers if not it.liveness.is_blocked] or providers, key=Provider.load)
+        if provider.running >= provider.concurrency or provider.is_full:
+            return None
+        if provider is not providers[-1]:  # to the end of the line, so that clients with equal loads take turns
+            providers.remove(provider)
+            providers.append(provider)
+        provider.running += 1
+        return provider
+
+    def release(self, provider: Provider) -> None:
+        """End a job that `take_turn` has counted."""
+        provider.running -= 1
+        self._wake_one()
+
+    def wake_all(self) -> None:
+        """Let all waiting jobs choose again."""
+        while self._waiting:
+            self._wake_one()
+        self._loop.call_soon(self.on_room)  # behind the tasks, whose jobs are older
+
+    def doubts(self, provider: Provider, now: float) -> bool:
+        """Return whether a client must answer a ping before it gets a job."""
+        liveness = provider.liveness
+        if now - liveness.heard_at < _QUIET_S or not liveness.is_told or len(self.providers) == 1:
+            return False
+        return not all(it is provider or it.liveness.is_blocked for it in self.providers)
+
+    async def relay(self, job: Job, provider: Provider | None = None, call: OpenCall | None = None) -> object:
+        """Pass a job to a client, and return the body of the answer or `STREAMED`.
+
+        Args:
+            provider: The result of `take_turn`, if the job has had its turn.
+            call: The call, if it has been sent to that provider.
+        """
+        while provider := provider or await self._wait_turn():
+            try:
+                if call is None and not await self._takes_it(provider):
+                    continue
+                if isinstance(job, CallJob):
+                    return await self._answer_of(provider, job, call or await self._open(provider, job))
+                await self._pass_cast(provider, job)
+                return None
+            except _Untaken:
+                self._give_up(provider.session, "it takes nothing")
+            finally:
+                self.release(provider)
+                provider = None
+        gone = f"no client serves {job.envelope.to!r} any more"
+        if job.is_call:
+            raise NotFound(gone, hint="`fdn service ls` shows what is offered")
+        self._drops.report("cast", job.envelope.to, gone)
+        return None
+
+    async def _wait_turn(self) -> Provider | None:
+        """Return the result of `take_turn` once a client has room, or None if no client is left."""
+        while (provider := self.take_turn()) is None and self.providers:
+            freed = self._loop.create_future()
+            self._waiting.append(freed)
+            try:
+                await freed
+            except asyncio.CancelledError:
+                if freed.done() and not freed.cancelled():
+                    self._wake_one()  # it was for us, and we do not use it
+                raise
+        return provider
+
+    def _wake_one(self) -> None:
+        while self._waiting:
+            waiter = self._waiting.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
+                return
+        self.on_room()
+
+    async def _takes_it(self, provider: Provider) -> bool:
+        if self.doubts(provider, self._loop.time()) and not await provider.liveness.answers(_PATIENCE_S):
+            return False
+        return provider in self.providers
+
+    async def _open(self, provider: Provider, job: CallJob) -> OpenCall:
+        items = None if job.incoming is None else RequestItems(job.incoming, _raw)
+        try:
+            return await self._streams.open_to_client(
+                provider.session, job.envelope.to, job.envelope.body, items, _meta_of(job), job.deadline_at
+            )
+        except Unreachable as untaken:
+            raise _Untaken from untaken
+
+    async def _answer_of(self, provider: Provider, job: CallJob, call: OpenCall) -> object:
+        assert job.sender is not None
+        provider.calls.add(call)
+        try:
+            if job.incoming is not None:
+                job.incoming.open()
+            left_s = job.deadline_at - self._loop.time() if job.deadline_at else _YEAR_S
+            answer = await relay(call, job.sender, left_s, lambda error: encode(to_wire(error, node=self._node)))
+        finally:
+            provider.calls.discard(call)
+        provider.liveness.heard_at = self._loop.time()
+        return answer
+
+    async def _pass_cast(self, provider: Provider, job: Job) -> None:
+        outlet = provider.session.outlet()
+        cast = Envelope(Kind.CAST, job.envelope.to, 0, 0, current_meta() | _meta_of(job), job.envelope.body)
+        if job.deadline_at:
+            cast.deadline_ms = max(1, int((job.deadline_at - self._loop.time()) * 1000))
+        try:
+            while not outlet.try_send(cast):
+                provider.is_full = True
+                await outlet.wait_room()
+        except Unreachable as untaken:
+            raise _Untaken from untaken
+        finally:
+            if provider.is_full:
+                provider.is_full = False
+                self.wake_all()
+
+
+class _Untaken(Exception):
+    """A client has not taken what was for it: another may."""
+
+
+def _meta_of(job: Job) -> dict[int, Any]:
+    meta: dict[int, Any] = {int(MetaKey.ORIGIN): job.origin.peer}
+    if (scope := current_scope()) is not None and scope.trace_id:
+        meta[int(MetaKey.PARENT_SPAN)] = scope.parent_id
+    return meta

@@ -1,0 +1,73 @@
+"""Calls that a node passes on as a switch does: one entry in a table for each, and no task, timer or context.
+
+The node cannot know whether a handler answers with one REPLY, but nearly all do. So it sends the CALL, notes the way
+back, and hands the undecoded REPLY on in the pass of the loop in which it arrives.
+
+Any other outcome *promotes* the call: an ERROR, a streamed reply, a lost callee, or a caller without room. The call
+becomes an `OpenCall` with the same id, and a task continues on the general path. Retries, windows and errors therefore
+have one implementation. `fdn.calls.gateway` switches the calls from clients, and `fdn.calls.client_jobs` those to them.
+"""
+
+import asyncio
+import operator
+from collections.abc import Callable
+
+import msgspec
+
+from fdn.messages.deadlines import Deadlines
+from fdn.transports.parcel import Body
+
+__all__ = ("Switch", "SwitchedCall")
+
+
+class SwitchedCall(msgspec.Struct, eq=False, kw_only=True):  # a plain class costs three times as much to make
+    """The way back of one call.
+
+    Attributes:
+        call_id: The id under which the callee knows the call.
+        callee: The id of a node, or the session of a client. None until the call is sent.
+        bucket: Where `Switch.deadlines` holds the call, or None.
+    """
+
+    call_id: int = 0
+    callee: object = None
+    bucket: "set[SwitchedCall] | None" = None
+
+    def __lt__(self, other: "SwitchedCall") -> bool:
+        return self.call_id < other.call_id
+
+    def pass_reply(self, body: Body) -> bool:
+        """Answer the caller, and leave the switch. Return False, without any effect, if the answer must wait."""
+        raise NotImplementedError
+
+    def promote(self) -> object:
+        """Leave the switch, and continue in a task."""
+        raise NotImplementedError
+
+    def expire(self) -> None:
+        """Handle the deadline."""
+        self.promote()
+
+
+class Switch:
+    """The switched calls of one node.
+
+    Attributes:
+        calls: The calls that await their callee's answer, by `call_id`.
+        deadlines: One timer for all.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.calls: dict[int, SwitchedCall] = {}
+        self.deadlines: Deadlines[SwitchedCall] = Deadlines(operator.methodcaller("expire"), loop)
+
+    def remove(self, call: SwitchedCall) -> None:
+        """Forget a call and its deadline. Idempotent."""
+        self.calls.pop(call.call_id, None)
+        if call.bucket is not None:
+            call.bucket.discard(call)
+
+    def promote(self, is_affected: Callable[[SwitchedCall], bool]) -> None:
+        """Promote some calls, so that the code for open calls finds them."""
+        for call in list(filter(is_affected, self.calls.values())):
+            call.promote()
