@@ -21,6 +21,7 @@ from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition, define_task
 from fdn.services.tasks.messages import RunReport, TaskGrant
+from fdn.services.tasks.records import HEADER
 from fdn.services.tasks.requests import TaskProgress
 from fdn.services.tasks.worker.execution import limits_of
 from fdn.services.tasks.worker.runner import HeldRun, RunInterrupted, RunnerHost, TaskRunner
@@ -44,6 +45,20 @@ class _WireOptions(msgspec.Struct):
     parameters: Annotated[list[str], msgspec.Meta(max_length=256)] = []
     packed: bool = False
     slots: Annotated[int, msgspec.Meta(ge=1, le=10_000)] = _SLOTS
+
+
+class _ForeignParameter(inspect.Parameter):
+    """A parameter of a function in any language. Its name may be invalid in Python, such as `from` or `user-id`."""
+
+    def __init__(self, name: object, kind: Any) -> None:
+        if not isinstance(name, str) or not name:
+            raise ValueError(f"{name!r:.100} is not a valid parameter name")
+        super().__init__("foreign", kind, default=None)
+        self._foreign_name = name
+
+    @property
+    def name(self) -> str:
+        return self._foreign_name
 
 
 class WorkerOffer(NamedTuple):
@@ -85,7 +100,7 @@ def read_offer(name: str, options: Mapping[str, Any], now: float) -> WorkerOffer
         unique = options.get("unique") or ()
         for key in (unique,) if isinstance(unique, str) else () if unique is True else unique:
             kinds.setdefault(key, inspect.Parameter.KEYWORD_ONLY)
-        parameters = [inspect.Parameter(key, kind, default=None) for key, kind in kinds.items()]
+        parameters = [_ForeignParameter(key, kind) for key, kind in kinds.items() if not str(key).startswith(HEADER)]
         vars(elsewhere)["__signature__"] = inspect.Signature(parameters)
         chosen = {key: it for key, it in options.items() if key not in own}
         definition = define_task(elsewhere, name=name, slots=wire.slots, **chosen)

@@ -14,6 +14,7 @@ from fdn.client.streams import ClientService
 from fdn.keys.authorized import AuthorizedKey
 from fdn.keys.files import KeyFolder
 from fdn.keys.rules import Rule
+from fdn.services.tasks.face.definition import define_task
 from fdn.settings import DataSettings
 from fdn.testing import Cluster, until, virtual
 from fdn.transports.zmq.keypair import new_keypair
@@ -392,3 +393,44 @@ async def test_a_worker_that_one_node_refuses_returns_to_a_node_that_takes_it():
         await cluster.advance(90)
         runs = [await cluster[0].submit("resize") for _ in range(4)]
         assert "client" in [await run.result(30) for run in runs]
+
+
+@pytest.mark.parametrize("option", ["per", "unique"])
+@pytest.mark.parametrize("key", ["header:tenant", "from", "user-id"])
+@virtual
+async def test_a_worker_takes_a_header_or_any_parameter_name_as_its_key(option, key):
+    begun = []
+
+    async def run(body):
+        begun.append(body["args"])
+        await asyncio.sleep(60)
+
+    options = {"per": key, "concurrency": 1} if option == "per" else {"unique": [key]}
+    async with Cluster(1) as cluster:
+        await thin(cluster.client(), "fdn.task.job", run, {"parameters": ["from", "to"], **options})
+        await cluster.advance(5)
+        for value in "aab":
+            values = {"header:tenant": "", "from": "", "user-id": "", key: value}
+            with fdn.headers({"tenant": values["header:tenant"]}):
+                await cluster[0].submit("job", values["from"], delay=1, **{"user-id": values["user-id"]})
+        await cluster.advance(5)
+        assert len(begun) == 2
+
+
+@virtual
+async def test_a_client_works_with_every_option_that_needs_no_process():
+    minute = datetime.timedelta(minutes=1)
+    combinations = [
+        {"retries": 1, "backoff": minute, "backoff_max": "1h", "no_retry": KeyError, "priority": 1, "keep": minute},
+        {"timeout": minute, "soft_timeout": 30, "expires": minute, "threads": 2, "rate": "9/s", "shared": "api"},
+        {"per": "header:tenant", "concurrency": 1, "key_rate": "9/s", "ordered": True, "fair": True, "slots": 2},
+        {"unique": ("n", "header:tenant"), "debounce": 1},
+        {"cron": "0 3 * * *", "timezone": "Europe/Berlin"},
+        {"every": minute},
+    ]
+    untried = set(define_task.__kwdefaults__).difference(*combinations)
+    assert untried == {"name", "processes", "memory", "recycle_after"}
+    async with Cluster(1) as cluster, cluster.client() as client:
+        for number, options in enumerate(combinations):
+            await client.work(task(name=f"job{number}", **options)(lambda n=0: n + 1))
+            assert await (await client.submit(f"job{number}", 1)).result(30) == 2
