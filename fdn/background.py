@@ -9,7 +9,9 @@ import contextvars
 from collections.abc import Awaitable, Coroutine
 from typing import Any, TypeVar
 
-__all__ = ("TaskSet", "cancel_all", "done_within")
+from fdn.transports.task_start import as_future, start_task
+
+__all__ = ("TaskSet", "as_future", "cancel_all", "done_within", "start_task")
 
 _T = TypeVar("_T")
 
@@ -27,7 +29,7 @@ class TaskSet(set[asyncio.Task[Any]]):
 
     def spawn(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
         """Start a task in an empty context, so that it inherits no caller's deadline, trace or headers."""
-        return self.keep(asyncio.create_task(work, name=self._name, context=contextvars.Context()))
+        return self.keep(start_task(work, name=self._name, context=contextvars.Context()))
 
     def keep(self, task: asyncio.Task[_T]) -> asyncio.Task[_T]:
         """Hold a task until it ends, and return it."""

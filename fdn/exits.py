@@ -12,6 +12,7 @@ import types
 from collections.abc import Awaitable, Coroutine
 from typing import Any, Final, TypeVar
 
+from fdn.background import start_task
 from fdn.scopes.context import callees_var, scope_var
 
 __all__ = ("contained", "ends_task", "from_signal", "run_loop")
@@ -67,7 +68,7 @@ def run_loop(main: Coroutine[Any, Any, T]) -> T:
     """
     with asyncio.Runner() as runner:
         loop = runner.get_loop()
-        task = loop.create_task(main)
+        task = start_task(main, loop)
         while True:
             try:
                 return loop.run_until_complete(task)

@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from fdn.background import start_task
 from fdn.declarations import AppContents
 from fdn.errors import Error
 from fdn.failures import exc_info, message_of
@@ -52,7 +53,7 @@ class Lifespans:
         """
         loop = asyncio.get_running_loop()
         self._entered = loop.create_future()
-        self._task = loop.create_task(self._live(), name="fdn-lifespans")
+        self._task = start_task(self._live(), loop, name="fdn-lifespans")
         try:
             await asyncio.shield(self._entered)
         except asyncio.CancelledError:

@@ -18,7 +18,7 @@ from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
 from fdn.assembly import TransportFactory
-from fdn.background import done_within
+from fdn.background import done_within, start_task
 from fdn.coordination.founding.joiners import joiners_of, shows_joiners
 from fdn.declarations import AppContents, DeclaredSubscription, streams_of, with_streams
 from fdn.errors import ConfigError, Error, Overloaded
@@ -254,7 +254,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             return
         self._begin_draining_queues()
         if self._stopping is None:
-            self._stopping = self._loop.create_task(self._stop())
+            self._stopping = start_task(self._stop(), self._loop)
         await asyncio.shield(self._stopping)
 
     async def leave(self) -> None:
@@ -336,7 +336,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             self._announcer.service_changed(name)
         except Overloaded:
             self._own_services.end(name)
-            ending = self._loop.create_task(self._dispatcher.remove(name))  # it is not served from now on
+            ending = start_task(self._dispatcher.remove(name), self._loop)  # it is not served from now on
             self._endings.add(ending)
             ending.add_done_callback(self._endings.discard)
             raise
@@ -611,7 +611,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         if self._starting is not None:
             self._give_up_start()
         elif self._stopping is None and self._state == "running":
-            self._stopping = self._loop.create_task(self._stop())
+            self._stopping = start_task(self._stop(), self._loop)
 
     def _stop_soon(self) -> None:
         """Asked over the network, on the control plane's loop: answer first, then go."""

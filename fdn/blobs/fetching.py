@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.background import cancel_all
+from fdn.background import cancel_all, start_task
 from fdn.blobs.holdings import OUTLINE_PIECES_MAX, BlobRead, OutlineOf, Stat
 from fdn.errors import BadRequest, Conflict, Corrupt, Denied, Error, NotFound
 from fdn.messages.blob_outline import DIGEST_BYTES, Buffer, Outline, digest
@@ -145,7 +145,7 @@ class BlobFetch:
         try:
             while asked or following < outline.count:
                 while following < outline.count and len(asked) < window:
-                    asked.append(self._fetcher.loop.create_task(self._piece(outline, following)))
+                    asked.append(start_task(self._piece(outline, following), self._fetcher.loop))
                     following += 1
                 piece = await asked[0]
                 asked.popleft()

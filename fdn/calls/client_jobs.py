@@ -11,6 +11,7 @@ import asyncio
 import collections
 from typing import Any, Final
 
+from fdn.background import start_task
 from fdn.calls.serving_clients import Provider, ServingClients
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.calls.switch import SwitchedCall
@@ -113,7 +114,7 @@ class ClientJobs(Workers):
             self._wake_one()
 
         context = self._context.copy()
-        passage.task = self._loop.create_task(self._relay(passage, call), name=f"fdn-{self._name}", context=context)
+        passage.task = start_task(self._relay(passage, call), self._loop, name=f"fdn-{self._name}", context=context)
         passage.task.add_done_callback(on_done)
         self._tasks.add(passage.task)
         return passage.task

@@ -10,6 +10,7 @@ import contextvars
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
+from fdn.background import start_task
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.errors import Error
 from fdn.runtime.links.sessions import Session
@@ -64,7 +65,7 @@ class ClientLiveness:
             task.cancel()
 
     def _start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        return self._loop.create_task(work, name="fdn-client-ping", context=contextvars.Context())
+        return start_task(work, self._loop, name="fdn-client-ping", context=contextvars.Context())
 
     async def _watch(self) -> None:
         while True:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.calls.client_jobs import ClientJobs
 from fdn.calls.client_liveness import ClientLiveness
 from fdn.calls.client_probe import ClientProbe
@@ -274,7 +275,7 @@ class ClientServices:
             await ending
 
     def _start(self, coroutine: Any) -> None:
-        task: asyncio.Task[None] = self._loop.create_task(coroutine, name="fdn-client-services")
+        task: asyncio.Task[None] = start_task(coroutine, self._loop, name="fdn-client-services")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 

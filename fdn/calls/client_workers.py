@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.calls.client_liveness import ClientLiveness
 from fdn.calls.client_probe import PROBE
 from fdn.calls.stream_calls import OpenCall, StreamCaller
@@ -374,7 +375,7 @@ class ClientWorkers:
 
     def start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         """Run `work` until the node stops."""
-        task = asyncio.create_task(work, name="fdn-client-workers", context=contextvars.Context())
+        task = start_task(work, name="fdn-client-workers", context=contextvars.Context())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task

@@ -23,6 +23,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.calls.caller import Caller
 from fdn.calls.client_probe import ClientProbe
 from fdn.calls.relay import relay
@@ -347,7 +348,7 @@ class Gateway:
                 self._drops.report("cast", envelope.to, reason)
 
         ticket.held += 1
-        task = self._loop.create_task(self._forward_cast(origin, envelope), name="fdn-gateway")
+        task = start_task(self._forward_cast(origin, envelope), self._loop, name="fdn-gateway")
         self._casts[task] = None
         self._unsent.setdefault(origin, set()).add(task)
         task.add_done_callback(on_done)
@@ -396,7 +397,7 @@ class Gateway:
             self._forget(forwarded)
 
         work = self._forward(forwarded, forwarded.sender, call)
-        forwarded.task = self._loop.create_task(work, name="fdn-gateway", context=self._context.copy())
+        forwarded.task = start_task(work, self._loop, name="fdn-gateway", context=self._context.copy())
         forwarded.task.add_done_callback(on_done)
         return forwarded.task
 

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.calls.caller import Caller
 from fdn.calls.pending_calls import lost_call
 from fdn.calls.switch import Switch, SwitchedCall
@@ -435,7 +436,7 @@ class StreamCaller:
         if items is not None:
             items_outlet = observed_items(self._observer, outlet(), to, node)
             call.sender = StreamSender(REQUEST_STREAM, call.call_id, items_outlet, (0, 0), self._loop)
-            call.pump = self._loop.create_task(self._send_items(call, call.sender, items), name=f"fdn-items-{to}")
+            call.pump = start_task(self._send_items(call, call.sender, items), self._loop, name=f"fdn-items-{to}")
         return call
 
     def _add(

@@ -32,7 +32,7 @@ from fdn.client.jobs import feed, serve_job
 from fdn.client.pending import Pending
 from fdn.client.scopes import handling, meta_of, replied, within_deadline
 from fdn.client.serving import ClientJob
-from fdn.client.streams import ClientService, ClientStream, ClientSubscription, end_task, load_asyncio
+from fdn.client.streams import ClientService, ClientStream, ClientSubscription, end_task, load_asyncio, start_task
 from fdn.client.verbs import END, Steps
 from fdn.client.wires import Wires
 from fdn.errors import Error, raised_by_handler
@@ -341,7 +341,7 @@ class Client(ClientVerbs):
         self._in_background(lambda: self._do(steps))
 
     def _in_background(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        task = self._bind().create_task(work(), name="fdn-client")
+        task = start_task(work(), self._bind(), name="fdn-client")
         self._background.add(task)
         task.add_done_callback(self._background.discard)
 
@@ -448,7 +448,7 @@ class Client(ClientVerbs):
         handler: Handler = job.service.handler
         if handler.is_async or handler.is_generator or handler.wraps_async:
             with handling(job.meta, job.deadline_at):
-                task = self._loop.create_task(serve_job(self, job), name=f"fdn-client-{job.service.name}")
+                task = start_task(serve_job(self, job), self._loop, name=f"fdn-client-{job.service.name}")
             self._jobs[job] = task
             task.add_done_callback(lambda _: self._on_done(job))
             return
@@ -487,7 +487,7 @@ class Client(ClientVerbs):
 
     def _feed(self, pending: Pending, items: Iterable[Any] | AsyncIterable[Any]) -> asyncio.Task[None]:
         assert self._loop is not None
-        return self._loop.create_task(feed(self, pending, items), name="fdn-client-items")
+        return start_task(feed(self, pending, items), self._loop, name="fdn-client-items")
 
 
 def _wake(woken: asyncio.Future[None]) -> None:

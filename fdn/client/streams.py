@@ -31,6 +31,7 @@ __all__ = (
     "ClientSubscription",
     "end_task",
     "load_asyncio",
+    "start_task",
 )
 
 
@@ -335,7 +336,7 @@ class ClientSubscription(BaseSubscription[Decoded]):
         await load_asyncio().sleep(seconds)
 
     def _start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        task = load_asyncio().create_task(work(), name=f"fdn-client-{self.pattern}")
+        task = start_task(work(), name=f"fdn-client-{self.pattern}")
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
 
@@ -359,6 +360,18 @@ def load_asyncio() -> Any:
     import asyncio
 
     return asyncio
+
+
+def start_task(work: Coroutine[Any, Any, None], loop: Any = None, *, name: str) -> "asyncio.Task[None]":
+    """Call `fdn.background.start_task`, whose module imports asyncio."""
+    return _load_starter()(work, loop, name=name)
+
+
+@functools.cache
+def _load_starter() -> "Callable[..., asyncio.Task[None]]":
+    from fdn import background
+
+    return background.start_task
 
 
 async def end_task(task: "asyncio.Task[None]") -> None:

@@ -11,7 +11,7 @@ import random
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
 
-from fdn.background import cancel_all, done_within
+from fdn.background import cancel_all, done_within, start_task
 from fdn.discovery.desired import Desired
 from fdn.discovery.strategies import make_strategy, sources_of
 from fdn.discovery.strategy import Found, LookFailed, Strategy, Surroundings
@@ -81,7 +81,7 @@ class Finder:
         Raises:
             As `ControlPlane.join`, but no answer is not an error, because one node has to be the first.
         """
-        self._tasks = [self._loop.create_task(self._follow(*each)) for each in self._strategies.items()]
+        self._tasks = [start_task(self._follow(*each), self._loop) for each in self._strategies.items()]
         if not await done_within(self._may_be_alone_s, self._all_heard.wait()):
             _log.warning("no answer yet from %s", ", ".join(sorted(self._silent)))
         self._is_started = True

@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-from fdn.background import cancel_all
+from fdn.background import cancel_all, start_task
 from fdn.discovery.strategy import LookFailed
 
 __all__ = ("SelfRegistration",)
@@ -30,7 +30,7 @@ class SelfRegistration:
         if self._task is None:
             if fault := await self._attempt():
                 return fault
-            self._task = asyncio.create_task(self._repeat())
+            self._task = start_task(self._repeat())
         return ""
 
     async def stop(self) -> None:

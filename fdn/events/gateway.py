@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.calls.client_probe import ClientProbe
 from fdn.errors import BadRequest, Error, Overloaded, to_wire
 from fdn.events.client_receipts import ClientReceipts
@@ -418,7 +419,7 @@ class EventGateway:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _start(self, coroutine: Any) -> "asyncio.Task[None]":
-        task: asyncio.Task[None] = self._loop.create_task(coroutine, name="fdn-event-gateway")
+        task: asyncio.Task[None] = start_task(coroutine, self._loop, name="fdn-event-gateway")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task

@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.errors import ConfigError
 from fdn.events.handler_options import OrderedBy, check_concurrency, field_of, own_subscription_var
 from fdn.events.key_order import KeyOrder
@@ -215,7 +216,7 @@ class HandledSubscription(Subscription[Any]):
     def _close_when_idle(self) -> None:
         # Not awaited by `close`: a handler may well close its own subscription.
         if not self.busy and self._closing is None:
-            self._closing = self._loop.create_task(self._workers.close())
+            self._closing = start_task(self._workers.close(), self._loop)
 
     # -- where it arrives
 

@@ -17,6 +17,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from fdn._dataclass import dataclass
+from fdn.background import start_task
 from fdn.errors import ConfigError, Error, Overloaded
 from fdn.events.handler_options import check_concurrency
 from fdn.events.handlers import HandledSubscription, OrderedBy
@@ -379,7 +380,7 @@ class Events:
         """One announcement for all changes of one loop pass: the record is sent whole each time."""
         task = self._announcements.get(timeout_s)
         if task is None:
-            task = self._announcements[timeout_s] = self._loop.create_task(self._announce_once(timeout_s))
+            task = self._announcements[timeout_s] = start_task(self._announce_once(timeout_s), self._loop)
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
             task.add_done_callback(_look_at)

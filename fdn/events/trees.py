@@ -12,6 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn._dataclass import dataclass
+from fdn.background import start_task
 from fdn.errors import Unreachable
 from fdn.events.sequence import EventSequence
 from fdn.runtime.data.data_plane import DataPlane, Origin, Ticket
@@ -139,7 +140,7 @@ class EventTrees:
         """Return when a neighbour can take more. The others may be slower: they ask for what they miss."""
         connections = self._connections()
         if connections and all(connection.full for connection in connections):
-            waiting = [self._loop.create_task(connection.wait_room()) for connection in connections]
+            waiting = [start_task(connection.wait_room(), self._loop) for connection in connections]
             try:
                 await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
             finally:

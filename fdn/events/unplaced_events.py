@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.background import as_future
 from fdn.errors import Error
 from fdn.scopes.context import get_scope, nested, scope_var
 from fdn.transports.errors import LocalProtocolError
@@ -62,7 +63,7 @@ class UnplacedEvents:
             context.run(scope_var.set, nested(scope, until=deadline_at, call=None))
             try:
                 if (stored := context.run(store, subject, body, key)) is not None:
-                    storing.append(asyncio.ensure_future(stored))
+                    storing.append(as_future(stored))
             except Error as error:
                 storing.append(self._loop.create_future())
                 storing[-1].set_exception(error)

@@ -12,6 +12,7 @@ from typing import Any, Protocol
 from msgspec import Raw
 from msgspec.structs import force_setattr
 
+from fdn.background import start_task
 from fdn.errors import (
     BadRequest,
     ConfigError,
@@ -131,7 +132,7 @@ class Dispatcher(QueuedJobs):
             raise denied
         held = self._services.get(service.name)
         if held is not None and held.yields and not service.yields:
-            ending = self._loop.create_task(self.remove(service.name), name=f"fdn-yield-{service.name}")
+            ending = start_task(self.remove(service.name), self._loop, name=f"fdn-yield-{service.name}")
             self._yielding.add(ending)
             ending.add_done_callback(self._yielding.discard)
         taken = [target for target in service.methods if target in self._methods]

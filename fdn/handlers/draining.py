@@ -10,6 +10,8 @@ from typing import Final
 
 import msgspec
 
+from fdn.background import as_future
+
 __all__ = ("DrainReport", "DrainStage", "Stage", "drain")
 
 _log = logging.getLogger("fdn.messaging.draining")
@@ -80,7 +82,7 @@ async def drain(
     done: list[DrainStage] = []
     for stage in stages:
         began, before = loop.time(), stage.left()
-        waiting = asyncio.ensure_future(stage.wait())
+        waiting = as_future(stage.wait())
         try:
             await asyncio.wait([waiting], timeout=max(0.0, ends_at - began))
         finally:

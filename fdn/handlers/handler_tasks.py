@@ -22,6 +22,7 @@ import operator
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
 from typing import Any, Protocol
 
+from fdn.background import start_task
 from fdn.exits import from_signal
 from fdn.failures import release_frames
 from fdn.handlers.callees import callees_var
@@ -274,7 +275,7 @@ class Workers:
         if len(self._tasks) < self._concurrency and not self._closing:
             self._awake += 1
             name = f"fdn-{self._name}-{self._task_count}"
-            self._tasks.add(self._loop.create_task(self._work(), name=name, context=self._context.copy()))
+            self._tasks.add(start_task(self._work(), self._loop, name=name, context=self._context.copy()))
             self._task_count += 1
 
     async def _work(self) -> None:

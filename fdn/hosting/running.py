@@ -24,7 +24,7 @@ import types
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.background import TaskSet
+from fdn.background import TaskSet, start_task
 from fdn.errors import Error
 from fdn.exits import run_loop
 from fdn.hosting.init_process import leave_pid_1
@@ -146,7 +146,7 @@ class _Process:
         former = self._take_signals()
         guard = ForkGuard("the process")
         guard.on_fork = lambda: _hand_back_signals(former)
-        self._starting = asyncio.create_task(self._node.start())
+        self._starting = start_task(self._node.start())
         try:
             await asyncio.wait([self._starting])
             if self._starting.cancelled():
@@ -217,7 +217,7 @@ class _Process:
             self._say(f"{signal_name}: {said}")
 
     def _begin(self, work: Any) -> None:
-        self._tasks.keep(self._loop.create_task(work))
+        self._tasks.keep(start_task(work, self._loop))
 
     async def _dump(self) -> None:
         try:

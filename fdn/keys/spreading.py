@@ -11,6 +11,7 @@ import contextlib
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
+from fdn.background import start_task
 from fdn.errors import BadRequest, Conflict
 from fdn.keys.authorized import Authorized
 from fdn.keys.keyring import Keyring
@@ -126,7 +127,7 @@ class Spreading:
 
     def _look(self) -> None:
         if self._has_begun():
-            self._following = self._loop.create_task(self._rows.follow(KEY, self._take_row))
+            self._following = start_task(self._rows.follow(KEY, self._take_row), self._loop)
         else:
             self._timer = self._loop.call_later(_PAUSE_S, self._look)
 

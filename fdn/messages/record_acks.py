@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
 
+from fdn.background import start_task
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded, Unreachable
 from fdn.parts import PARTS
 from fdn.runtime.membership.view import View
@@ -60,7 +61,7 @@ class RecordAcks:
             The names of those that have not.
         """
         ends_at = self._loop.time() + timeout_s
-        told = {node: self._loop.create_task(self._told(node, ends_at)) for node in sorted(self._asked(is_start))}
+        told = {node: start_task(self._told(node, ends_at), self._loop) for node in sorted(self._asked(is_start))}
         try:
             async with asyncio.timeout_at(ends_at):
                 await self._until_all(told)

@@ -8,7 +8,7 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
-from fdn.background import done_within
+from fdn.background import done_within, start_task
 from fdn.errors import Error, NotFound
 from fdn.exits import ends_task
 from fdn.failures import message_of
@@ -152,7 +152,7 @@ class Checking:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _begin(self, one: _Running) -> None:
-        one.task = self._loop.create_task(self._run(one), name=f"fdn check {one.check.name} of {one.service}")
+        one.task = start_task(self._run(one), self._loop, name=f"fdn check {one.check.name} of {one.service}")
 
     def _wake(self, service: str, what: str, wanted: Callable[[Check], bool]) -> None:
         waiting = [one for one in self._running.get(service, ()) if wanted(one.check)]

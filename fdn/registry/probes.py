@@ -12,6 +12,7 @@ import ssl
 from typing import Final
 from urllib.parse import urlsplit
 
+from fdn.background import as_future
 from fdn.registry.instance import Health
 from fdn.transports.resolver import addresses_of
 
@@ -86,7 +87,7 @@ async def ask_http(url: str) -> Result:
 
 async def run_script(command: str) -> Result:
     """What a program's exit status says, and the first line that it writes."""
-    starting = asyncio.ensure_future(
+    starting = as_future(
         asyncio.create_subprocess_exec(
             *shlex.split(command),
             stdin=asyncio.subprocess.DEVNULL,

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from fdn.background import start_task
 from fdn.errors import Cancelled, Error, WorkerDied, WorkerTimeout
 from fdn.exits import contained
 from fdn.messages.interceptors import FunctionRun
@@ -198,7 +199,7 @@ class Place:
                 result = await self._outcome(run, call, began, holding, limits)
             if not inspect.iscoroutine(result):
                 return result
-            work = loop.create_task(contained(result), context=call.context)
+            work = start_task(contained(result), loop, context=call.context)
             if limits.timeout_s is None:
                 return await work
             return await self._within(run, began + limits.timeout_s - holding.time(), work, limits)

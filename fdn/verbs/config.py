@@ -1,6 +1,5 @@
 """The live configuration of a node. `fdn.services.config` is imported only when the node or its cluster uses it."""
 
-import asyncio
 import contextlib
 import logging
 import os
@@ -9,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from fdn.background import start_task
 from fdn.errors import Error
 from fdn.verbs.members import MemberVerbs
 
@@ -118,7 +118,7 @@ class ConfigVerbs(MemberVerbs):
             with contextlib.suppress(Error):  # the node stops
                 getattr(await self._parts.load("config"), method)(*arguments)
 
-        self._host.post(lambda: self._consensus.keep(asyncio.create_task(tell())))
+        self._host.post(lambda: self._consensus.keep(start_task(tell())))
 
     async def _close_config(self) -> None:
         for holder in self._holders:

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
+from fdn.background import as_future
 from fdn.errors import Cancelled, Error
 from fdn.workers.limits import PoolLimits, cores
 from fdn.workers.spreading import FunctionRoute, ItemFailure, RegisteredFunction, registered
@@ -169,7 +170,7 @@ class NodeExecutor(concurrent.futures.Executor):
                 del self._tasks[future]
                 self._settled.notify_all()
 
-        task = asyncio.ensure_future(work(begin))
+        task = as_future(work(begin))
         with self._lock:
             self._tasks[future] = task
         task.add_done_callback(settle)

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
+from fdn.background import start_task
 from fdn.errors import BadRequest, Cancelled, ConfigError, Error, WorkerDied, WorkerTimeout
 from fdn.failures import message_of
 from fdn.runner.clock import outside_the_loop
@@ -250,7 +251,7 @@ class WorkerPool:
                 continue
             if not self.start_failure and len(self._starts) <= self._takers:
                 starting = self._start_for_calls(self._pack_function())
-                self._starts.add(asyncio.create_task(starting, context=contextvars.Context()))
+                self._starts.add(start_task(starting, context=contextvars.Context()))
             self._takers += 1
             try:
                 async with holding.lend() if holding and self.start_failure else contextlib.nullcontext():
@@ -334,7 +335,7 @@ class WorkerPool:
         worker = WorkerProcess(self.name, self._lent, self._server)
         self._workers.add(worker)
         worker.ended.add_done_callback(lambda _: self._workers.discard(worker), context=contextvars.Context())
-        watch = asyncio.create_task(self._report_slow_start(), context=contextvars.Context())
+        watch = start_task(self._report_slow_start(), context=contextvars.Context())
         try:
             with outside_the_loop(is_timed=False):
                 await worker.fork(self._modules)

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
+from fdn.background import start_task
 from fdn.errors import BadRequest, Error, WorkerDied
 from fdn.metrics.api import CounterMetric, GaugeMetric, MetricFamily, Metrics
 from fdn.metrics.histogram import HistogramMetric
@@ -189,7 +190,7 @@ class WorkerProcess:
         elif kind == "code":
             self._server.keep(value)
         elif kind == "ask":
-            self._asked = self._loop.create_task(self._reply(*value))
+            self._asked = start_task(self._reply(*value), self._loop)
         else:
             for key, method, arguments in value:
                 try:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from fdn.background import done_within
+from fdn.background import as_future, done_within, start_task
 from fdn.errors import (
     BadRequest,
     Cancelled,
@@ -160,7 +160,7 @@ class FunctionRoute:
 
     async def _run_halves(self, calls: Sequence[Call]) -> list[Any]:
         middle = len(calls) // 2
-        halves = [asyncio.ensure_future(self.run(half)) for half in (calls[:middle], calls[middle:]) if half]
+        halves = [as_future(self.run(half)) for half in (calls[:middle], calls[middle:]) if half]
         try:
             return [outcome for half in await asyncio.gather(*halves) for outcome in half]
         finally:
@@ -237,7 +237,7 @@ class FunctionRoute:
         for node in nodes - self._slots.keys():
             if now >= self._ask_at.get(node, now):
                 self._ask_at[node] = math.inf
-                probe = self._loop.create_task(self._probe(node, is_service=bool(instances)))
+                probe = start_task(self._probe(node, is_service=bool(instances)), self._loop)
                 self._probes.add(probe)
                 probe.add_done_callback(self._on_probed)
 

@@ -20,6 +20,7 @@ from fdn.transports.outbox import Outbox
 from fdn.transports.parcel import Buffer
 from fdn.transports.patience import Patience
 from fdn.transports.resolver import resolver
+from fdn.transports.task_start import start_task
 from fdn.transports.transport import WIDE_STRIPES, Batch, ConnectionEvent, ConnectionStats, EventKind, OnEvent, Receive
 from fdn.transports.zmq.detour_outlets import DialStripe, StagingOutlet, StripeOutlet
 from fdn.transports.zmq.monitor import Monitor
@@ -110,7 +111,7 @@ class ZmqConnection(Outbox):
         self._timer = Patience(self._loop, limits.connect_timeout_s, lambda: self._on_timeout(detail))
         self._resolving = endpoint.is_name
         if self._resolving:
-            self._task = self._loop.create_task(self._resolve())
+            self._task = start_task(self._resolve(), self._loop)
         else:
             self._targets = [endpoint]
             try:
@@ -297,7 +298,7 @@ class ZmqConnection(Outbox):
                 if self._linger_until is None:
                     self._restart_timer()
             case _State.DIALLING if event == zmq.EVENT_CLOSED and self._task is None:
-                self._task = self._loop.create_task(self._explain())
+                self._task = start_task(self._explain(), self._loop)
             case _State.GREETING if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 self._state = _State.CONNECTED
                 self._timer.cancel()
@@ -310,7 +311,7 @@ class ZmqConnection(Outbox):
                     self._try_next_key()
                 else:
                     self._state = _State.DIALLING
-                    self._task = self._loop.create_task(self._explain_denial())
+                    self._task = start_task(self._explain_denial(), self._loop)
             case _State.GREETING if self._key is not None and value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
                 self._finish(EventKind.DENIED, PEER_LACKS_KEYS)
             case _State.GREETING if event in _HANDSHAKE_FAILURES:

@@ -11,6 +11,7 @@ from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInvalid, NoSocket, TransportClosed
 from fdn.transports.keys import Keys
 from fdn.transports.limits import Limits
+from fdn.transports.task_start import start_task
 from fdn.transports.transport import OnEvent, Receive
 from fdn.transports.zmq.connection import ZmqConnection
 from fdn.transports.zmq.listener import ZmqListener
@@ -163,7 +164,7 @@ class ZmqTransport:
     async def close(self) -> None:
         """See `Transport.close`. Waits for connections that linger, no longer than they were given."""
         if self._closing is None:
-            self._closing = self._loop.create_task(self._close())
+            self._closing = start_task(self._close(), self._loop)
         await asyncio.shield(self._closing)
 
     def _see_to_threads(self) -> None:

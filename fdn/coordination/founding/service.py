@@ -5,6 +5,7 @@ import contextlib
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from fdn.background import start_task
 from fdn.coordination.founding.joiners import joiners_of, mark_joiner
 from fdn.coordination.founding.own_address import is_own_address
 from fdn.coordination.founding.rivals import describe_groups
@@ -62,7 +63,7 @@ class Founding:
         self._rule = FoundingRule(me, self._settings, self._loop.time())  # survivors can answer only from here on
         if self._join:
             self._held.enter_context(mark_joiner(self._settings.cluster, me, self._join))
-            self._held.callback(self._loop.create_task(self._resolve_join()).cancel)
+            self._held.callback(start_task(self._resolve_join(), self._loop).cancel)
 
     def close(self) -> None:
         """Release marks and timers. Idempotent."""

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.consensus.claims import ClaimKind, Enter, Leave, Push
 from fdn.consensus.machine import ABSENT, Compare, Delete, Failure, Get, Operation, Operator, Property, Put, Txn
 from fdn.coordination.job_queue.failed_items import CHECK_S, describe_second_move, failed_queue
@@ -67,7 +68,7 @@ class ItemRetries:
             if len(self._checked_at) >= _QUEUES_MAX:
                 self._checked_at.clear()
             self._checked_at[name] = now
-            self._running[name] = self._loop.create_task(self._check(name), context=contextvars.Context())
+            self._running[name] = start_task(self._check(name), self._loop, context=contextvars.Context())
         if wait_s and name in self._running:
             await asyncio.wait([self._running[name]], timeout=wait_s)
 

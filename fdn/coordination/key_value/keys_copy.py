@@ -16,6 +16,7 @@ from typing import Final
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.consensus.machine import Get, KeyValue, MachineLimits, Store, TxnResult
 from fdn.coordination.requests.messages import Answer, Copied, CopyFor, News, Question, QuestionKind
 from fdn.coordination.requests.requester import Done, settle
@@ -72,7 +73,7 @@ class KeysCopy:
         """Whether it can answer, being no older than this (0: however old). If there is no copy, one is begun."""
         self._read_at = now = self._loop.time()
         if self._keeping is None and self._bytes_max and now >= self._not_before:
-            self._keeping = self._loop.create_task(self._keep())
+            self._keeping = start_task(self._keep(), self._loop)
             self._on_kept()
         return self._as_of > -math.inf and (not max_age_s or now - self._as_of <= max_age_s)
 

@@ -7,6 +7,7 @@ import dataclasses
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from fdn.background import start_task
 from fdn.coordination.key_value.watchers import KeyIndex
 from fdn.coordination.requests.messages import Changes, WatchFor, WatchSet
 from fdn.errors import Error
@@ -57,7 +58,7 @@ class RestingWatches:
         self._fresh.append(rest)
         self._bytes += len(key.encode()) + 3
         if self._polling is None:
-            self._polling = loop.create_task(self._poll(since), name="fdn-watches", context=contextvars.Context())
+            self._polling = start_task(self._poll(since), loop, name="fdn-watches", context=contextvars.Context())
         return rest
 
     def _remove(self, rest: Rest) -> None:

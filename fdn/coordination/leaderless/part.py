@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.consensus.storage import Copy, CopyStorage, Forget, StorageError
 from fdn.consensus.storage.mark import Trust
 from fdn.coordination.leaderless.eventual import SPACE, EventualDriver
@@ -148,7 +149,7 @@ class LeaderlessPart(Part):
                 return [PendingMove(_WHAT, f"upgrade {outdated} first" if outdated else no_heir(self._members))]
             fellows = self.registers.fellow_replicas()
             able.sort(key=lambda it: it.name not in fellows)
-            self._bequeathing = asyncio.create_task(self._bequeath(able[:_HEIRS_MAX]))
+            self._bequeathing = start_task(self._bequeath(able[:_HEIRS_MAX]))
         if not self._bequeathing.done():
             return [PendingMove(_WHAT, self._obstacle)]
         self._obstacle, self._bequeathing = self._bequeathing.result(), None

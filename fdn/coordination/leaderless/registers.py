@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.background import TaskSet, cancel_all
+from fdn.background import TaskSet, cancel_all, start_task
 from fdn.consensus.registers import Ask, Copies, CopiesFull, Load, Operation, Quorum, Register, StoreCopy
 from fdn.consensus.storage import Copy, Forget
 from fdn.coordination.leaderless.eventual import Keep
@@ -230,7 +230,7 @@ class Registers:
 
     def _see_to(self, run: "_Run", asks: Sequence[Ask]) -> None:
         for ask in asks:
-            self._tasks.keep(self._loop.create_task(self._see_to_one(run, ask)))
+            self._tasks.keep(start_task(self._see_to_one(run, ask), self._loop))
 
     async def _see_to_one(self, run: "_Run", ask: Ask) -> None:
         """Ask until there is an answer. Once the operation is over, one attempt must do."""
@@ -267,7 +267,7 @@ class Registers:
 
     def _hand_over_soon(self) -> None:
         if self._handing is None or self._handing.done():
-            self._handing = self._loop.create_task(self._hand_over())
+            self._handing = start_task(self._hand_over(), self._loop)
 
     async def _hand_over(self) -> None:
         while self._copies.hint_count:

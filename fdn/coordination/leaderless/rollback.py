@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final
 
-from fdn.background import cancel_all
+from fdn.background import cancel_all, start_task
 from fdn.consensus.storage import Copy
 from fdn.consensus.storage.mark import Trust
 from fdn.coordination.leaderless.eventual import Keep
@@ -66,7 +66,7 @@ class ReplicaRollback:
         if not self.writer or name in self._current:
             return
         if name not in self._tasks:
-            self._tasks[name] = self._loop.create_task(self._catch_up(name, others))
+            self._tasks[name] = start_task(self._catch_up(name, others), self._loop)
         await asyncio.wait([self._tasks[name]], timeout=_ANSWER_S)
         if name not in self._current:
             why = self.waiting.get(name, f"it fetches the registers {name!r}")

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.consensus.claims import UNSEEN, Claim, ClaimKind, Enter, Leave, LineOperation, Push, Resize, Tell
 from fdn.consensus.machine import Do, Failure, encode_command
 from fdn.coordination.job_queue.failed_items import CONFIRMS_ITEMS
@@ -148,7 +149,7 @@ class ClaimRequests:
         if len(self._entering) >= _ENTERING_MAX:
             del self._entering[next(iter(self._entering))]
         number = self._entering[wanted.session] = self._loop.create_future()
-        taking = self._loop.create_task(self._take(operation, wanted))
+        taking = start_task(self._take(operation, wanted), self._loop)
         taking.add_done_callback(lambda _: number.set_result(_number_of(taking)))
         return _claim(await asyncio.shield(taking))
 

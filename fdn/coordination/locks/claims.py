@@ -28,6 +28,7 @@ from fdn.values.entropy import wall_ms
 if TYPE_CHECKING:
     from fdn.coordination.locks.lease_keeper import HeldLease
     from fdn.coordination.requests.bridge import Bridge
+from fdn.background import as_future
 from fdn.values.raw_values import bytes_of
 
 __all__ = ("IDLE_S", "ClaimService", "Hold", "MemberClaimService", "lost", "outlasts")
@@ -107,7 +108,7 @@ class Hold(Handle):
         `expired` precedes the next holder's acquisition, unless an operator forces the release or this process is
         paused.
         """
-        gone = asyncio.ensure_future(self._claim_service.wait_gone(self._kind, self.name, self._claim))
+        gone = as_future(self._claim_service.wait_gone(self._kind, self.name, self._claim))
         told = None
         try:
             while told is not LeaseState.EXPIRED:

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from fdn.background import start_task
 from fdn.coordination.locks.claims import Hold
 from fdn.coordination.locks.election import Election
 from fdn.coordination.locks.lease import LeaseState
@@ -38,7 +39,7 @@ class SingletonTimer:
 
     def begin(self, take_over: Callable[[Hold], Awaitable[None]] | None = None) -> None:
         """Stand for election from now on. After each win, no run begins until `take_over` has returned."""
-        self._campaign = asyncio.create_task(self._lead(take_over), name=f"fdn-singleton-timer-{self._name}")
+        self._campaign = start_task(self._lead(take_over), name=f"fdn-singleton-timer-{self._name}")
 
     async def close(self) -> None:
         """Lead no more. Idempotent."""

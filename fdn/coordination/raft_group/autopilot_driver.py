@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
-from fdn.background import TaskSet, cancel_all
+from fdn.background import TaskSet, cancel_all, start_task
 from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, MembershipPlan, reinforcements
 from fdn.consensus.identity import NodeId
 from fdn.consensus.raft import Configuration
@@ -81,7 +81,7 @@ class AutopilotDriver:
         plan = self._autopilot.decide(status, known, self._loop.time())
         if plan is not None:
             _log.info("consensus: %s", plan.reason)
-            self._changes.keep(self._loop.create_task(self._change(plan)))
+            self._changes.keep(start_task(self._change(plan), self._loop))
 
     async def _change(self, plan: MembershipPlan) -> None:
         try:

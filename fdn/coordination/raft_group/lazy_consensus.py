@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn import __version__
-from fdn.background import TaskSet
+from fdn.background import TaskSet, start_task
 from fdn.coordination.founding.service import Founding
 from fdn.errors import Conflict, Error
 from fdn.runtime.control.control_plane import ControlPlane
@@ -237,7 +237,7 @@ class LazyConsensus:
     def decide(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:
         """Have a majority agree on a value; see `fdn.runtime.control.control_interface.TopologyDecider`."""
         if self.identity.cluster_id:
-            self.keep(self._loop.create_task(self._decide(key, value, timeout_s, done)))
+            self.keep(start_task(self._decide(key, value, timeout_s, done), self._loop))
         else:
             done(0, "")
 

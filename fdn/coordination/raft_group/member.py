@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import cancel_all
+from fdn.background import cancel_all, start_task
 from fdn.consensus.identity import NodeId
 from fdn.consensus.machine import Txn, TxnResult
 from fdn.consensus.raft import Changed, Configuration, RaftRole, RaftSettings
@@ -464,7 +464,7 @@ class ConsensusMember:
         if self._settings.expect and self._founding_timer is None and not decision.voters:
             self._founding_timer = self._loop.call_later(_FOUNDING_S, self._look_again)  # a seed's answer is no view
         if decision.voters:
-            self._opening = self._loop.create_task(self._found(decision.voters))
+            self._opening = start_task(self._found(decision.voters), self._loop)
             self._opening.add_done_callback(self._on_opened)
         elif decision.founder:
             self._control.send(decision.founder, PROTOCOL, encode(Questions(())))  # an empty batch asks it to found
@@ -489,7 +489,7 @@ class ConsensusMember:
     def _open_soon(self) -> None:
         if self._opening is None and not self._closed:
             voters = self._consensus.first_voters if self._me in self._consensus.first_voters else ()
-            self._opening = self._loop.create_task(self._open(voters, self._identity.cluster_id))
+            self._opening = start_task(self._open(voters, self._identity.cluster_id), self._loop)
             self._opening.add_done_callback(self._on_opened)
 
     def _on_opened(self, opening: "asyncio.Task[None]") -> None:

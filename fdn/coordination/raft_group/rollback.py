@@ -17,6 +17,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.consensus.identity import NodeId
 from fdn.consensus.raft import RaftRole
 from fdn.consensus.raft.messages import NUMBER_MAX
@@ -216,7 +217,7 @@ class RollbackGuard:
         else:
             return
         self._group.electable = ()
-        self._catching_up = self._loop.create_task(self._catch_up(mine.entry))
+        self._catching_up = start_task(self._catch_up(mine.entry), self._loop)
         self._on_changed()
 
     async def _catch_up(self, entry: tuple[int, int]) -> None:
@@ -344,7 +345,7 @@ class RollbackGuard:
     def _save_soon(self) -> None:
         is_idle = self._saving is None or self._saving.done()
         if is_idle and self._file is not None and self._saved != self._to_save():
-            self._saving = self._loop.create_task(self._save())
+            self._saving = start_task(self._save(), self._loop)
 
     async def _save(self) -> None:
         while self._file is not None and (saved := self._to_save()) != self._saved:

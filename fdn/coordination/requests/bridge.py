@@ -9,6 +9,7 @@ import functools
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from fdn.background import start_task
 from fdn.consensus.machine import Operation, Txn
 from fdn.coordination.requests.messages import Answer, QuestionKind
 from fdn.errors import Error
@@ -168,7 +169,7 @@ class Bridge:
     def _take(self, asked: Sequence[tuple["asyncio.Future[Answer]", QuestionKind | None, Any, float, float]]) -> None:
         member = self._consensus.awake
         if member is None:
-            waking = self._host.loop.create_task(self._wake_for(asked))
+            waking = start_task(self._wake_for(asked), self._host.loop)
             self._consensus.keep(waking)
             return
         requester = member.requester

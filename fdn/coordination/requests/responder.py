@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import TaskSet, cancel_all
+from fdn.background import TaskSet, cancel_all, start_task
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import Compacted, ExpireSessions, Get, KeyChange, Result, TxnResult, decode_command
@@ -82,7 +82,7 @@ class Responder:
             elif len(self._tasks) >= _WAITING_MAX:
                 self._tell(requester, question, Overloaded(f"{_WAITING_MAX} reads and watches wait here"))
             else:
-                self._tasks.keep(self._loop.create_task(self._answer_later(requester, question)))
+                self._tasks.keep(start_task(self._answer_later(requester, question), self._loop))
         self._group.flush()
 
     def on_applied(self) -> None:

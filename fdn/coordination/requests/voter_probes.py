@@ -6,6 +6,7 @@ Membership cannot: a node that is cut off suspects its peers one by one, and eve
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 
+from fdn.background import start_task
 from fdn.errors import Error
 
 __all__ = ("VoterProbes",)
@@ -33,7 +34,7 @@ class VoterProbes:
         """Ping these voters in the next round. Rounds end when no caller asks for another."""
         self._wanted = tuple(voters)
         if self._wanted and (self._task is None or self._task.done()):
-            self._task = self._loop.create_task(self._run())
+            self._task = start_task(self._run(), self._loop)
 
     def is_silent(self, node: str) -> bool:
         """Whether the latest ping of the current rounds has failed."""

@@ -7,6 +7,7 @@ is not acknowledged, one timer.
 import asyncio
 from collections.abc import Iterable
 
+from fdn.background import start_task
 from fdn.errors import Unreachable
 from fdn.events.delivery.backoff import Backoff
 from fdn.events.delivery.consignment import CHANNELS
@@ -72,7 +73,7 @@ class DeliveryPump:
         if self._sender.has_due(way, now):
             if connection is None or connection.full:
                 if way not in self._carriers:
-                    self._carriers[way] = self._loop.create_task(self._carry(way), name="fdn-delivery")
+                    self._carriers[way] = start_task(self._carry(way), self._loop, name="fdn-delivery")
             else:
                 self._set_timer(way, now + self._blocked_s)
         else:

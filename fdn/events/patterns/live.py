@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, Self
 
+from fdn.background import start_task
 from fdn.errors import Error
 from fdn.events.patterns.grammar import PatternForm
 from fdn.events.patterns.matcher import PatternMatch, PatternMatcher
@@ -74,7 +75,7 @@ class PatternWatch:
             # Nothing shows that this side is the majority, and a cut may be older than this watch.
             self._members = {member.name: self._now() for member in self._node.members()}
         self._check_members(())
-        self._ticks = asyncio.create_task(self._tick(), name="fdn-pattern", context=contextvars.Context())
+        self._ticks = start_task(self._tick(), name="fdn-pattern", context=contextvars.Context())
         self._ticks.add_done_callback(lambda _: self._more.set())
         return self
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn._dataclass import dataclass
-from fdn.background import cancel_all
+from fdn.background import cancel_all, start_task
 from fdn.errors import ConfigError, Conflict, DeadlineExceeded, Error, from_wire
 from fdn.hosting.processes.spares import ChildProcess, NodeSpawner
 from fdn.transports.channel import Channel
@@ -144,7 +144,7 @@ class LocalCluster:
             self.nodes.append(node)
         async with self._spawner.preforked(count):
             await self._start(self.nodes[0])  # the other nodes need a seed to join
-            starts = [asyncio.create_task(self._start(node)) for node in self.nodes[1:]]
+            starts = [start_task(self._start(node)) for node in self.nodes[1:]]
             try:
                 await asyncio.gather(*starts)
             finally:
@@ -176,7 +176,7 @@ class LocalCluster:
             _send(node, signal.SIGTERM)
             _send(node, signal.SIGCONT)  # one that is stopped would never hear of it
         ends: asyncio.Future[Any] = asyncio.gather(*(node.ended() for node in self.nodes))
-        hurry = asyncio.create_task(at_once.wait())
+        hurry = start_task(at_once.wait())
         try:
             await asyncio.wait({ends, hurry}, timeout=_END_S, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -208,7 +208,7 @@ class LocalCluster:
             status = await node.process.wait()
             raise start_error(node.name, status, _tail(node.log, log_size), node.log, self.plan)
         node.ready = json.loads(line)
-        node.pump = asyncio.create_task(_copy(node.process.stdout, node.log))
+        node.pump = start_task(_copy(node.process.stdout, node.log))
 
     def _arguments(self, node: LocalNode, seeds: Sequence[str]) -> list[str]:
         joins = [part for seed in seeds for part in ("--join", seed)] or ["--alone"]

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn._dataclass import dataclass
-from fdn.background import cancel_all
+from fdn.background import cancel_all, start_task
 from fdn.errors import DeadlineExceeded, Error, from_wire
 from fdn.hosting.processes.cluster import describe_end
 from fdn.hosting.processes.interrupt import Interrupt
@@ -143,7 +143,7 @@ class WorkerProcesses:
             worker.ready = {}
         async with self._spawner.preforked(len(self.workers)):
             await self._start(self.workers[0])  # the other workers need a seed to join
-            starts = [asyncio.create_task(self._start(worker)) for worker in self.workers[1:]]
+            starts = [start_task(self._start(worker)) for worker in self.workers[1:]]
             try:
                 await asyncio.gather(*starts)
             finally:
@@ -151,7 +151,7 @@ class WorkerProcesses:
 
     async def keep(self) -> int:
         """Restart each worker that dies, except one that was told to leave. Return 1 when none is left."""
-        tends = [asyncio.create_task(self._tend(worker)) for worker in self.workers]
+        tends = [start_task(self._tend(worker)) for worker in self.workers]
         try:
             await asyncio.gather(*tends)
         finally:
@@ -161,7 +161,7 @@ class WorkerProcesses:
 
     async def reload(self, watch: SourceWatch, voice: WorkerReporter) -> int:
         """Replace all workers whenever the source changes. Never returns."""
-        reporter = asyncio.create_task(self._report_ends())
+        reporter = start_task(self._report_ends())
         try:
             while True:
                 changed = await watch.changed()
@@ -182,7 +182,7 @@ class WorkerProcesses:
                     self._note(f"{error}; waiting for the next change")
                 else:
                     voice.ready(self.rows())
-                reporter = asyncio.create_task(self._report_ends())
+                reporter = start_task(self._report_ends())
         finally:
             reporter.cancel()
 
@@ -197,7 +197,7 @@ class WorkerProcesses:
             worker.send(signal.SIGTERM)
             worker.send(signal.SIGCONT)  # one that is stopped would never hear of it
         ends: asyncio.Future[Any] = asyncio.gather(*(worker.ended() for worker in self.workers))
-        hurry = asyncio.create_task(at_once.wait())
+        hurry = start_task(at_once.wait())
         try:
             await asyncio.wait({ends, hurry}, timeout=self._order.end_s, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -254,7 +254,7 @@ class WorkerProcesses:
 
     async def _report_ends(self) -> None:
         """With `--reload`: say of each worker that it has ended by itself."""
-        waiting = {asyncio.create_task(worker.ended()): worker for worker in self.workers if worker.ready}
+        waiting = {start_task(worker.ended()): worker for worker in self.workers if worker.ready}
         try:
             while waiting:
                 done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -291,7 +291,7 @@ class WorkerProcesses:
         worker.watching = watchdog.begin(process)
         assert process.stdout is not None
         assert process.stderr is not None
-        worker.pumps = [asyncio.create_task(_tell(process.stderr, worker))]
+        worker.pumps = [start_task(_tell(process.stderr, worker))]
         try:
             async with asyncio.timeout(_START_S):
                 line = await process.stdout.readline()
@@ -301,7 +301,7 @@ class WorkerProcesses:
                 f"worker {worker.name} was not ready within {_START_S:g} s", hint="see its output above"
             ) from None
         finally:
-            worker.pumps.append(asyncio.create_task(_copy(process.stdout)))
+            worker.pumps.append(start_task(_copy(process.stdout)))
         if not line:
             status = await worker.ended()
             raise worker.why(status)
@@ -324,11 +324,11 @@ async def supervise(order: WorkerOptions, voice: WorkerReporter) -> int:
     with Interrupt() as interrupt:
         status = INTERRUPTED
         try:
-            start = asyncio.create_task(_start(workers, watch, voice))
+            start = start_task(_start(workers, watch, voice))
             if await _finished(start, interrupt):
                 start.result()
                 work = workers.keep() if watch is None else workers.reload(watch, voice)
-                keep = asyncio.create_task(work)
+                keep = start_task(work)
                 status = keep.result() if await _finished(keep, interrupt) else 0
         finally:
             if interrupt.first.is_set():
@@ -352,7 +352,7 @@ async def _start(workers: WorkerProcesses, watch: SourceWatch | None, voice: Wor
 
 async def _finished(task: "asyncio.Task[Any]", interrupt: Interrupt) -> bool:
     """Wait for a task or for the first signal, whichever comes first. An interrupted task has been cancelled."""
-    signalled = asyncio.create_task(interrupt.first.wait())
+    signalled = start_task(interrupt.first.wait())
     try:
         await asyncio.wait({task, signalled}, return_when=asyncio.FIRST_COMPLETED)
         return task.done()

@@ -12,6 +12,7 @@ import os
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from fdn.background import start_task
 from fdn.errors import Error
 from fdn.hosting.processes.spares import ChildProcess
 
@@ -41,7 +42,7 @@ class WorkerWatchdog:
     def begin(self, process: ChildProcess) -> "asyncio.Task[None]":
         """Return a task that watches until the process has ended, and then closes the pipe."""
         self._loop.add_reader(self._reading, self._read)
-        task = self._loop.create_task(self._watch_until(process))
+        task = start_task(self._watch_until(process), self._loop)
         task.add_done_callback(lambda _: self.close())
         return task
 
@@ -60,7 +61,7 @@ class WorkerWatchdog:
                 await self._report(process="", is_starting=True)  # an earlier release finds no such process
                 await asyncio.sleep(_REPORT_EVERY_S)
 
-        reporting = self._loop.create_task(repeat())
+        reporting = start_task(repeat(), self._loop)
         try:
             yield
         finally:
@@ -73,7 +74,7 @@ class WorkerWatchdog:
         self._has_beat.set()
 
     async def _watch_until(self, process: ChildProcess) -> None:
-        watching = self._loop.create_task(self._watch())
+        watching = start_task(self._watch(), self._loop)
         try:
             await process.wait()
         finally:

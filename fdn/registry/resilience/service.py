@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn._dataclass import dataclass
+from fdn.background import start_task
 from fdn.calls.caller import Caller
 from fdn.calls.retry import Retry, was_not_begun
 from fdn.errors import DeadlineExceeded, Error, Overloaded, may_have_run, retry_needs_s
@@ -279,13 +280,13 @@ class Resilience:
     async def _hedged(self, call: _Call, after_s: float, has_retry: bool) -> Any:
         """Ask one instance, and when it takes long, a second one as well: the first answer counts."""
         safeguard = call.aim.safeguard
-        first = self._loop.create_task(self._try(call, has_retry))
+        first = start_task(self._try(call, has_retry), self._loop)
         tries = {first}
         try:
             await asyncio.wait(tries, timeout=after_s)
             if not first.done() and self._others(call) and safeguard.may_try_again(self._now()):
                 safeguard.n_hedged += 1
-                tries.add(self._loop.create_task(self._try(call, has_retry)))
+                tries.add(start_task(self._try(call, has_retry), self._loop))
             waiting = tries
             while waiting:
                 done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)

@@ -12,6 +12,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
+from fdn.background import as_future, start_task
 from fdn.errors import Error
 from fdn.runtime.clocks.cluster_time import (
     TOLERANCE_S,
@@ -167,7 +168,7 @@ class ClusterClock:
         self._is_due = True
         if self._comparing is None and self._monotonic is not None:
             work = self._compare_while_due(self._monotonic)
-            self._comparing = self._loop.create_task(work, name="fdn-clock", context=contextvars.Context())
+            self._comparing = start_task(work, self._loop, name="fdn-clock", context=contextvars.Context())
 
     async def _compare_while_due(self, monotonic: Callable[[], float]) -> None:
         try:
@@ -191,7 +192,7 @@ class ClusterClock:
         asked = [it.node for it in references if not it.me and links.is_open(it.node, Channel.COORDINATION)]
         former_s = self.former_at - monotonic() - self._skipped_s
         readings = [ClockReading(own_s, former_s=former_s)] * any(it.me for it in references)
-        waiting = {asyncio.ensure_future(self._read(node, known_s, monotonic)) for node in asked}
+        waiting = {as_future(self._read(node, known_s, monotonic)) for node in asked}
         try:
             while waiting and not (readings[1:] and _is_decided(readings, len(references))):
                 done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)

@@ -12,6 +12,7 @@ from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.errors import BadRequest, DeadlineExceeded, Denied, Error, Unreachable
 from fdn.repetition import repeat
 from fdn.runtime.control.control_plane import ControlPlane
@@ -107,7 +108,7 @@ class AskAll:
         """Ask the living members, and return when each is accounted for."""
         ends_at = asyncio.get_running_loop().time() + self._timeout_s
         tasks = [
-            asyncio.create_task(self._collect(name, member, ends_at))
+            start_task(self._collect(name, member, ends_at))
             for name, member in self._selected.items()
             if member is not None and member.status in _LIVING
         ]

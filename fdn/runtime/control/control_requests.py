@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from fdn.background import cancel_all
+from fdn.background import cancel_all, start_task
 from fdn.errors import (
     BadRequest,
     DeadlineExceeded,
@@ -234,7 +234,7 @@ class ControlRequests:
         except Exception as error:
             self._fail(session, envelope.id, error)
             return
-        task = self._loop.create_task(self._answer_later(session, envelope, payload, result))
+        task = start_task(self._answer_later(session, envelope, payload, result), self._loop)
         self._tasks.add(task)
         self._of_owner[session.owner] += 1
         task.add_done_callback(lambda task: self._done(session.owner, task, result))

@@ -5,6 +5,7 @@ import collections
 from collections.abc import Callable
 
 from fdn._dataclass import dataclass
+from fdn.background import start_task
 from fdn.errors import Unreachable
 from fdn.runtime.links.link import Link
 from fdn.transports.wire.envelope import Envelope
@@ -63,7 +64,7 @@ class Hop:
         self._held[origin] = messages + 1, held + size
         self._queue.append(_Waiting(envelope, size, origin, on_unsent))
         if self._pump is None:
-            self._pump = self._loop.create_task(self._drain())
+            self._pump = start_task(self._drain(), self._loop)
 
     @property
     def has_room(self) -> bool:

@@ -12,6 +12,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.errors import BadRequest, Unreachable
 from fdn.runtime.data.relay_hop import Hop
 from fdn.transports.channel import Channel
@@ -122,7 +123,7 @@ class RelayConnection(Outbox):
         self._number = carrier.opened(self)
         self._sequence = 0
         self._heard = 0
-        self._opening = carrier.loop.create_task(self._connect())
+        self._opening = start_task(self._connect(), carrier.loop)
 
     @property
     def endpoint(self) -> str:

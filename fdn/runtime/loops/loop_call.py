@@ -5,6 +5,7 @@ import contextlib
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
+from fdn.background import start_task
 from fdn.errors import Unreachable
 
 __all__ = ("run_on", "run_there")
@@ -48,7 +49,7 @@ async def run_there(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T
     started: list[asyncio.Task[T]] = []
 
     def start() -> None:
-        started.append(task := loop.create_task(work))
+        started.append(task := start_task(work, loop))
         task.add_done_callback(on_done)
 
     def on_done(task: "asyncio.Task[T]") -> None:

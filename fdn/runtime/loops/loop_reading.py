@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
+from fdn.background import start_task
 from fdn.errors import Error
 from fdn.runtime.loops.loop_call import run_on
 
@@ -33,7 +34,7 @@ class LoopReading:
         now = asyncio.get_running_loop().time()
         if self._running is None or self._running.done():
             self._began_at = now
-            self._running = asyncio.create_task(self._run(), name="fdn-reading")
+            self._running = start_task(self._run(), name="fdn-reading")
         running = self._running
         await asyncio.wait([running], timeout=max(0.0, self._began_at + patience_s - now))
         if running.done() and not running.cancelled():

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.errors import Error, Unreachable
 from fdn.parts import PartOf, Requests, resolve, typed_request
 from fdn.runtime.control.control_requests import Answer
@@ -310,7 +311,7 @@ class PartHost:
     def _begin(self, name: str, kind: type[Part] | None) -> "asyncio.Task[Part]":
         if name not in self._loading:
             # An empty context: the part must not inherit the deadline or the identity of its first user.
-            task = asyncio.create_task(self._make(name, kind), name=f"fdn-part-{name}", context=contextvars.Context())
+            task = start_task(self._make(name, kind), name=f"fdn-part-{name}", context=contextvars.Context())
             task.add_done_callback(functools.partial(self._on_loaded, name))
             self._loading[name] = task
         return self._loading[name]

@@ -5,6 +5,7 @@ import contextvars
 import logging
 from typing import Final
 
+from fdn.background import start_task
 from fdn.problems import Problem
 from fdn.settings.paths import PathCheck
 from fdn.transports.offload import offload
@@ -57,7 +58,7 @@ class PathWatch:
 
     def _check_soon(self) -> None:
         if self._checking is None:
-            self._checking = self._loop.create_task(self._check(), name="fdn-paths", context=contextvars.Context())
+            self._checking = start_task(self._check(), self._loop, name="fdn-paths", context=contextvars.Context())
 
     async def _check(self) -> None:
         faults: dict[str, str] = {}

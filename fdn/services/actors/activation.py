@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.errors import BadRequest, Cancelled, Conflict, Corrupt, DeadlineExceeded, Error, Overloaded, VersionMismatch
 from fdn.exits import contained
 from fdn.runner.admission import WAITED_SHARE, CallAdmission, refusal
@@ -296,7 +297,7 @@ class Activation:
             _settle(turn, self._end)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        return self._loop.create_task(work, name=f"fdn-actor-{self.actor}", context=contextvars.Context())
+        return start_task(work, self._loop, name=f"fdn-actor-{self.actor}", context=contextvars.Context())
 
     # -- turns
 

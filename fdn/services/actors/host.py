@@ -15,6 +15,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.errors import (
     BadRequest,
     DeadlineExceeded,
@@ -282,7 +283,7 @@ class ActorHost:
                 if can_move or self.eligible():
                     await self.hand_over(each, self.place(each.key, version) if can_move else "")
 
-        movers = {asyncio.create_task(move()) for _ in range(min(_MOVING_MAX, len(self.active)))}
+        movers = {start_task(move()) for _ in range(min(_MOVING_MAX, len(self.active)))}
         try:
             while movers:
                 before = len(self.active)

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.errors import Error, NotFound, Overloaded
 from fdn.services.actors.alarms import RETRY_S, DueRows, actor_of, due_row
 from fdn.services.actors.messages import (
@@ -261,7 +262,7 @@ class ActorLedger:
             return
         if any(alarm.at <= now for alarm in record.alarms.values()):
             self._due.begin(row)
-            self._waking[actor] = self._loop.create_task(self._ring(row), name="fdn-actor-alarm")
+            self._waking[actor] = start_task(self._ring(row), self._loop, name="fdn-actor-alarm")
         else:  # by a rounding error
             self._due.retry(row, _AGAIN_S)
 
@@ -279,7 +280,7 @@ class ActorLedger:
         self._table.write(changes)
         if (due := {row: it for row, it in expired.items() if it.task}) and actor not in self._reviews:
             self._due.begin(row)
-            self._reviews[actor] = self._loop.create_task(self._review(row, due), name="fdn-actor-replies")
+            self._reviews[actor] = start_task(self._review(row, due), self._loop, name="fdn-actor-replies")
 
     async def _review(self, due_at_row: str, due: dict[str, KeptReply]) -> None:
         try:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 
 from fdn._dataclass import dataclass
+from fdn.background import start_task
 from fdn.declarations import Declared
 from fdn.errors import BadRequest, Denied, Error, NotFound, Unreachable
 from fdn.messages.payloads import decoder_of
@@ -234,7 +235,7 @@ class ActorsPart(Part):
         """Start the balancer, unless it runs."""
         if self._balancing is None or self._balancing.done():
             run = self._balancer.run()
-            self._balancing = asyncio.create_task(run, name="fdn-actor-balancer", context=contextvars.Context())
+            self._balancing = start_task(run, name="fdn-actor-balancer", context=contextvars.Context())
 
     def nodes(self, declared: ActorClass) -> Mapping[str, ActorNode]:
         """Return the living nodes that have a class, by id."""

@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from fdn.background import cancel_all
+from fdn.background import cancel_all, start_task
 from fdn.errors import Error
 from fdn.problems import Problem, ProblemList
 from fdn.runtime.diagnostics.journal import AFTER_CRASH
@@ -218,7 +218,7 @@ class ProblemBoard:
             if age_s >= interval_s and (name not in self._rounds or self._rounds[name].done()):
                 services = self._standing.services or self._services or self.recalled_services()
                 work = self._read_alerts(evaluates=evaluates) if name == "alerts" else self.read_vitals(list(services))
-                self._rounds[name] = asyncio.create_task(work, name="fdn-problems", context=contextvars.Context())
+                self._rounds[name] = start_task(work, name="fdn-problems", context=contextvars.Context())
             late += [self._rounds[name]] if age_s > interval_s + _STALE_S else []
         # A young round is worth a moment, so that a reader who asks once a second is not a second behind.
         under_way = late or [task for task in self._rounds.values() if not task.done()]

@@ -13,7 +13,7 @@ import logging
 import math
 from typing import TYPE_CHECKING, Final
 
-from fdn.background import done_within
+from fdn.background import done_within, start_task
 from fdn.errors import Conflict, Error
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
@@ -81,7 +81,7 @@ class Notifier:
             self.has_looked.clear()
             self.on_view(self.kernel.control.last_view)
             self._become(NotifierRole.STANDBY if self.settings.may_notify else NotifierRole.WATCHER)
-            self._task = asyncio.create_task(self._loop(), name="fdn-alerts", context=contextvars.Context())
+            self._task = start_task(self._loop(), name="fdn-alerts", context=contextvars.Context())
 
     async def close(self, patience_s: float = 0.0) -> None:
         """End the loop. A delivery under way gets `patience_s` to finish. Idempotent."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.errors import Error
 from fdn.metrics.query import MetricSeries, MetricsQuery
 from fdn.problems import Problem
@@ -68,7 +69,7 @@ class VitalsReporter:
         is_old = kernel.loop.time() - self._tracker.sampled_at >= min(_REUSE_S, self._settings.interval_s / 2)
         if last is None or (last.done() and (is_old or not services <= self._services)):
             self._services = services  # a disk that hangs holds one thread at most
-            last = self._sampling = asyncio.create_task(self._sample(services, is_first=last is None))
+            last = self._sampling = start_task(self._sample(services, is_first=last is None))
         # An earlier release names no witnesses, and would take vitals without figures for good figures.
         late = asyncio.wait([last], timeout=_SAMPLE_S if witnesses else None)
         _, found = await asyncio.gather(late, self._read_problems(as_witness=kernel.identity.node in witnesses))

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import Final
 
 from fdn import __version__
+from fdn.background import start_task
 from fdn.coordination.backup import ConsensusBackup
 from fdn.errors import Conflict, Denied, Error
 from fdn.runtime.parts.backup_hooks import VOID, BackupRecord, BackupRun, PartBackup
@@ -83,7 +84,7 @@ class BackupExport:
 
     async def _all_records(self) -> AsyncGenerator[BackupRecord, None]:
         hooks = self.run.hooks()
-        keepers = [asyncio.create_task(_keep_alive(hook), name="fdn-backup") for hook in hooks]
+        keepers = [start_task(_keep_alive(hook), name="fdn-backup") for hook in hooks]
         try:
             for hook in hooks:
                 async for record in hook.copy():

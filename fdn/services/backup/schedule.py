@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from fdn.background import done_within
+from fdn.background import done_within, start_task
 from fdn.coordination.key_value.desired import DesiredRow
 from fdn.errors import Error
 from fdn.problems import Problem
@@ -171,7 +171,7 @@ class BackupSchedule:
 
     async def _attempt(self, due: float) -> None:
         self._progress_at = self._kernel.wall()
-        alive = asyncio.create_task(self._show_life(), name="fdn-backup")
+        alive = start_task(self._show_life(), name="fdn-backup")
         outcome: dict[str, Any]
         try:
             outcome = await self._write()

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.errors import Error, NotFound
 from fdn.metrics.forecast import DAY_S
 from fdn.metrics.query import MetricPoint, MetricsQuery
@@ -69,7 +70,7 @@ class CapacityPart(Part):
     async def start(self) -> None:
         self._metrics = await self.kernel.load(MetricsPart)
         if self._settings.export:
-            self._exporting = asyncio.create_task(self._export(), name="fdn-capacity")
+            self._exporting = start_task(self._export(), name="fdn-capacity")
 
     async def close(self) -> None:
         if self._exporting is not None:

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final, Protocol, TypeVar
 
 import msgspec
 
-from fdn.background import cancel_all
+from fdn.background import cancel_all, start_task
 from fdn.errors import BadRequest, Overloaded
 from fdn.problems import ProblemList
 from fdn.registry.directory import RegistryDirectory
@@ -92,7 +92,7 @@ class _Rounds:
         """Begin a round if one is due. Return its task if the value is too old to be shown."""
         age_s = asyncio.get_running_loop().time() - self._ended_at
         if self.task is None and age_s >= interval_s:
-            self.task = asyncio.create_task(self._run(), name="fdn-dashboard-round")
+            self.task = start_task(self._run(), name="fdn-dashboard-round")
         return [self.task] if self.task is not None and age_s > interval_s + 3 else []
 
     async def _run(self) -> None:

@@ -10,7 +10,7 @@ import urllib.parse
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from fdn.background import TaskSet
+from fdn.background import TaskSet, start_task
 from fdn.client.inbox import ClientEvent
 from fdn.client.scopes import handling
 from fdn.errors import BadRequest, ConfigError, DeadlineExceeded, Error, NotFound, Overloaded
@@ -72,7 +72,7 @@ class LiveFeed:
         self._parameters = dict(urllib.parse.parse_qsl(query))
         self.state: dict[str, Any] | Error | None = None
         self.viewers: set[asyncio.Event] = set()
-        self.task = asyncio.create_task(self._run(), name="fdn-dashboard-feed")
+        self.task = start_task(self._run(), name="fdn-dashboard-feed")
 
     async def _run(self) -> None:
         name, ask = self._name, self._source.ask

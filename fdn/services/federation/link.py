@@ -14,7 +14,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from fdn.background import TaskSet, cancel_all
+from fdn.background import TaskSet, cancel_all, start_task
 from fdn.errors import DeadlineExceeded, Error, Unreachable, to_wire
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription, meta_to_forward
@@ -127,7 +127,7 @@ class FederationLink:
     def start(self) -> None:
         """Begin to look at it."""
         if self._gateways or self.settings.imports:
-            self._keeping = self._loop.create_task(self._keep(), name=f"fdn-federation-{self.name}")
+            self._keeping = start_task(self._keep(), self._loop, name=f"fdn-federation-{self.name}")
 
     async def close(self) -> None:
         """End it; what is under way fails."""
@@ -250,7 +250,7 @@ class FederationLink:
             self._end(crossing.abandon(why))
 
     def _end(self, ending: Coroutine[Any, Any, None]) -> None:
-        self._closing.keep(self._loop.create_task(ending, name="fdn-federation-close"))
+        self._closing.keep(start_task(ending, self._loop, name="fdn-federation-close"))
 
     # -- calls and casts
 
@@ -353,7 +353,7 @@ class FederationLink:
         if not self._gateways:
             return  # events go the way of the dial only
         self._listeners = [
-            self._loop.create_task(self._pass_events(pattern), name=f"fdn-federation-{self.name}-{pattern}")
+            start_task(self._pass_events(pattern), self._loop, name=f"fdn-federation-{self.name}-{pattern}")
             for pattern in self.settings.events
         ]
 

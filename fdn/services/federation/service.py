@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.background import TaskSet
+from fdn.background import TaskSet, start_task
 from fdn.errors import BadRequest, ConfigError, Denied, Error, NotFound
 from fdn.events.subscriptions import Subscription
 from fdn.messages.offers import Offer, decode_offers
@@ -133,7 +133,7 @@ class Federation(Part):
         del self._offered[name]
         if not isinstance(self._dispatcher.service(name), StandIn):
             return  # this node serves it itself by now
-        self._ending.keep(self.loop.create_task(self._dispatcher.remove(name), name="fdn-federation-withdraw"))
+        self._ending.keep(start_task(self._dispatcher.remove(name), self.loop, name="fdn-federation-withdraw"))
 
     # -- what is asked, on the control plane
 

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from fdn.background import cancel_all
+from fdn.background import cancel_all, start_task
 from fdn.errors import Error, Overloaded
 from fdn.metrics.query import MetricSeries, MetricsQuery
 from fdn.runtime.control.responding import answers
@@ -130,7 +130,7 @@ class ForesightPart(Part):
                 self._jobs = {known: job for known, job in self._jobs.items() if not job.task.done()}
             if len(self._jobs) >= _JOBS_MAX:
                 raise Overloaded(f"{_JOBS_MAX} different analyses are under way", hint="try again")
-            job = self._jobs[key] = _Analysis(asyncio.create_task(make(), name="fdn-foresight"), loop.time())
+            job = self._jobs[key] = _Analysis(start_task(make(), name="fdn-foresight"), loop.time())
 
             def on_done(task: asyncio.Task[Any]) -> None:
                 job.expires_at = loop.time()

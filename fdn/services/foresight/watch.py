@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
+from fdn.background import start_task
 from fdn.metrics.frames import current_frames, frame_attribute
 from fdn.metrics.query import MetricSeries
 from fdn.runtime.diagnostics.folded_stacks import is_users
@@ -47,7 +48,7 @@ class NodeWatch:
         kernel, measures, loop = self._kernel, self._measures, asyncio.get_running_loop()
         end, began_cpu_s, blocked_s = loop.time() + measures.watch_s, time.process_time(), measures.blocked_s
         while (seen_at := loop.time()) < end:
-            look = asyncio.create_task(self._visit(self._look, end - seen_at))
+            look = start_task(self._visit(self._look, end - seen_at))
             try:
                 while not (await asyncio.wait([look], timeout=_LOOK_S))[0]:
                     if place := self._place():

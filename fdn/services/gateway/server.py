@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
-from fdn.background import cancel_all
+from fdn.background import as_future, cancel_all
 from fdn.errors import BadRequest, Error, NotFound, Overloaded, Unreachable
 from fdn.scopes.tracing import trace
 from fdn.services.gateway.bodies import read_json, write_json
@@ -231,7 +231,7 @@ class GatewayServer:
             headers=headers | {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
         )
         write = functools.partial(self._send, request, response)
-        coming = asyncio.ensure_future(anext(events, None))
+        coming = as_future(anext(events, None))
         try:
             while True:
                 await asyncio.wait([coming], timeout=_HEARTBEAT_S)
@@ -243,7 +243,7 @@ class GatewayServer:
                     return response
                 else:
                     await write(_event(*event))
-                    coming = asyncio.ensure_future(anext(events, None))
+                    coming = as_future(anext(events, None))
         except (Error, _Refused) as failure:
             if not response.prepared:
                 raise

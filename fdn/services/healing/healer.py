@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from msgspec.structs import asdict, replace
 
+from fdn.background import start_task
 from fdn.errors import Error
 from fdn.problems import Problem
 from fdn.runtime.parts.part import Part
@@ -235,7 +236,7 @@ class HealingLoop:
         """Send the order. A refusal of the first order fails the action; after a silence, the check decides."""
         self._ordered, remedy = (action.number, action.outcome), self._remedies[action.remedy]
         if isinstance(remedy, ComparingRemedy) and action.outcome == "running":
-            self._experiment = asyncio.create_task(remedy.compare(action, situation), name="fdn-healing")
+            self._experiment = start_task(remedy.compare(action, situation), name="fdn-healing")
             return
         if not (actors := remedy.actors(action, situation)):
             return

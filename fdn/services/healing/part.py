@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from fdn.background import cancel_all
+from fdn.background import cancel_all, start_task
 from fdn.coordination.key_value.desired import DesiredRows
 from fdn.errors import Conflict, Corrupt, Error, NoQuorum
 from fdn.hosting.restarts import RESTARTERS
@@ -283,7 +283,7 @@ class HealingPart(Part):
             await work()
 
         if self._is_ready and (name not in self._tasks or self._tasks[name].done()):
-            self._tasks[name] = asyncio.create_task(run(), name="fdn-healing", context=contextvars.Context())
+            self._tasks[name] = start_task(run(), name="fdn-healing", context=contextvars.Context())
 
 
 def _leads(member: Member) -> bool:

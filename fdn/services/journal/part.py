@@ -8,6 +8,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.runtime.control.gathering import ClusterQuery, gather
 from fdn.runtime.control.request_fields import read
 from fdn.runtime.diagnostics.journal import JournalEntry
@@ -85,7 +86,7 @@ class JournalPart(Part):
 
     def _begin_saving(self) -> None:
         if self._file is not None and (self._saving is None or self._saving.done()):
-            self._saving = asyncio.create_task(self._save(self._file), name="fdn-journal")
+            self._saving = start_task(self._save(self._file), name="fdn-journal")
 
     async def _save(self, file: JournalFile) -> None:
         while self._is_stale:

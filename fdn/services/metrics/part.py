@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.errors import BadRequest, Overloaded
 from fdn.metrics.api import own_readings
 from fdn.metrics.query import READ, MetricSeries, MetricsQuery, MetricsResult
@@ -87,7 +88,7 @@ class MetricsPart(Part):
             self._history = await self._compute(lambda: MetricsHistory(folder, *limits))
             self._stored_number = self._history.newest
             self._counted_boots = await self._compute(self._last_boots)
-            self._ticks = asyncio.create_task(self._keep_history(), name="fdn-metrics-history")
+            self._ticks = start_task(self._keep_history(), name="fdn-metrics-history")
 
     async def leave(self) -> None:
         if self._history is not None:

@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from fdn.background import start_task
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable
 from fdn.exits import contained
 from fdn.failures import message_of
@@ -141,7 +142,7 @@ class ModelReplica:
         """Begin to load the model, unless it is loaded or loading."""
         self._is_wanted = True
         if self._task is None:
-            self._task = self._loop.create_task(self._live(), name="fdn-model", context=contextvars.Context())
+            self._task = start_task(self._live(), self._loop, name="fdn-model", context=contextvars.Context())
             self.loading_since = self._loop.time()
             if self.state != "failed":
                 self.enter("loading")

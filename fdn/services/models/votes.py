@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import cancel_all
+from fdn.background import as_future, cancel_all
 from fdn.errors import Conflict, Error
 from fdn.messages.encoding import to_encodable
 from fdn.services.models.declaration import DeclaredVote
@@ -26,7 +26,7 @@ async def hold_vote(vote: DeclaredVote, ask: Callable[[str], Awaitable[Any]]) ->
     answers: dict[str, Any] = {}
     errors: dict[str, str] = {}
     votes = collections.Counter[bytes]()
-    pending = {asyncio.ensure_future(ask(model)): model for model in vote.models}
+    pending = {as_future(ask(model)): model for model in vote.models}
     try:
         while pending:
             await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 import blake3
 
-from fdn.background import cancel_all
+from fdn.background import cancel_all, start_task
 from fdn.consensus.storage.files import replace_file
 from fdn.errors import Conflict, Corrupt, Error, NotFound
 from fdn.messages.blob import Blob
@@ -125,7 +125,7 @@ class Weights:
         if self._offered[0] != listing:
             if self._hashing is None:
                 hashing = self._hash(path, listing)
-                self._hashing = self._kernel.loop.create_task(hashing, context=contextvars.Context())
+                self._hashing = start_task(hashing, self._kernel.loop, context=contextvars.Context())
             task = self._hashing
             if not (await asyncio.wait([task], timeout=_POLL_S))[0]:
                 return WeightFiles(is_pending=True)

@@ -5,7 +5,7 @@ import contextvars
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from fdn.background import cancel_all
+from fdn.background import cancel_all, start_task
 from fdn.parts import PartOf
 from fdn.problems import Problem
 from fdn.runner.place import Place
@@ -44,7 +44,7 @@ class OutboxPart(Part):
 
     def on_ready(self) -> None:
         work = [*(it.run() for it in self._relays), self._stay_recorded()]
-        self._running = [asyncio.create_task(it, name="fdn-outbox", context=contextvars.Context()) for it in work]
+        self._running = [start_task(it, name="fdn-outbox", context=contextvars.Context()) for it in work]
 
     async def _stay_recorded(self) -> None:
         await self.kernel.host.run(stay_recorded(self.kernel, self._addresses))

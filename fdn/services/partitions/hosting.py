@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.background import as_future
 from fdn.errors import BadRequest, Error, NotLeader, Overloaded, to_wire
 from fdn.services.log.orders import OrderAnswers
 from fdn.services.log.settings import StreamingSettings
@@ -168,11 +169,9 @@ class TenantHost:
         else:
             try:
                 if isinstance(ask.request, list):
-                    future: asyncio.Future[bytes] = asyncio.ensure_future(
-                        self._answer_each(tenant, sender, ask.request)
-                    )
+                    future: asyncio.Future[bytes] = as_future(self._answer_each(tenant, sender, ask.request))
                 else:
-                    future = asyncio.ensure_future(tenant.answer(sender, ask.request))
+                    future = as_future(tenant.answer(sender, ask.request))
             except Exception as error:
                 self._reply(key, error)
             else:

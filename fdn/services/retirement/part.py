@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.errors import Conflict, DeadlineExceeded, Error, to_wire
 from fdn.parts import PartOf
 from fdn.runtime.control.request_fields import read
@@ -102,7 +103,7 @@ class RetirementPart(Part):
         task = self._task
         if task is None or task.cancelled() or (task.done() and task.exception() is not None):
             # An empty context: the retirement must not inherit the deadline of its first requester.
-            task = self._task = asyncio.create_task(self._run(), name="fdn-retire", context=contextvars.Context())
+            task = self._task = start_task(self._run(), name="fdn-retire", context=contextvars.Context())
             task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
         return task
 

@@ -3,6 +3,7 @@
 import asyncio
 from typing import Any
 
+from fdn.background import as_future
 from fdn.runtime.control.responding import answers
 from fdn.runtime.parts.part import Part
 from fdn.services.schema.document import describe_apps, merge, mixed_names
@@ -21,7 +22,7 @@ class SchemaPart(Part):
     async def _member(self, request: DescribeMember) -> tuple[float, dict[str, Any]]:
         kernel = self.kernel
         if self._own is None:
-            self._own = asyncio.ensure_future(offload(describe_apps, kernel.node._apps, kernel.injected))
+            self._own = as_future(offload(describe_apps, kernel.node._apps, kernel.injected))
         own = await asyncio.shield(self._own)  # a request that times out leaves the work to the next one
         return kernel.wall() - (kernel.loop.time() - kernel.started_at), own
 

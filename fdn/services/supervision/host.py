@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.background import cancel_all
+from fdn.background import as_future, cancel_all, start_task
 from fdn.errors import Error, WorkerDied
 from fdn.exits import ends_task
 from fdn.failures import log_failure, message_of
@@ -69,7 +69,7 @@ class ChildHost:
     def start(self) -> None:
         """Begin to follow the leader."""
         if self._following is None:
-            self._following = asyncio.create_task(self._follow(), name="fdn-children", context=contextvars.Context())
+            self._following = start_task(self._follow(), name="fdn-children", context=contextvars.Context())
 
     async def drain(self) -> None:
         """Stop the children, so that their supervisors start them elsewhere."""
@@ -116,8 +116,8 @@ class ChildHost:
 
     async def _exchange(self, report: HostReport, timeout_s: float) -> dict[int, ChildRun] | None:
         """Return the leader's answer, or None as soon as this node has more to report."""
-        asking = asyncio.ensure_future(self._ask(msgspec.msgpack.encode(report), timeout_s))
-        news = asyncio.ensure_future(self._news.wait())
+        asking = as_future(self._ask(msgspec.msgpack.encode(report), timeout_s))
+        news = as_future(self._news.wait())
         try:
             await asyncio.wait([asking, news], return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -132,7 +132,7 @@ class ChildHost:
     def _begin(self, run: int, wanted: ChildRun) -> None:
         if not self._is_draining:
             name = f"fdn-child-{wanted.path}"
-            self._tasks[run] = asyncio.create_task(self._run(run, wanted), name=name, context=contextvars.Context())
+            self._tasks[run] = start_task(self._run(run, wanted), name=name, context=contextvars.Context())
             self._tasks[run].add_done_callback(lambda _: self._end(run, RunEnd("raised", "its task was cancelled")))
 
     async def _run(self, run: int, wanted: ChildRun) -> None:

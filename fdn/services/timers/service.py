@@ -15,6 +15,7 @@ import random
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
+from fdn.background import start_task
 from fdn.exits import ends_task
 from fdn.failures import log_failure
 from fdn.handlers.injection import wants
@@ -345,8 +346,8 @@ class _Timer:
         else:
             self._handle = None
             self.n_runs += 1
-            self.task = self._loop.create_task(
-                self._run(), name=f"fdn-timer-{self._name}", context=contextvars.copy_context()
+            self.task = start_task(
+                self._run(), self._loop, name=f"fdn-timer-{self._name}", context=contextvars.copy_context()
             )
             self.task.add_done_callback(self._ended)
 

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.background import done_within
+from fdn.background import done_within, start_task
 from fdn.errors import BadRequest, NotFound, Unreachable
 from fdn.messages.spans import Symptom
 from fdn.registry.system.change_recorder import CodeDeployment, own_deployment
@@ -83,7 +83,7 @@ class TracesPart(Part):
         self._repeats: list[tuple[float, int, Symptom]] = []  # due time, fetches so far
         self._caught_up = asyncio.Event()
         self._wakeup = asyncio.Event()
-        self._task = asyncio.create_task(self._keep_forever(), name="fdn-traces")
+        self._task = start_task(self._keep_forever(), name="fdn-traces")
         if self._ring.on_symptom is not None:
             self._ring.on_symptom = self._wake
 

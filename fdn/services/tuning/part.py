@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.background import cancel_all
+from fdn.background import cancel_all, start_task
 from fdn.coordination.key_value.desired import DesiredRows
 from fdn.errors import ConfigError, Conflict
 from fdn.parts import PartOf
@@ -52,7 +52,7 @@ class TuningPart(Part):
         if self._config is not None:
             tuner = LimitTuner(self.kernel, self._store(), self._config, self._sample_all)
             for work in (self._follow(self._config), tuner.run()):
-                self._tasks.append(asyncio.create_task(work, name="fdn-tuning", context=contextvars.Context()))
+                self._tasks.append(start_task(work, name="fdn-tuning", context=contextvars.Context()))
 
     async def close(self) -> None:
         await cancel_all(*self._tasks)

@@ -7,6 +7,7 @@ import dataclasses
 import functools
 from typing import Final
 
+from fdn.background import start_task
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.worker.held_runs import HeldRun
 from fdn.services.workflows.replay import Replay
@@ -64,7 +65,7 @@ class FlowCache:
     def drop(self, key: _Key) -> None:
         """Unload a workflow, if it is loaded."""
         if (found := self.take(key)) is not None:
-            task = asyncio.get_running_loop().create_task(found.replay.unload(), context=contextvars.Context())
+            task = start_task(found.replay.unload(), context=contextvars.Context())
             self._unloading[task] = found.replay.name
             task.add_done_callback(self._unloading.pop)
 

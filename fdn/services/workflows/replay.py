@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.errors import DeadlineExceeded, Error, to_wire
 from fdn.services.tasks import messages
 from fdn.services.tasks.decisions.misfits import parking
@@ -113,7 +114,7 @@ class Replay(Pass):
     async def perform(self, step: StepRow, work: Work) -> StepRow | None:
         future, context = self._future(), contextvars.copy_context()
         context.run(owner_var.set, None)
-        task = asyncio.get_running_loop().create_task(work(), context=context)
+        task = start_task(work(), context=context)
         task.add_done_callback(functools.partial(self._on_worked, future), context=context)
         self._working[task] = step
         try:

@@ -8,7 +8,7 @@ import struct
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from fdn.background import TaskSet, cancel_all
+from fdn.background import TaskSet, cancel_all, start_task
 from fdn.errors import Conflict
 from fdn.services.http.catalog import Catalog
 from fdn.services.http.dns.answers import DnsZone, Unintelligible, UnresolvedHosts
@@ -98,7 +98,7 @@ class DnsService(asyncio.DatagramProtocol):
             if len(self._lookups) >= _LOOKUPS_MAX:
                 self.dropped += 1
                 return
-            self._lookups.keep(self._loop.create_task(self._send_resolved(data, needed.hosts, addr)))
+            self._lookups.keep(start_task(self._send_resolved(data, needed.hosts, addr), self._loop))
 
     async def _send_resolved(self, question: bytes, hosts: Sequence[str], addr: tuple[str, int]) -> None:
         self._send(self._answer(question, udp=True, resolved=await _resolve_one(hosts)), addr)

@@ -9,6 +9,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
+from fdn.background import as_future
 from fdn.client.port import ClientPort
 from fdn.errors import ConfigError
 from fdn.runner.threads import WorkerThreads
@@ -37,7 +38,7 @@ class BlockingDurableSubscription(Generic[T]):
     def __init__(self, subscription: DurableSubscription[T], threads: WorkerThreads) -> None:
         self._subscription = subscription
         self._ended: concurrent.futures.Future[Any] = concurrent.futures.Future()
-        self._watching = asyncio.ensure_future(subscription._ended.wait())
+        self._watching = as_future(subscription._ended.wait())
         self._watching.add_done_callback(lambda _: threads.end())
         self._watching.add_done_callback(self._ended.set_result)
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from fdn.background import start_task
 from fdn.errors import Error, NotFound, Overloaded, Unreachable
 from fdn.services.log.records import StoredEvent, includes, overlap
 from fdn.services.log.standing import STANDING_S
@@ -99,7 +100,7 @@ class GroupHost:
     def wake(self) -> None:
         """Serve the waiting pulls, because events may have become available."""
         if self._waiting and (self._serving is None or self._serving.done()):
-            self._serving = self._loop.create_task(self._serve(), name=f"fdn-group-{self.name}")
+            self._serving = start_task(self._serve(), self._loop, name=f"fdn-group-{self.name}")
 
     def on_wanted(self) -> None:
         """Note that the events behind `tail.examined` may match the pattern."""

@@ -13,7 +13,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sized
 from typing import Any, Final, Generic, Self, TypeVar
 
-from fdn.background import cancel_all, done_within
+from fdn.background import cancel_all, done_within, start_task
 from fdn.errors import BadRequest, Error, NotFound, is_outage
 from fdn.exits import ends_task
 from fdn.failures import release_frames
@@ -260,7 +260,7 @@ class DurableSubscription(Generic[T]):
             if not task.cancelled() and isinstance(error := task.exception(), Exception):
                 self._fail(error)
 
-        task = self._loop.create_task(work, name=f"fdn-durable-{self.durable}", context=self._context.copy())
+        task = start_task(work, self._loop, name=f"fdn-durable-{self.durable}", context=self._context.copy())
         tasks.add(task)
         task.add_done_callback(on_done)
 
@@ -284,7 +284,7 @@ class DurableSubscription(Generic[T]):
 
     def _stop(self) -> None:
         if self._closing is None:
-            self._closing = self._loop.create_task(self._close(), context=self._context.copy())
+            self._closing = start_task(self._close(), self._loop, context=self._context.copy())
             self._give_back(list(self._runs))
             self._wake(len(self._idle))
 

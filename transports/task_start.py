@@ -1,0 +1,57 @@
+"""Starts fdn's own tasks, so that each begins only after its starter has returned to the loop.
+
+Much code relies on that order: it starts a task, and then stores it or fills its queue. A program may set
+`asyncio.eager_task_factory` at any time, which runs the first step inside `create_task`. Tracers wrap the factory, so
+fdn can neither recognise an eager factory nor bypass it. Under a program's factory, a task therefore checks whether it
+runs too early, and then yields once.
+
+The module lies in this package because every layer needs it. The higher layers import it through `fdn.background`.
+"""
+
+import asyncio
+import contextvars
+from collections.abc import Awaitable, Coroutine
+from typing import Any, TypeVar
+
+__all__ = ("as_future", "start_task")
+
+_T = TypeVar("_T")
+
+
+def start_task(
+    work: Coroutine[Any, Any, _T],
+    loop: asyncio.AbstractEventLoop | None = None,
+    *,
+    name: str | None = None,
+    context: contextvars.Context | None = None,
+) -> asyncio.Task[_T]:
+    """Do what `loop.create_task` does by default, under any task factory. None is the running loop."""
+    if loop is None:
+        loop = asyncio.get_running_loop()
+    factory = loop.get_task_factory()
+    if factory is None or getattr(factory, "__self__", None) is loop:  # the virtual loop's own factory is lazy
+        return loop.create_task(work, name=name, context=context)
+    is_early = True
+
+    async def lazily() -> _T:
+        if is_early:
+            await asyncio.sleep(0)
+        return await work
+
+    wrapper: Any = lazily()
+    wrapper.__qualname__ = getattr(work, "__qualname__", wrapper.__qualname__)  # tracers name their spans after it
+    task: asyncio.Task[_T] = loop.create_task(wrapper, name=name, context=context)
+    is_early = False
+    task.add_done_callback(lambda _: work.close())  # a task that is cancelled early has never awaited it
+    return task
+
+
+def as_future(work: Awaitable[_T]) -> asyncio.Future[_T]:
+    """Do what `asyncio.ensure_future` does by default, under any task factory."""
+    if isinstance(work, asyncio.Future):
+        return work
+    return start_task(work if isinstance(work, Coroutine) else _awaited(work))
+
+
+async def _awaited(work: Awaitable[_T]) -> _T:
+    return await work
