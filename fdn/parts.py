@@ -223,6 +223,7 @@ PARTS: Final = [
         plane="control",
         needed=lambda kernel: kernel.identity.has_copies,
         settings=("replicas",),
+        commands={"quorum": ("fdn.cli.quorum", "Read and write leaderless registers with quorums.")},
         requests={
             **_each("fdn", "quorum.read eventual.read", Permission("read", "<object>")),
             **_each("fdn", "quorum.write eventual.change", Permission("write", "<object>")),

@@ -17,7 +17,7 @@ from fdn.coordination.key_value.paging import Pager, is_oversized
 from fdn.coordination.key_value.rows import ttl_seconds, warn_of_ignored_fields
 from fdn.errors import BadRequest, Conflict, Error, NotFound, Unreachable
 
-__all__ = ("command",)
+__all__ = ("command", "shown_value", "write_value")
 
 _ROWS: Final = (Column("key"), Column("value"), Column("modified", "REVISION"), Column("version"))
 
@@ -70,9 +70,7 @@ def get(invocation: Invocation, /, key: str, consistency: str, raw: bool) -> Non
     if invocation.is_json:
         invocation.emit(_shown(rows[0]))
     else:
-        value = rows[0]["value"]
-        is_binary = "encoding" in _value(value) or _CONTROL.search(value)
-        write_raw(value if raw or is_binary or value.endswith(b"\n") else value + b"\n")
+        write_value(rows[0]["value"], raw)
 
 
 @examples(
@@ -188,7 +186,7 @@ def watch(invocation: Invocation, /, prefix: str, since: int) -> None:
                 {
                     "revision": it["revision"],
                     "key": it["key"],
-                    **_value(None if it["now"] is None else it["now"]["value"]),
+                    **shown_value(None if it["now"] is None else it["now"]["value"]),
                 }
                 for it in changes["changes"]
             ]
@@ -236,10 +234,10 @@ def _txn(invocation: Invocation, wanted: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _shown(row: Mapping[str, Any]) -> dict[str, Any]:
-    return {**row, **_value(row["value"])}
+    return {**row, **shown_value(row["value"])}
 
 
-def _value(value: bytes | None) -> dict[str, Any]:
+def shown_value(value: bytes | None) -> dict[str, Any]:
     """As text, or in hexadecimal digits where it is none."""
     if value is None:
         return {"value": None}
@@ -247,3 +245,9 @@ def _value(value: bytes | None) -> dict[str, Any]:
         return {"value": value.decode()}
     except UnicodeDecodeError:
         return {"value": value.hex(), "encoding": "hex"}
+
+
+def write_value(value: bytes, is_raw: bool) -> None:
+    """Print a stored value. Unless `is_raw`, text gets a final line end."""
+    is_binary = "encoding" in shown_value(value) or _CONTROL.search(value)
+    write_raw(value if is_raw or is_binary or value.endswith(b"\n") else value + b"\n")

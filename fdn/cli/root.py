@@ -45,6 +45,7 @@ COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
     "pub": ("fdn.cli.pub", "Publish events."),
     "sub": ("fdn.cli.sub", "Print the events of a subject or pattern, as they come."),
     "reply": ("fdn.cli.reply", "Serve NAME (a service.method, or a plain name) until Ctrl-C."),
+    "bridge": ("fdn.cli.bridge", "Link programs with plain ZeroMQ sockets to the cluster, until Ctrl-C."),
     **{name: command for part in PARTS for name, command in part.commands.items()},
     "channel": ("fdn.cli.channel", "Show a node's channels and their traffic."),
     "rtt": ("fdn.cli.rtt", "Measure round trips to the other nodes, by channel."),
@@ -72,9 +73,9 @@ COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
 # The order of `fdn --help`. A command that no heading names comes last.
 HEADINGS: Final = {
     "Everyday commands": "new run up members top problems logs task service doctor cheat",
-    "Calls and events": "request reply pub sub stream events",
+    "Calls and events": "request reply pub sub stream events bridge",
     "Actors, models and code": "actor model code schema partition",
-    "Shared state": "kv config lock semaphore election barrier queue",
+    "Shared state": "kv config lock semaphore election barrier queue quorum",
     "Monitoring": "dashboard alerts metrics trace errors journal forecast anomalies capacity advise heal tune",
     "Nodes": "node agent info join leave restart retire discover topology raft federation",
     "Deployment and recovery": "deploy upgrade backup restore migrate",

@@ -160,6 +160,13 @@ PLANS = {
     "election depose": Plan(("old", "--yes"), before=(("election", "run", "old", *DIES),), missing=("nobody", "--yes")),
     "barrier wait": Plan(("deployed", "-n", "1")),
     "barrier ls": Plan(),
+    "bridge": Plan(("--req", "bind=0"), interrupted=0),
+    "quorum put": Plan(("carts", "7", "pears", "--replicas", "n1,n2")),
+    "quorum get": Plan(
+        ("carts", "7", "--replicas", "n1,n2"),
+        before=(("quorum", "put", "carts", "7", "pears", "--replicas", "n1,n2"),),
+        missing=("carts", "nobody", "--replicas", "n1,n2"),
+    ),
     "queue put": Plan(("jobs", "one")),
     "queue run": Plan(("jobs", *PRINTS), before=(("queue", "put", "jobs", "two"),)),
     "queue retry": Plan(("jobs",)),

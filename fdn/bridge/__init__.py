@@ -1,0 +1,16 @@
+"""`fdn bridge`: links programs with plain ZeroMQ sockets to a cluster. This package is not public API.
+
+Each socket has an `fdn.Client` of its own, and uses only its public methods. So failover, credit, leases and keys are
+the client's, and a flooded or blocked socket delays no other socket's connection.
+
+    options     reads the line that describes a socket
+    curve       reads a socket's key files
+    bodies      converts frames to payloads, topics to subjects, and back
+    sockets     one socket on the event loop
+    callers     REQ and DEALER, with the requests of `state`
+    repliers    REP and ROUTER
+    one_way     PUB, PUSH, SUB and PULL
+    running     starts and stops all sockets
+"""
+
+__all__ = ()

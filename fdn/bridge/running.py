@@ -1,0 +1,57 @@
+"""Starts and stops the sockets of a bridge."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from fdn.bridge.callers import answer_callers
+from fdn.bridge.one_way import feed_pulls, feed_subs, forward
+from fdn.bridge.options import BridgeOptions
+from fdn.bridge.repliers import serve_repliers
+from fdn.bridge.sockets import BridgeSocket
+from fdn.client.client import Client
+
+__all__ = ("run_bridge",)
+
+_ROLES: Final = {
+    "req": answer_callers,
+    "dealer": answer_callers,
+    "rep": serve_repliers,
+    "router": serve_repliers,
+    "pub": forward,
+    "push": forward,
+    "sub": feed_subs,
+    "pull": feed_pulls,
+}
+
+
+async def run_bridge(
+    described: Sequence[BridgeOptions],
+    new_client: Callable[[], Client],
+    on_ready: Callable[[list[BridgeSocket]], object],
+    stopped: "asyncio.Future[None]",
+    grace_s: float,
+) -> list[BridgeSocket]:
+    """Link the sockets until `stopped` is done. Finish the accepted work within `grace_s`, and return the sockets.
+
+    Raises:
+        Error: An address or key cannot be used, or no node admits the bridge.
+    """
+    async with contextlib.AsyncExitStack() as stack:
+        # The clients connect first, so that a bridge without a cluster takes no message from a program.
+        clients = [await stack.enter_async_context(new_client()) for _ in described]
+        sockets = [BridgeSocket(options, stack) for options in described]
+        roles = []
+        for socket, client in zip(sockets, clients, strict=True):
+            if socket.options.timeout and _ROLES[socket.options.kind] is not serve_repliers:
+                client.timeout = socket.options.timeout
+            roles.append(socket.spawn(_ROLES[socket.options.kind](socket, client)))
+        try:
+            on_ready(sockets)
+            ended, _ = await asyncio.wait([stopped, *roles], return_when=asyncio.FIRST_COMPLETED)
+            for each in ended:
+                each.result()  # only a bug ends a role, and must not leave a silent socket behind
+        finally:
+            await asyncio.gather(*(socket.stop(grace_s) for socket in sockets))
+    return sockets
