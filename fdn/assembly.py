@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 
 from fdn import __version__
+from fdn.background import settle
 from fdn.blobs.blobs import Blobs
 from fdn.blobs.holdings import blob_requests
 from fdn.calls.caller import Caller
@@ -631,8 +632,7 @@ class Assembly:
         caught_up = self._host.loop.create_future()
 
         def tell() -> None:
-            if not caught_up.done():
-                caught_up.set_result(None)
+            settle(caught_up)
 
         self._loop.call_soon_threadsafe(self._host.post, tell)
         await caught_up

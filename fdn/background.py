@@ -1,4 +1,4 @@
-"""Starts, awaits and ends background tasks.
+"""Starts, awaits and ends background tasks, timers and futures.
 
 An event loop refers to its tasks only weakly, so each task needs an owner until it ends. An owner that closes must also
 wait for its cancelled tasks, because their clean-up may still use its sockets and files. This module is not public API.
@@ -7,11 +7,11 @@ wait for its cancelled tasks, because their clean-up may still use its sockets a
 import asyncio
 import contextvars
 from collections.abc import Awaitable, Coroutine
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from fdn.transports.task_start import as_future, start_task
 
-__all__ = ("TaskSet", "as_future", "cancel_all", "done_within", "start_task")
+__all__ = ("TaskSet", "as_future", "cancel", "cancel_all", "done_within", "settle", "start_task", "stop_task")
 
 _T = TypeVar("_T")
 
@@ -38,11 +38,37 @@ class TaskSet(set[asyncio.Task[Any]]):
         return task
 
 
+class _Cancellable(Protocol):
+    def cancel(self) -> object: ...
+
+
+def cancel(*pending: _Cancellable | None) -> None:
+    """Cancel timers, tasks or futures, without waiting. None stands for one that was never started."""
+    for each in pending:
+        if each is not None:
+            each.cancel()
+
+
+def settle(future: asyncio.Future[Any] | None, outcome: object = None) -> None:
+    """Give a waiter its result, or its exception. A waiter that is absent or has given up gets nothing."""
+    if future is None or future.done():
+        return
+    if isinstance(outcome, BaseException):
+        future.set_exception(outcome)
+    else:
+        future.set_result(outcome)
+
+
+async def stop_task(task: asyncio.Future[Any] | None) -> None:
+    """Cancel a task, and wait for its end. Unlike `cancel_all`, it leaves the task's error for asyncio to report."""
+    if task is not None and task.cancel():
+        await asyncio.wait([task])
+
+
 async def cancel_all(*tasks: asyncio.Future[Any] | None) -> None:
     """Cancel tasks, wait for their ends, and discard their errors. None stands for a task that was never started."""
     started = [task for task in tasks if task is not None]
-    for task in started:
-        task.cancel()
+    cancel(*started)
     await asyncio.gather(*started, return_exceptions=True)
 
 

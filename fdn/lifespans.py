@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from fdn.background import start_task
+from fdn.background import start_task, stop_task
 from fdn.declarations import AppContents
 from fdn.errors import Error
 from fdn.failures import exc_info, message_of
@@ -57,8 +57,7 @@ class Lifespans:
         try:
             await asyncio.shield(self._entered)
         except asyncio.CancelledError:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+            await stop_task(self._task)
             raise
 
     async def leave(self) -> None:
@@ -69,8 +68,7 @@ class Lifespans:
         try:
             await asyncio.wait([self._task])
         except asyncio.CancelledError:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+            await stop_task(self._task)
             raise
 
     async def _live(self) -> None:

@@ -26,6 +26,7 @@ from typing import Final, assert_never
 import msgspec
 
 from fdn.topologies.identity import NodeId
+from fdn.topologies.ranges import check_positive
 from fdn.topologies.swim.interface import MemberChanged, Tick
 from fdn.topologies.swim.messages import Status
 
@@ -54,10 +55,7 @@ class HealerSettings:
     diallers_max: int = 16
 
     def __post_init__(self) -> None:
-        for field in dataclasses.fields(self):
-            value = getattr(self, field.name)
-            if not (math.isfinite(value) and value > 0):
-                raise ValueError(f"{field.name} is {value}; it must be above 0")
+        check_positive(self)
         if self.interval_min_s > self.interval_max_s:
             raise ValueError(
                 f"interval_min_s is {self.interval_min_s}, interval_max_s {self.interval_max_s}; the minimum must not "

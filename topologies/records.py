@@ -58,6 +58,7 @@ from fdn.topologies.anti_entropy import (
     encode,
 )
 from fdn.topologies.identity import NodeId
+from fdn.topologies.ranges import check_positive
 from fdn.topologies.sizes import LARGE_MEMBERS
 from fdn.topologies.swim.interface import Tick
 
@@ -211,10 +212,7 @@ class RecordsSettings:
     total_bytes_max: int = 64 * 1024 * 1024
 
     def __post_init__(self) -> None:
-        for field in dataclasses.fields(self):
-            value = getattr(self, field.name)
-            if not (math.isfinite(value) and value > 0):
-                raise ValueError(f"{field.name} is {value}; it must be above 0")
+        check_positive(self)
 
     @classmethod
     def local(cls) -> "RecordsSettings":

@@ -14,7 +14,8 @@ import blake3
 import fdn
 from fdn.app import App
 from fdn.bench.nodes import CLUSTER, run_loop
-from fdn.bench.worker import exchange, orders_on_loop
+from fdn.bench.serving import serve
+from fdn.bench.worker import orders_on_loop
 from fdn.node import Node
 from fdn.settings import Settings, SharedSettings
 
@@ -38,11 +39,7 @@ def holder(endpoint: str, folder: str, shared: bool) -> None:
         await asyncio.to_thread(_write, path, size)
         return await node.blob(path)
 
-    async def main() -> None:
-        async with Node(app, settings=_settings("holder", endpoint, shared)) as node:
-            await asyncio.to_thread(exchange, {"endpoint": node.endpoint})
-
-    run_loop(main)
+    serve(app, settings=_settings("holder", endpoint, shared))
 
 
 def _fill(buffer: memoryview) -> None:

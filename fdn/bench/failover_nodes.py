@@ -9,6 +9,7 @@ import time
 from collections.abc import Mapping
 from typing import Any, Final
 
+from fdn.background import cancel
 from fdn.bench.kv_nodes import all_vote, settings_of
 from fdn.bench.nodes import run_loop
 from fdn.bench.worker import orders_on_loop
@@ -121,8 +122,7 @@ def writer(endpoint: str, join: str, voters: int) -> None:
 
             writing = [asyncio.create_task(write(number)) for number in range(_WRITERS)]
             await orders_on_loop({}, carry_out)
-            for each in writing:
-                each.cancel()
+            cancel(*writing)
 
     run_loop(run)
 

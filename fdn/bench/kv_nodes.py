@@ -7,7 +7,8 @@ from typing import Any, Final
 
 from fdn.bench.figures import latency
 from fdn.bench.nodes import CLUSTER, run_loop
-from fdn.bench.worker import exchange, orders_on_loop
+from fdn.bench.serving import serve
+from fdn.bench.worker import orders_on_loop
 from fdn.node import Node
 from fdn.settings import ConsensusSettings, Settings
 
@@ -25,13 +26,8 @@ def settings_of(endpoint: str, join: str, voters: int, **given: Any) -> Settings
 
 def voter(endpoint: str, join: str, voters: int, data_dir: str) -> None:
     """Vote until there are no more orders."""
-
-    async def run() -> None:
-        settings = settings_of(endpoint, join, voters, data_dir=data_dir, expect=voters)
-        async with Node(settings=settings) as node:
-            await asyncio.to_thread(exchange, {"endpoint": node.endpoint})
-
-    run_loop(run)
+    settings = settings_of(endpoint, join, voters, data_dir=data_dir, expect=voters)
+    serve(settings=settings)
 
 
 def writer(endpoint: str, join: str, voters: int) -> None:

@@ -9,7 +9,7 @@ from typing import Any, Final
 from fdn.bench.plan import ANSWER_S, ROUNDS, Pair, Plan, endpoints, in_turn
 from fdn.bench.worker import BenchProcess
 
-__all__ = ("KINDS", "SIZES", "LargePlan", "measure_large", "node_pair", "one_round", "rows")
+__all__ = ("KINDS", "SIZES", "LargePlan", "measure_large", "node_pair", "one_round", "rate_row", "rows")
 
 KINDS: Final = ("cast", "call", "raw")
 _MIB: Final = 1024 * 1024
@@ -91,10 +91,11 @@ def one_round(kind: str, nodes: Pair, raw: Pair, amount: dict[str, Any], in_flig
 
 def rows(rounds: dict[tuple[int, str], list[dict[str, Any]]]) -> list[dict[str, Any]]:
     """One row for each size and kind."""
-    return [_row(size, kind, of, rounds.get((size, "raw"), [])) for (size, kind), of in rounds.items()]
+    return [rate_row(size, kind, of, rounds.get((size, "raw"), [])) for (size, kind), of in rounds.items()]
 
 
-def _row(size: int, kind: str, of: Sequence[dict[str, Any]], raw: Sequence[dict[str, Any]]) -> dict[str, Any]:
+def rate_row(size: int, kind: str, of: Sequence[dict[str, Any]], raw: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Summarise the rounds of one size and kind, and compare them with the rounds of bare ZeroMQ."""
     rates = [one["mb_s"] for one in of]
     row: dict[str, Any] = {
         "size": size,

@@ -2,12 +2,12 @@
 
 import asyncio
 import sys
-import time
 from typing import Any, Final
 
 from fdn.app import App
 from fdn.bench.nodes import CLUSTER, run_loop
-from fdn.bench.worker import exchange, orders_on_loop, until
+from fdn.bench.serving import await_count, serve
+from fdn.bench.worker import orders_on_loop, until
 from fdn.node import Node
 from fdn.settings import DataSettings, Settings, SharedSettings
 
@@ -33,18 +33,10 @@ def receiver(endpoint: str, advertise: str = "", lanes: int = 1) -> None:
     @app.service("bench.arrived")
     async def arrived(expected: int) -> tuple[int, int, float]:
         """Messages and bytes handled since the start, and when the last of those expected had come."""
-        last, last_at = received["count"], time.monotonic()
-        while received["count"] < expected and time.monotonic() - last_at < _STILL_S:
-            await asyncio.sleep(_LOOK_S)
-            if received["count"] != last:
-                last, last_at = received["count"], time.monotonic()
-        return received["count"], received["bytes"], last_at if received["count"] < expected else time.monotonic()
+        last_at = await await_count(lambda: received["count"], expected, _LOOK_S, _STILL_S)
+        return received["count"], received["bytes"], last_at
 
-    async def main() -> None:
-        async with Node(app, settings=_settings("receiver", endpoint, advertise, lanes)) as node:
-            await asyncio.to_thread(exchange, {"endpoint": node.endpoint})
-
-    run_loop(main)
+    serve(app, settings=_settings("receiver", endpoint, advertise, lanes))
 
 
 def sender(endpoint: str, join: str, advertise: str = "", lanes: int = 1, shared: bool = True) -> None:

@@ -11,7 +11,8 @@ from fdn.background import cancel_all
 from fdn.bench.kv_nodes import settings_of
 from fdn.bench.nodes import CLUSTER, run_loop
 from fdn.bench.open_loop import offer, poisson
-from fdn.bench.worker import orders_on_loop, until
+from fdn.bench.serving import closed_loop
+from fdn.bench.worker import orders_on_loop
 from fdn.errors import NotFound, Unreachable
 from fdn.node import Node
 from fdn.repetition import repeat
@@ -64,20 +65,8 @@ class _Calls:
 
     async def capacity(self, size: int, seconds: float, in_flight: int) -> dict[str, Any]:
         """Run a closed loop, with a constant number of calls in flight."""
-        numbers, answered = until(1 << 62, seconds, 1), 0
         data = bytes(size)
-
-        async def keep_calling() -> None:
-            nonlocal answered
-            for _ in numbers:
-                await self._call(data)
-                answered += 1
-
-        started = time.perf_counter()
-        async with asyncio.TaskGroup() as group:
-            for _ in range(in_flight):
-                group.create_task(keep_calling())
-        return {"answered": answered, "elapsed_s": time.perf_counter() - started}
+        return await closed_loop(lambda _: self._call(data), seconds, in_flight)
 
     async def calls(
         self, size: int, rate: float, seconds: float, bulk_to: str = "", bulk_size: int = 0, bulk_mb_s: float = 0.0

@@ -13,7 +13,8 @@ from fdn.app import App
 from fdn.background import TaskSet
 from fdn.bench.metronome import Metronome
 from fdn.bench.nodes import CLUSTER, run_loop
-from fdn.bench.worker import exchange, orders_on_loop
+from fdn.bench.serving import await_count, serve
+from fdn.bench.worker import orders_on_loop
 from fdn.errors import Error
 from fdn.node import Node
 from fdn.settings import Settings, SharedSettings
@@ -42,12 +43,8 @@ def receiver(endpoint: str, name: str, join: str = "") -> None:
     @app.service("bench.bulk-tally")
     async def bulk_tally(expected: int) -> tuple[int, int, float]:
         """Objects and bytes handled since the start, and when the last of those expected had come."""
-        last, last_at = received["count"], time.monotonic()
-        while received["count"] < expected and time.monotonic() - last_at < _STILL_S:
-            await asyncio.sleep(_LOOK_S)
-            if received["count"] != last:
-                last, last_at = received["count"], time.monotonic()
-        return received["count"], received["bytes"], last_at if received["count"] < expected else time.monotonic()
+        last_at = await await_count(lambda: received["count"], expected, _LOOK_S, _STILL_S)
+        return received["count"], received["bytes"], last_at
 
     @app.service("bench.stuck", concurrency=1)
     class Stuck:
@@ -68,12 +65,8 @@ def receiver(endpoint: str, name: str, join: str = "") -> None:
         while time.monotonic() < ends_at:
             pass
 
-    async def main() -> None:
-        settings = Settings(name=name, cluster=CLUSTER, bind=endpoint, join=(join,) if join else (), shared=_OVER_TCP)
-        async with Node(app, settings=settings) as node:
-            await asyncio.to_thread(exchange, {"endpoint": node.endpoint})
-
-    run_loop(main)
+    settings = Settings(name=name, cluster=CLUSTER, bind=endpoint, join=(join,) if join else (), shared=_OVER_TCP)
+    serve(app, settings=settings)
 
 
 def sender(endpoint: str, join: str) -> None:

@@ -1,6 +1,5 @@
 """A node whose service costs processor time, and nodes that ask more of it than it can do, each a process."""
 
-import asyncio
 import collections
 import functools
 import os
@@ -13,7 +12,8 @@ from typing import Any, Final
 from fdn.app import App
 from fdn.bench.nodes import CLUSTER, run_loop
 from fdn.bench.open_loop import offer, poisson
-from fdn.bench.worker import exchange, orders_on_loop, until
+from fdn.bench.serving import await_count, closed_loop, serve
+from fdn.bench.worker import orders_on_loop
 from fdn.node import Node
 from fdn.settings import Settings
 
@@ -61,18 +61,10 @@ def server(endpoint: str, work_s: float) -> None:
     @app.service("bench.done")
     async def tally(handler: str, expected: int) -> int:
         """Requests carried out since the start, when all have been, or no more are."""
-        last, last_at = done[handler], time.monotonic()
-        while done[handler] < expected and time.monotonic() - last_at < _STILL_S:
-            await asyncio.sleep(_LOOK_S)
-            if done[handler] != last:
-                last, last_at = done[handler], time.monotonic()
+        await await_count(lambda: done[handler], expected, _LOOK_S, _STILL_S)
         return done[handler]
 
-    async def main() -> None:
-        async with Node(app, settings=Settings(name="server", cluster=CLUSTER, bind=endpoint)) as node:
-            await asyncio.to_thread(exchange, {"endpoint": node.endpoint})
-
-    run_loop(main)
+    serve(app, settings=Settings(name="server", cluster=CLUSTER, bind=endpoint))
 
 
 def client(endpoint: str, join: str, seed: int) -> None:
@@ -109,20 +101,7 @@ def _caller(node: Node, handler: str, timeout_s: float | None) -> Callable[[int]
 
 async def _capacity(node: Node, handler: str, seconds: float, in_flight: int) -> dict[str, Any]:
     """Run a closed loop, with a constant number of calls in flight."""
-    numbers, answered = until(1 << 62, seconds, 1), 0
-    call = _caller(node, handler, None)
-
-    async def keep_calling() -> None:
-        nonlocal answered
-        for number in numbers:
-            await call(number)
-            answered += 1
-
-    started = time.perf_counter()
-    async with asyncio.TaskGroup() as group:
-        for _ in range(in_flight):
-            group.create_task(keep_calling())
-    return {"answered": answered, "elapsed_s": time.perf_counter() - started}
+    return await closed_loop(_caller(node, handler, None), seconds, in_flight)
 
 
 async def _calls(

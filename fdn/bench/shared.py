@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator
 from typing import Any, Final
 
+from fdn.bench.large import rate_row
 from fdn.bench.plan import ANSWER_S, ROUNDS, Pair, Plan, endpoints, in_turn
 from fdn.bench.worker import BenchProcess
 
@@ -99,19 +100,8 @@ def _one_round(one: tuple[int, str], nodes: Pair, raw: Pair, count: int) -> dict
 
 
 def _row(size: int, kind: str, of: list[dict[str, Any]], raw: list[dict[str, Any]]) -> dict[str, Any]:
-    rates = [one["mb_s"] for one in of]
-    row: dict[str, Any] = {
-        "size": size,
-        "kind": kind,
-        "mb_s": round(statistics.median(rates), 1),
-        "lowest": round(min(rates), 1),
-        "highest": round(max(rates), 1),
-        "sent": sum(one["sent"] for one in of),
-        "received": sum(one["received"] for one in of),
-    }
+    row = rate_row(size, kind, of, raw)
     if kind != "raw":
-        ratios = [one["mb_s"] / other["mb_s"] for one, other in zip(of, raw, strict=True)]
-        row["to_raw"] = round(statistics.median(ratios), 3)
         row["as_handles"] = sum(one["as_handles"] for one in of)
     return row
 

@@ -14,7 +14,8 @@ import numpy as np
 from fdn.app import App
 from fdn.bench.figures import latency
 from fdn.bench.nodes import CLUSTER, run_loop
-from fdn.bench.worker import exchange, orders_on_loop
+from fdn.bench.serving import serve
+from fdn.bench.worker import orders_on_loop
 from fdn.node import Node
 from fdn.settings import Settings
 
@@ -46,11 +47,7 @@ def receiver(endpoint: str) -> None:
     def size_of(data: memoryview) -> int:
         return len(data)
 
-    async def main() -> None:
-        async with Node(app, settings=Settings(name="receiver", cluster=CLUSTER, bind=endpoint)) as node:
-            await asyncio.to_thread(exchange, {"endpoint": node.endpoint})
-
-    run_loop(main)
+    serve(app, settings=Settings(name="receiver", cluster=CLUSTER, bind=endpoint))
 
 
 def sender(endpoint: str, join: str) -> None:

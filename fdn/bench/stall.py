@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from fdn.app import App
+from fdn.background import cancel
 from fdn.calls.retry import Retry
 from fdn.errors import Error, Unreachable
 from fdn.hosting.processes.cluster import ClusterPlan, LocalCluster
@@ -154,8 +155,7 @@ async def _run(driver: Node, method: str, argument: float) -> ScenarioResult:
             outcome.blocked_s = None
         await _until_alive(driver)
         await _pause(_QUIET_S)
-        for task in side:
-            task.cancel()
+        cancel(*side)
     after = await _accusations(driver)
     outcome.suspicions, outcome.deaths = after[0] - before[0], after[1] - before[1]
     outcome.call_p50_ms, outcome.call_p99_ms, outcome.call_max_ms = _spread_ms(call_s)

@@ -18,7 +18,8 @@ import msgspec
 
 from fdn.app import App
 from fdn.bench.nodes import CLUSTER, run_loop
-from fdn.bench.worker import exchange, orders_on_loop, until
+from fdn.bench.serving import serve
+from fdn.bench.worker import orders_on_loop, until
 from fdn.handlers.handler_tasks import loop_pass
 from fdn.handlers.stream_flow import StreamReceiver, Window
 from fdn.node import Node
@@ -49,11 +50,7 @@ def server(endpoint: str) -> None:
             count += 1
         return count
 
-    async def main() -> None:
-        async with Node(app, settings=Settings(name="server", cluster=CLUSTER, bind=endpoint)) as node:
-            await asyncio.to_thread(exchange, {"endpoint": node.endpoint})
-
-    run_loop(main)
+    serve(app, settings=Settings(name="server", cluster=CLUSTER, bind=endpoint))
 
 
 def client(endpoint: str, join: str) -> None:

@@ -20,7 +20,7 @@ from fdn.cli import (
 )
 from fdn.cli.benching import Keep, number, own_processes_only, progress, save_option, size
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, UserPath, duration, output_options, target_options
+from fdn.cli.options import Invocation, UserPath, duration, output_options, stacked, target_options
 from fdn.cli.output import Column, note
 
 __all__ = ("command",)
@@ -40,7 +40,24 @@ def _numbers(text: str) -> tuple[int, ...]:
 
 
 def _options(command: _Command) -> _Command:
-    for option in (
+    return stacked(
+        command,
+        output_options,
+        target_options,
+        click.option(
+            "--duration", type=duration, default="3s", show_default=True, help="Duration per figure, over all rounds."
+        ),
+        click.option(
+            "--count", type=click.IntRange(1), help="Messages for each figure, over all rounds, in place of a duration."
+        ),
+        click.option("--transport", type=click.Choice(["tcp", "ipc"]), default="tcp", show_default=True),
+        save_option,
+        click.option(
+            "--baseline",
+            type=UserPath(path_type=Path),
+            metavar="FILE",
+            help="Compare the rates with those that --save wrote; exit 10 if one is too low, or none can be compared.",
+        ),
         click.option(
             "--floor",
             type=click.FloatRange(0.0),
@@ -48,25 +65,7 @@ def _options(command: _Command) -> _Command:
             show_default=True,
             help="The ratio to --baseline below which a rate is too low.",
         ),
-        click.option(
-            "--baseline",
-            type=UserPath(path_type=Path),
-            metavar="FILE",
-            help="Compare the rates with those that --save wrote; exit 10 if one is too low, or none can be compared.",
-        ),
-        save_option,
-        click.option("--transport", type=click.Choice(["tcp", "ipc"]), default="tcp", show_default=True),
-        click.option(
-            "--count", type=click.IntRange(1), help="Messages for each figure, over all rounds, in place of a duration."
-        ),
-        click.option(
-            "--duration", type=duration, default="3s", show_default=True, help="Duration per figure, over all rounds."
-        ),
-        target_options,
-        output_options,
-    ):
-        command = option(command)
-    return command
+    )
 
 
 _keys_option = click.option(

@@ -19,7 +19,7 @@ from fdn.cli.arguments import fields_of, is_field
 from fdn.cli.completing import complete_targets
 from fdn.cli.connection import connected
 from fdn.cli.decimals import read_float, with_digits
-from fdn.cli.options import Invocation
+from fdn.cli.options import Invocation, stacked
 from fdn.cli.output import Output, Printer, jsonable, write_raw
 from fdn.errors import Error
 
@@ -71,21 +71,20 @@ items_option = click.option(
 
 def call_options(command: _Command) -> _Command:
     """Add TARGET, BODY and what says how they are sent, and the result printed."""
-    for option in (
-        click.argument("fields", nargs=-1, metavar="[NAME=VALUE]..."),
-        click.argument("body", required=False),
-        click.argument("target", shell_complete=complete_targets),
-        header_option,
-        key_option,
-        priority_option,
-        click.option("--match", metavar="EXPRESSION", help="Call only matching instances, such as 'gpu & zone=eu'."),
-        items_option,
-        click.option("--count", type=click.IntRange(1), default=1, help="Number of sequential calls."),
-        click.option("--bytes", "as_bytes", is_flag=True, help="Send BODY as raw bytes, not JSON."),
+    return stacked(
+        command,
         click.option("--raw", is_flag=True, help="Print text without quotes, and bytes as they are."),
-    ):
-        command = option(command)
-    return command
+        click.option("--bytes", "as_bytes", is_flag=True, help="Send BODY as raw bytes, not JSON."),
+        click.option("--count", type=click.IntRange(1), default=1, help="Number of sequential calls."),
+        items_option,
+        click.option("--match", metavar="EXPRESSION", help="Call only matching instances, such as 'gpu & zone=eu'."),
+        priority_option,
+        key_option,
+        header_option,
+        click.argument("target", shell_complete=complete_targets),
+        click.argument("body", required=False),
+        click.argument("fields", nargs=-1, metavar="[NAME=VALUE]..."),
+    )
 
 
 def call(

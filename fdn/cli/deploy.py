@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 import click
 
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, UserPath, output_options
+from fdn.cli.options import Invocation, UserPath, output_options, stacked
 from fdn.cli.output import note
 from fdn.values.toml_file import read_toml
 from fdn.values.units import parse_number, parse_size
@@ -84,12 +84,7 @@ _IMAGES: Final[tuple[_Option, ...]] = (
 
 
 def _with(*options: _Option) -> Callable[[_Command], _Command]:
-    def decorate(command: _Command) -> _Command:
-        for option in reversed(options):
-            command = option(command)
-        return command
-
-    return decorate
+    return lambda command: stacked(command, *options)
 
 
 @examples("fdn deploy k8s shop.app:app --image shop:1.0", "fdn deploy systemd shop.app:app")

@@ -33,8 +33,10 @@ __all__ = (
     "default_target",
     "duration",
     "long_duration",
+    "operator_name",
     "output_options",
     "split_addresses",
+    "stacked",
     "target_options",
 )
 
@@ -191,9 +193,27 @@ def default_target() -> str:
     return DEFAULT_TARGET
 
 
+def operator_name() -> str:
+    """Return the name of the user who runs the command, for the journal."""
+    import getpass  # few commands need it
+
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):  # a container's user may have no name
+        return ""
+
+
+def stacked(command: _Command, *options: Callable[[Any], Any]) -> _Command:
+    """Apply decorators as if they stood above the command in this order."""
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
 def output_options(command: _Command) -> _Command:
     """Add `--json`, `--output` and `--no-color`; for every command."""
-    options = (
+    return stacked(
+        command,
         click.option(
             "-o",
             "--output",
@@ -220,9 +240,6 @@ def output_options(command: _Command) -> _Command:
             callback=_store(lambda invocation, value: setattr(invocation, "color", False)),
         ),
     )
-    for option in reversed(options):
-        command = option(command)
-    return command
 
 
 def split_addresses(typed: tuple[str, ...]) -> tuple[str, ...]:
@@ -232,7 +249,8 @@ def split_addresses(typed: tuple[str, ...]) -> tuple[str, ...]:
 
 def target_options(command: _Command) -> _Command:
     """Add `--join`, `--context` and `--timeout`; for every command that talks to a running node."""
-    options = (
+    return stacked(
+        command,
         click.option(
             "-j",
             "--join",
@@ -257,9 +275,6 @@ def target_options(command: _Command) -> _Command:
             callback=_store(_set_timeout),
         ),
     )
-    for option in reversed(options):
-        command = option(command)
-    return command
 
 
 def _set_timeout(invocation: Invocation, value: float) -> None:

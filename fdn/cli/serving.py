@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from fdn._dataclass import dataclass
-from fdn.cli.options import DEFAULT_TARGET, Invocation, split_addresses
+from fdn.cli.options import DEFAULT_TARGET, Invocation, split_addresses, stacked
 from fdn.cli.output import note
 from fdn.config_file import Loaded
 from fdn.errors import Error
@@ -101,7 +101,8 @@ class NodeOptions:
 
 def node_options(command: _Command) -> _Command:
     """Add the options of a node; the command hands what it gets by keyword to `NodeOptions.of`."""
-    options = (
+    return stacked(
+        command,
         click.option("--config", type=click.Path(path_type=Path), help="The only file of settings to read."),
         click.option("--context", metavar="NAME", help="The context whose cluster to join."),
         click.option(
@@ -148,9 +149,6 @@ def node_options(command: _Command) -> _Command:
         ),
         click.option("--insecure", is_flag=True, help="Listen beyond this machine without keys."),
     )
-    for option in reversed(options):
-        command = option(command)
-    return command
 
 
 def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loaded: Loaded) -> int:

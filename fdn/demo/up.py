@@ -86,12 +86,12 @@ async def up(order: UpOptions, voice: ClusterReporter) -> int:
         status = INTERRUPTED
         try:
             work = asyncio.create_task(_work(order, cluster, voice, page))
-            if await _finished(work, interrupt):
+            if await interrupt.finishes(work):
                 status = work.result()
                 if order.stay and not interrupt.first.is_set():
                     voice.note("Ctrl-C ends the cluster; once more ends it at once")
                     keep = asyncio.create_task(_keep(order, cluster, voice))
-                    if await _finished(keep, interrupt):
+                    if await interrupt.finishes(keep):
                         status = keep.result()
         finally:
             if interrupt.first.is_set():
@@ -99,20 +99,6 @@ async def up(order: UpOptions, voice: ClusterReporter) -> int:
             await page.aclose()
             in_order = await cluster.close(interrupt.second)
         return status if in_order else INTERRUPTED
-
-
-async def _finished(task: "asyncio.Task[int]", interrupt: Interrupt) -> bool:
-    """Wait for a task or for the first signal, whichever comes first. An interrupted task has been cancelled."""
-    signalled = asyncio.create_task(interrupt.first.wait())
-    try:
-        await asyncio.wait({task, signalled}, return_when=asyncio.FIRST_COMPLETED)
-        return task.done()
-    finally:
-        signalled.cancel()
-        if not task.done():
-            task.cancel()
-            with contextlib.suppress(asyncio.CancelledError, Error):
-                await task
 
 
 async def _work(

@@ -11,7 +11,7 @@ import struct
 from pathlib import Path
 from typing import ClassVar, Final
 
-from fdn.background import done_within
+from fdn.background import cancel, done_within
 from fdn.discovery.announcement import Announcement, opened, sealed, secret_key
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
 from fdn.values.addresses import parse_join
@@ -70,8 +70,7 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
 
     async def close(self) -> None:
         """See `fdn.discovery.strategy.Strategy`."""
-        if self._next is not None:
-            self._next.cancel()
+        cancel(self._next)
         for transport in (self._transport, self._sender):
             if transport is not None:
                 transport.close()

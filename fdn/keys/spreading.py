@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.background import start_task
+from fdn.background import cancel, start_task
 from fdn.errors import BadRequest, Conflict
 from fdn.keys.authorized import Authorized
 from fdn.keys.keyring import Keyring
@@ -122,8 +122,7 @@ class Spreading:
     def close(self) -> None:
         """Follow no more."""
         self._timer.cancel()
-        if self._following is not None:
-            self._following.cancel()
+        cancel(self._following)
 
     def _look(self) -> None:
         if self._has_begun():

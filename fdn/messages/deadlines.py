@@ -15,6 +15,8 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
+from fdn.background import cancel
+
 if TYPE_CHECKING:
     from _typeshed import SupportsRichComparison
 
@@ -72,9 +74,8 @@ class Deadlines(Generic[T]):
         """Forget all of them."""
         self.by_tick.clear()
         self._order.clear()
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        cancel(self._timer)
+        self._timer = None
 
     def _new_bucket(self, key: int) -> set[T]:
         if len(self.by_tick) >= self._sweep_at:

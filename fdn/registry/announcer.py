@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from fdn.background import cancel
 from fdn.errors import Overloaded
 from fdn.messages.offers import Interest, Offer, Offers, encode_offers
 from fdn.messages.record_acks import OFFERS_BYTES_MAX
@@ -107,9 +108,8 @@ class Announcer:
         return encode_offers(msgspec.structs.replace(offers, interests=self._interests() if self.is_offering else ()))
 
     def _cancel_batch(self) -> None:
-        if self._batch is not None:
-            self._batch.cancel()
-            self._batch = None
+        cancel(self._batch)
+        self._batch = None
 
     def _publish_batch(self) -> None:
         self._batch = None

@@ -8,7 +8,7 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
-from fdn.background import done_within, start_task
+from fdn.background import cancel, done_within, start_task
 from fdn.errors import Error, NotFound
 from fdn.exits import ends_task
 from fdn.failures import message_of
@@ -107,8 +107,7 @@ class Checking:
     def forget(self, service: str) -> None:
         """Stop checking a service."""
         for one in self._running.pop(service, ()):
-            if one.task is not None:
-                one.task.cancel()
+            cancel(one.task)
 
     def beat(self, service: str) -> None:
         """Record a service's heartbeat.

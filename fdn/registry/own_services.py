@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from fdn.background import cancel
 from fdn.errors import BadRequest, Conflict, NotFound, Overloaded
 from fdn.messages.offers import Offer, Offers
 from fdn.registry.check import Check
@@ -159,9 +160,7 @@ class OwnServices:
 
     async def close(self) -> None:
         """Stop all checks."""
-        for timer in (self._announcing, self._measuring):
-            if timer is not None:
-                timer.cancel()
+        cancel(self._announcing, self._measuring)
         self._started = False
         await self.checking.close()
 
@@ -198,9 +197,8 @@ class OwnServices:
             _log.warning("this node cannot announce the health of its services: %s", error)
 
     def _cancel_announcing(self) -> None:
-        if self._announcing is not None:
-            self._announcing.cancel()
-            self._announcing = None
+        cancel(self._announcing)
+        self._announcing = None
 
     def _measure_later(self) -> None:
         self._measuring = None

@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol, cast
 import msgspec
 
 from fdn._dataclass import dataclass
+from fdn.background import cancel
 from fdn.testing.zmtp import PieceKind, ZmtpSegment, ZmtpStream, frames_of
 from fdn.transports.detours import STRIPE_JOIN, STRIPE_OFFER
 from fdn.transports.errors import RemoteProtocolError
@@ -331,9 +332,7 @@ class _Pipe:
     def stop(self) -> None:
         self.is_stopped = True
         self._queue.clear()
-        for timer in (self._timer, self._overtaken_timer):
-            if timer is not None:
-                timer.cancel()
+        cancel(self._timer, self._overtaken_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
@@ -401,9 +400,8 @@ class _Pipe:
     def _let_overtaken_go(self) -> None:
         """Send a held-back message that no other has overtaken."""
         overtaken, self._overtaken = self._overtaken, b""
-        if self._overtaken_timer is not None:
-            self._overtaken_timer.cancel()
-            self._overtaken_timer = None
+        cancel(self._overtaken_timer)
+        self._overtaken_timer = None
         if overtaken and not self.is_stopped:
             self._hold(overtaken)
             self.pump()

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
-from fdn.background import start_task
+from fdn.background import cancel, start_task
 from fdn.errors import BadRequest, Cancelled, ConfigError, Error, WorkerDied, WorkerTimeout
 from fdn.failures import message_of
 from fdn.runner.clock import outside_the_loop
@@ -174,12 +174,10 @@ class WorkerPool:
     async def close(self) -> None:
         """Stop the idle processes, kill the others, and wait for their end. Calls raise `Cancelled`. Idempotent."""
         self._is_closed = True
-        if self._shrinking is not None:
-            self._shrinking.cancel()
+        cancel(self._shrinking)
         server, self._server = self._server, None
         try:
-            for start in self._starts:
-                start.cancel()
+            cancel(*self._starts)
             self._set_start_failure("")
             for worker in self._workers:
                 if worker.is_usable:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from fdn.background import as_future, done_within, start_task
+from fdn.background import as_future, cancel, done_within, start_task
 from fdn.errors import (
     BadRequest,
     Cancelled,
@@ -155,8 +155,7 @@ class FunctionRoute:
 
     def close(self) -> None:
         """Stop asking nodes."""
-        for probe in self._probes:
-            probe.cancel()
+        cancel(*self._probes)
 
     async def _run_halves(self, calls: Sequence[Call]) -> list[Any]:
         middle = len(calls) // 2

@@ -1,7 +1,8 @@
 """Settings of the client-server overlay: units, and what is traded by changing them."""
 
 import dataclasses
-import math
+
+from fdn.topologies.ranges import check_positive
 
 __all__ = ("ClientServerSettings",)
 
@@ -39,10 +40,7 @@ class ClientServerSettings:
     def __post_init__(self) -> None:
         if not self.server_tag:
             raise ValueError("server_tag is empty; it must name the tag that servers carry")
-        for field in dataclasses.fields(self):
-            value = getattr(self, field.name)
-            if field.name != "server_tag" and not (value > 0 and math.isfinite(value)):
-                raise ValueError(f"{field.name} is {value}; it must be above 0")
+        check_positive(self, skipped=("server_tag",))
         if self.retry_min_s > self.retry_max_s:
             raise ValueError(
                 f"retry_min_s is {self.retry_min_s}, retry_max_s {self.retry_max_s}; the minimum must not exceed the "

@@ -1,7 +1,8 @@
 """Settings of Plumtree: units, where the defaults come from, and what is traded by changing them."""
 
 import dataclasses
-import math
+
+from fdn.topologies.ranges import check_positive
 
 __all__ = ("PlumtreeSettings",)
 
@@ -54,11 +55,7 @@ class PlumtreeSettings:
     payload_bytes_max: int = 64 << 10
 
     def __post_init__(self) -> None:
-        for field in dataclasses.fields(self):
-            value = getattr(self, field.name)
-            may_be_0 = field.name in ("ihave_interval_s", "own_tree_after") and value == 0
-            if not (math.isfinite(value) and (value > 0 or may_be_0)):
-                raise ValueError(f"{field.name} is {value}; it must be above 0")
+        check_positive(self, may_be_0=("ihave_interval_s", "own_tree_after"))
         if self.graft_retry_s > self.graft_timeout_s:
             raise ValueError(
                 f"graft_retry_s is {self.graft_retry_s}, graft_timeout_s {self.graft_timeout_s}; one round trip must "

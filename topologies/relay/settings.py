@@ -1,8 +1,8 @@
 """Settings of relaying: units, and what is traded by changing them."""
 
 import dataclasses
-import math
 
+from fdn.topologies.ranges import check_positive
 from fdn.topologies.relay.messages import RELAYS_MAX
 
 __all__ = ("RouteSettings",)
@@ -39,10 +39,7 @@ class RouteSettings:
     targets_max: int = 1024
 
     def __post_init__(self) -> None:
-        for field in dataclasses.fields(self):
-            value = getattr(self, field.name)
-            if not (math.isfinite(value) and value > 0):
-                raise ValueError(f"{field.name} is {value}; it must be above 0")
+        check_positive(self)
         if self.ttl > RELAYS_MAX:
             raise ValueError(f"ttl is {self.ttl}; the wire takes {RELAYS_MAX} relays at most")
         if self.factor < 1:

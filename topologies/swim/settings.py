@@ -1,8 +1,8 @@
 """Settings of SWIM: units, where the defaults come from, and what is traded by changing them."""
 
 import dataclasses
-import math
 
+from fdn.topologies.ranges import check_positive
 from fdn.topologies.sizes import LARGE_MEMBERS
 from fdn.topologies.swim.messages import CLAIMS_MAX
 
@@ -76,11 +76,7 @@ class SwimSettings:
     members_max: int = 16384
 
     def __post_init__(self) -> None:
-        for field in dataclasses.fields(self):
-            value = getattr(self, field.name)
-            may_be_0 = field.name in ("health_score_max", "tells_suspects", "crowd_intervals_max")
-            if not (math.isfinite(value) and (value > 0 or (may_be_0 and value == 0))):
-                raise ValueError(f"{field.name} is {value}; it must be above 0")
+        check_positive(self, may_be_0=("health_score_max", "tells_suspects", "crowd_intervals_max"))
         if self.ack_timeout_s >= self.probe_interval_s:
             raise ValueError(
                 f"ack_timeout_s is {self.ack_timeout_s}, probe_interval_s {self.probe_interval_s}; "

@@ -1,7 +1,8 @@
 """Settings of a switch: units, and what is traded by changing them."""
 
 import dataclasses
-import math
+
+from fdn.topologies.ranges import check_positive
 
 __all__ = ("SwitchingSettings",)
 
@@ -28,7 +29,4 @@ class SwitchingSettings:
     early_max: int = 256
 
     def __post_init__(self) -> None:
-        for field in dataclasses.fields(self):
-            value = getattr(self, field.name)
-            if not (math.isfinite(value) and value > 0):
-                raise ValueError(f"{field.name} is {value}; it must be above 0")
+        check_positive(self)

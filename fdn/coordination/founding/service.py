@@ -5,7 +5,7 @@ import contextlib
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from fdn.background import start_task
+from fdn.background import cancel, start_task
 from fdn.coordination.founding.joiners import joiners_of, mark_joiner
 from fdn.coordination.founding.own_address import is_own_address
 from fdn.coordination.founding.rivals import describe_groups
@@ -68,8 +68,7 @@ class Founding:
     def close(self) -> None:
         """Release marks and timers. Idempotent."""
         self._held.close()
-        for timer in self._rivals.values():
-            timer.cancel()
+        cancel(*self._rivals.values())
 
     @property
     def may_found(self) -> bool:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.background import start_task
+from fdn.background import settle, start_task, stop_task
 from fdn.consensus.storage import Copy, CopyStorage, Forget, StorageError
 from fdn.consensus.storage.mark import Trust
 from fdn.coordination.leaderless.eventual import SPACE, EventualDriver
@@ -195,8 +195,7 @@ class LeaderlessPart(Part):
 
     async def close(self) -> None:
         """Let go of everything. Idempotent."""
-        if self._bequeathing is not None and self._bequeathing.cancel():
-            await asyncio.wait([self._bequeathing])
+        await stop_task(self._bequeathing)
         if self._rollback is not None:
             await self._rollback.close()
         self.eventual.close()
@@ -279,8 +278,7 @@ class LeaderlessPart(Part):
 
         def done() -> None:
             self._keeping.discard(kept)
-            if not kept.done():
-                kept.set_result(None)
+            settle(kept)
 
         self._thread.write(write, done)
         return kept

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.background import TaskSet, cancel_all, start_task
+from fdn.background import TaskSet, cancel_all, settle, start_task
 from fdn.consensus.registers import Ask, Copies, CopiesFull, Load, Operation, Quorum, Register, StoreCopy
 from fdn.consensus.storage import Copy, Forget
 from fdn.coordination.leaderless.eventual import Keep
@@ -246,8 +246,7 @@ class Registers:
                     await self._cluster.ask(ask.node, "fdn.quorum.store", fields | _told(ask), patience_s)
                     operation.stored(ask)
             except Conflict as error:
-                if not run.done.done():
-                    run.done.set_exception(error)
+                settle(run.done, error)
                 return
             except Error as error:
                 if run.done.done():

@@ -17,6 +17,7 @@ from typing import Final
 
 import msgspec
 
+from fdn.background import cancel
 from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
 from fdn.transports.errors import OversizedEnvelope
 
@@ -105,8 +106,7 @@ class Detours:
     def close(self) -> None:
         """Stop probing and relaying. Idempotent."""
         self._is_enabled = False
-        if self._timer is not None:
-            self._timer.cancel()
+        cancel(self._timer)
 
     def on_message(self, sender: str, body: msgspec.Raw | bytearray) -> None:
         """Take a message of the protocol `DETOUR`.

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.background import cancel
 from fdn.consensus.claims import ClaimQueue, OnLine
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex, NodeId
@@ -175,8 +176,7 @@ class Group:
     def close(self) -> None:
         """Leave the group. Waiting requests fail with an unknown outcome. Idempotent."""
         self._closed = True
-        if self._timer is not None:
-            self._timer.cancel()
+        cancel(self._timer)
         for request in list(self._waiting):
             self._tell(request, unknown("this node stopped"))
         for known in self._elections:
@@ -592,8 +592,7 @@ class Group:
             self._arm(at)
 
     def _arm(self, at: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        cancel(self._timer)
         self._timer, self._timer_at = self._loop.call_at(at, self._on_time), at
 
     def _look_early(self) -> None:

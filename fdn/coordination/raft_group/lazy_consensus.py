@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn import __version__
-from fdn.background import TaskSet, start_task
+from fdn.background import TaskSet, cancel, start_task
 from fdn.coordination.founding.service import Founding
 from fdn.errors import Conflict, Error
 from fdn.runtime.control.control_plane import ControlPlane
@@ -155,8 +155,7 @@ class LazyConsensus:
     def close(self) -> None:
         """Cancel the tasks that wait for consensus. Idempotent."""
         self.founding.close()
-        for task in self._tasks:
-            task.cancel()
+        cancel(*self._tasks)
 
     def report(self, kind: str, problem: str) -> None:
         """Log a problem of this node and publish it in `Standing.problems`. An empty `problem` clears that kind."""

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import cancel_all, start_task
+from fdn.background import cancel, cancel_all, start_task
 from fdn.consensus.identity import NodeId
 from fdn.consensus.machine import Txn, TxnResult
 from fdn.consensus.raft import Changed, Configuration, RaftRole, RaftSettings
@@ -225,8 +225,7 @@ class ConsensusMember:
 
     async def _close(self) -> None:
         self._closed = True
-        if self._founding_timer is not None:
-            self._founding_timer.cancel()
+        cancel(self._founding_timer)
         if self.sweeper is not None:
             self.sweeper.close()
         await self._copy.close()

@@ -17,7 +17,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from fdn.background import start_task
+from fdn.background import start_task, stop_task
 from fdn.consensus.identity import NodeId
 from fdn.consensus.raft import RaftRole
 from fdn.consensus.raft.messages import NUMBER_MAX
@@ -133,9 +133,7 @@ class RollbackGuard:
     async def close(self) -> None:
         """Store the newest facts and stop. Idempotent."""
         self._timer.cancel()
-        if self._catching_up is not None:
-            self._catching_up.cancel()
-            await asyncio.wait([self._catching_up])
+        await stop_task(self._catching_up)
         self._sample()
         self._save_soon()
         if self._saving is not None:

@@ -6,7 +6,7 @@ Membership cannot: a node that is cut off suspects its peers one by one, and eve
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 
-from fdn.background import start_task
+from fdn.background import start_task, stop_task
 from fdn.errors import Error
 
 __all__ = ("VoterProbes",)
@@ -42,9 +42,7 @@ class VoterProbes:
 
     async def close(self) -> None:
         """End the rounds. Idempotent."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+        await stop_task(self._task)
 
     async def _run(self) -> None:
         while self._wanted:

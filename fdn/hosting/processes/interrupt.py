@@ -1,10 +1,13 @@
 """Ctrl-C in two steps: the first asks for an orderly end, the second for an end at once."""
 
 import asyncio
+import contextlib
 import signal
 import time
-from typing import Final
+from typing import Any, Final
 
+from fdn.background import start_task
+from fdn.errors import Error
 from fdn.hosting.stop_signals import StopSignals, ignore_sigterm_at_exit
 
 __all__ = ("Interrupt",)
@@ -43,3 +46,16 @@ class Interrupt:
                 self.first.set()
             case "abort":
                 self.second.set()
+
+    async def finishes(self, task: "asyncio.Task[Any]") -> bool:
+        """Wait for a task or for the first signal, whichever comes first. An interrupted task has been cancelled."""
+        signalled = start_task(self.first.wait())
+        try:
+            await asyncio.wait({task, signalled}, return_when=asyncio.FIRST_COMPLETED)
+            return task.done()
+        finally:
+            signalled.cancel()
+            if not task.done():
+                task.cancel()
+                with contextlib.suppress(asyncio.CancelledError, Error):
+                    await task

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn._dataclass import dataclass
-from fdn.background import cancel_all, start_task
+from fdn.background import cancel, cancel_all, start_task
 from fdn.errors import DeadlineExceeded, Error, from_wire
 from fdn.hosting.processes.cluster import describe_end
 from fdn.hosting.processes.interrupt import Interrupt
@@ -262,8 +262,7 @@ class WorkerProcesses:
                     worker = waiting.pop(task)
                     self._note(f"worker {worker.name} {describe_end(task.result())}; waiting for the next change")
         finally:
-            for task in waiting:
-                task.cancel()
+            cancel(*waiting)
 
     async def _start(self, worker: Worker) -> None:
         seeds = [*self._order.seeds]
@@ -325,11 +324,11 @@ async def supervise(order: WorkerOptions, voice: WorkerReporter) -> int:
         status = INTERRUPTED
         try:
             start = start_task(_start(workers, watch, voice))
-            if await _finished(start, interrupt):
+            if await interrupt.finishes(start):
                 start.result()
                 work = workers.keep() if watch is None else workers.reload(watch, voice)
                 keep = start_task(work)
-                status = keep.result() if await _finished(keep, interrupt) else 0
+                status = keep.result() if await interrupt.finishes(keep) else 0
         finally:
             if interrupt.first.is_set():
                 voice.note("the workers drain; Ctrl-C again ends them at once")
@@ -348,20 +347,6 @@ async def _start(workers: WorkerProcesses, watch: SourceWatch | None, voice: Wor
         voice.ready(workers.rows())
         if watch is not None:
             voice.note(f"{watch.count} files are watched for changes")
-
-
-async def _finished(task: "asyncio.Task[Any]", interrupt: Interrupt) -> bool:
-    """Wait for a task or for the first signal, whichever comes first. An interrupted task has been cancelled."""
-    signalled = start_task(interrupt.first.wait())
-    try:
-        await asyncio.wait({task, signalled}, return_when=asyncio.FIRST_COMPLETED)
-        return task.done()
-    finally:
-        signalled.cancel()
-        if not task.done():
-            task.cancel()
-            with contextlib.suppress(asyncio.CancelledError, Error):
-                await task
 
 
 async def _tell(stream: asyncio.StreamReader, worker: Worker) -> None:

@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from fdn.background import start_task
+from fdn.background import start_task, stop_task
 from fdn.errors import Error
 from fdn.hosting.processes.spares import ChildProcess
 
@@ -78,8 +78,7 @@ class WorkerWatchdog:
         try:
             await process.wait()
         finally:
-            watching.cancel()
-            await asyncio.wait([watching])
+            await stop_task(watching)
 
     async def _watch(self) -> None:
         while True:

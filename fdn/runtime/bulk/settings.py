@@ -1,9 +1,7 @@
 """Bounds and pace of bulk transfers."""
 
-import dataclasses
-import math
-
 from fdn._dataclass import dataclass
+from fdn.topologies.ranges import check_positive
 
 __all__ = ("BulkSettings",)
 
@@ -50,9 +48,6 @@ class BulkSettings:
     stale_s: float = 30.0
 
     def __post_init__(self) -> None:
-        for field in dataclasses.fields(self):
-            value = getattr(self, field.name)
-            if not (math.isfinite(value) and value > 0):
-                raise ValueError(f"{field.name} is {value}; it must be above 0")
+        check_positive(self)
         if self.piece_bytes > 64 * _KIB:
             raise ValueError(f"piece_bytes is {self.piece_bytes}; receivers take 65536 at most")

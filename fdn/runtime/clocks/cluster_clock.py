@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.background import as_future, start_task
+from fdn.background import as_future, cancel, start_task, stop_task
 from fdn.errors import Error
 from fdn.runtime.clocks.cluster_time import (
     TOLERANCE_S,
@@ -130,8 +130,7 @@ class ClusterClock:
     async def close(self) -> None:
         """End the comparisons. The time keeps its last correction."""
         self._monotonic = None
-        if self._comparing is not None and self._comparing.cancel():
-            await asyncio.wait([self._comparing])
+        await stop_task(self._comparing)
 
     def on_view(self, view: View) -> None:
         """Compare again if the state nodes or their clocks have changed."""
@@ -198,8 +197,7 @@ class ClusterClock:
                 done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
                 readings += sorted(filter(None, (it.result() for it in done)), key=lambda it: it.machine_s)
         finally:
-            for task in waiting:
-                task.cancel()
+            cancel(*waiting)
         if readings:
             offset_s, is_confirmed = agreed_offset(readings, known_s if self.is_confirmed else None)
             self._follow(offset_s, monotonic)

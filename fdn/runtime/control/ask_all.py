@@ -12,7 +12,7 @@ from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from fdn.background import start_task
+from fdn.background import cancel, start_task
 from fdn.errors import BadRequest, DeadlineExceeded, Denied, Error, Unreachable
 from fdn.repetition import repeat
 from fdn.runtime.control.control_plane import ControlPlane
@@ -116,8 +116,7 @@ class AskAll:
             if tasks:
                 await asyncio.wait(tasks, timeout=self._timeout_s + _HANDOVER_S, return_when=asyncio.FIRST_EXCEPTION)
         finally:
-            for task in tasks:
-                task.cancel()
+            cancel(*tasks)
             outcomes = await asyncio.gather(*tasks, return_exceptions=True)
         for outcome in outcomes:
             if isinstance(outcome, Exception):

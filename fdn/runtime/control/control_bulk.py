@@ -12,6 +12,7 @@ from typing import Final, assert_never
 import msgspec
 
 from fdn._dataclass import dataclass
+from fdn.background import cancel
 from fdn.runtime.bulk import (
     Ack,
     BulkReceiver,
@@ -138,9 +139,8 @@ class ControlBulk:
     def close(self) -> None:
         """Stop. What is under way is lost. Idempotent."""
         self._closed = True
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        cancel(self._timer)
+        self._timer = None
 
     def _feed(self, message: BulkInput) -> None:
         if self._closed:
@@ -172,9 +172,8 @@ class ControlBulk:
                 assert_never(effect)
 
     def _set_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        cancel(self._timer)
+        self._timer = None
         deadlines = [at for at in (self._sender.next_deadline(), self._receiver.next_deadline()) if at is not None]
         if deadlines and not self._closed:
             self._timer = self._loop.call_at(max(min(deadlines), self._loop.time() + 0.001), self._on_timer)

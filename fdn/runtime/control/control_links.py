@@ -11,6 +11,7 @@ from typing import Protocol
 
 import msgspec
 
+from fdn.background import cancel
 from fdn.runtime.diagnostics.facts import DialFailed, Fact, HandshakeRefused, LinkDown, LinkUp, SettingsDiffer
 from fdn.runtime.links.greeting import Greeter
 from fdn.runtime.links.link import CROWD_PATIENCE, Link
@@ -377,8 +378,7 @@ class ControlLinks:
 
     def close(self, goodbye: str) -> None:
         """Say goodbye everywhere and drop everything but the transport."""
-        if self._sweeper is not None:
-            self._sweeper.cancel()
+        cancel(self._sweeper)
         self._passing.clear()
         self._pacer.close()
         for link in [*self._links.values(), *self._dials.values(), *self._asides.values()]:

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from fdn.background import cancel_all, start_task
+from fdn.background import cancel_all, settle, start_task
 from fdn.errors import (
     BadRequest,
     DeadlineExceeded,
@@ -292,8 +292,7 @@ def decode_answer(body: msgspec.Raw) -> Any:
 
 def _fail_as_lost(node: str, waiting: Iterable[asyncio.Future[Any]]) -> None:
     for future in waiting:
-        if not future.done():
-            future.set_exception(Unreachable(f"the connection to node {node} was lost", maybe_carried_out=True))
+        settle(future, Unreachable(f"the connection to node {node} was lost", maybe_carried_out=True))
 
 
 def _give_up(node: str, waiting: Iterable[asyncio.Future[Any]]) -> None:

@@ -7,6 +7,7 @@ import asyncio
 import random
 from collections.abc import Callable, Iterator, Mapping
 
+from fdn.background import cancel
 from fdn.errors import Error, Unreachable
 from fdn.runtime.data.data_routes import DataRoutes, Relays
 from fdn.runtime.data.lanes import Lanes
@@ -137,9 +138,8 @@ class DataLinks:
     def stop(self) -> None:
         """Make no new links from now on. Idempotent."""
         self.closed = True
-        if self._sweep is not None:
-            self._sweep.cancel()
-            self._sweep = None
+        cancel(self._sweep)
+        self._sweep = None
 
     def close(self) -> None:
         """Say goodbye on all links. Idempotent."""

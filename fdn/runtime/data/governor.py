@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from fdn._dataclass import dataclass
+from fdn.background import cancel
 from fdn.runtime.data.lanes import Lanes
 from fdn.runtime.diagnostics.facts import Fact, LinkCongested, LinkRelieved
 from fdn.runtime.flow.pace import PaceSample, SendPace
@@ -151,9 +152,8 @@ class Governor:
     def close(self) -> None:
         """Look no more. Idempotent."""
         self._is_closed = True
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        cancel(self._timer)
+        self._timer = None
 
     def flow(self, link: Link) -> FlowStats:
         """What it makes of an open link."""

@@ -5,7 +5,7 @@ import collections
 from collections.abc import Callable
 
 from fdn._dataclass import dataclass
-from fdn.background import start_task
+from fdn.background import cancel, start_task
 from fdn.errors import Unreachable
 from fdn.runtime.links.link import Link
 from fdn.transports.wire.envelope import Envelope
@@ -80,8 +80,7 @@ class Hop:
         self._queue.clear()
         self._held.clear()
         self._room.clear()
-        if self._pump is not None:
-            self._pump.cancel()
+        cancel(self._pump)
 
     async def _drain(self) -> None:
         try:

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.background import cancel
 from fdn.errors import Unreachable, to_wire
 from fdn.runtime.links.sessions import Session
 from fdn.settings import SharedSettings
@@ -143,9 +144,8 @@ class Sharing:
 
     async def close(self) -> None:
         """Release all unreferenced memory. Idempotent."""
-        if self._sweep is not None:
-            self._sweep.cancel()
-            self._sweep = None
+        cancel(self._sweep)
+        self._sweep = None
         if self._sweeping is not None:
             await asyncio.wait((self._sweeping,))
         if self._probe is not None:

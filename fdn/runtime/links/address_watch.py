@@ -10,6 +10,7 @@ import socket
 from collections.abc import Iterable
 from typing import Final
 
+from fdn.background import cancel
 from fdn.transports.endpoint import Endpoint
 
 __all__ = ("AddressWatch",)
@@ -31,8 +32,7 @@ class AddressWatch:
 
     async def close(self) -> None:
         """Stop watching. Idempotent."""
-        if self._timer is not None:
-            self._timer.cancel()
+        cancel(self._timer)
 
     def _look(self) -> None:
         self._timer = self._loop.call_later(_INTERVAL_S, self._look)

@@ -19,6 +19,7 @@ from typing import Protocol
 
 import msgspec
 
+from fdn.background import cancel, settle
 from fdn.errors import Unreachable
 from fdn.runtime.links.greeting import HANDSHAKE_BYTES_MAX, Greeter
 from fdn.settings import LinkSettings
@@ -395,8 +396,7 @@ class Link:
         self._owner.on_link_open(self, welcome)
         waiters, self._waiters = self._waiters, []
         for waiter in waiters:
-            if not waiter.done():
-                waiter.set_result(None)
+            settle(waiter)
         return None
 
     def _on_refused(self, envelope: Envelope) -> None:
@@ -486,9 +486,8 @@ class Link:
         connection.close(_BYE_LINGER_S if goodbye else 0.0)
 
     def _cancel_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        cancel(self._timer)
+        self._timer = None
 
     def _fail_waiters(self, failure: str) -> None:
         waiters, self._waiters = self._waiters, []

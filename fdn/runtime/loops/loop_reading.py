@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from fdn.background import start_task
+from fdn.background import start_task, stop_task
 from fdn.errors import Error
 from fdn.runtime.loops.loop_call import run_on
 
@@ -42,8 +42,7 @@ class LoopReading:
 
     async def close(self) -> None:
         """End the run under way."""
-        if self._running is not None and self._running.cancel():
-            await asyncio.wait([self._running])
+        await stop_task(self._running)
 
     async def _run(self) -> None:
         with contextlib.suppress(TimeoutError, RuntimeError, Error):  # the loop is blocked, or the node is not running

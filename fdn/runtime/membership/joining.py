@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Collection, Sequence
 
+from fdn.background import settle
 from fdn.errors import ConfigError, Conflict, Denied, Error, Unreachable, VersionMismatch
 from fdn.runtime.membership.duplicates import DUPLICATE_HINT
 from fdn.transports.channel import Channel
@@ -94,8 +95,7 @@ class Joining:
             self.done.set_result(None)
 
     def give_up(self) -> None:
-        if not self.done.done():
-            self.done.set_exception(Unreachable("this node was stopped while it joined"))
+        settle(self.done, Unreachable("this node was stopped while it joined"))
 
     def failure(self, waited_s: float) -> Error:
         """The error for an attempt that has timed out."""

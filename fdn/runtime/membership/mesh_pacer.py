@@ -8,6 +8,8 @@ import random
 from collections.abc import Callable
 from typing import Final
 
+from fdn.background import cancel
+
 __all__ = ("MeshPacer",)
 
 _QUIET_S: Final = 3.5  # without a new member, after which dialling begins; longer than a seed holds a batch
@@ -57,9 +59,8 @@ class MeshPacer:
     def close(self) -> None:
         """Dial no further member."""
         self._waiting.clear()
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        cancel(self._timer)
+        self._timer = None
 
     def _next(self) -> None:
         self._timer, self._turn = None, ""

@@ -8,6 +8,7 @@ from collections.abc import Callable
 import msgspec
 
 from fdn import __version__
+from fdn.background import cancel
 from fdn.runtime.control.control_interface import DataPlaneSide
 from fdn.runtime.diagnostics import facts
 from fdn.runtime.diagnostics.stall_watch import StallAction, StallWatch
@@ -175,9 +176,8 @@ class OwnRecord:
             callback()
 
     def _set_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        cancel(self._timer)
+        self._timer = None
         if self._is_watching and (due := self.watch.next_deadline()) is not None:
             due = max(due, self._loop.time() + _PAUSE_MIN_S)
             if self._asleep_count >= _IDLE_AFTER:

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
+from fdn.background import settle
 from fdn.runtime.diagnostics.facts import Fact
 from fdn.runtime.loops.pump import CorePump
 
@@ -84,8 +85,7 @@ class ViewPacer:
             self._publish()
             self._release_facts()
             for waiter in list(self._waiters):
-                if not waiter.done():
-                    waiter.set_result(None)
+                settle(waiter)
 
     def _release_facts(self) -> None:
         held, self._held = self._held, []

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from fdn.background import start_task
+from fdn.background import start_task, stop_task
 from fdn.errors import Error, Unreachable
 from fdn.parts import PartOf, Requests, resolve, typed_request
 from fdn.runtime.control.control_requests import Answer
@@ -341,8 +341,7 @@ class PartHost:
 
     async def _stop_loading(self, name: str) -> Part | None:
         loading = self._loading.get(name)
-        if loading is not None and loading.cancel():
-            await asyncio.wait([loading])
+        await stop_task(loading)
         return self._to_close.pop(name, None)
 
     # -- calling a part

@@ -5,7 +5,7 @@ import contextvars
 import logging
 from typing import Final
 
-from fdn.background import start_task
+from fdn.background import cancel, start_task
 from fdn.problems import Problem
 from fdn.settings.paths import PathCheck
 from fdn.transports.offload import offload
@@ -35,8 +35,7 @@ class PathWatch:
 
     def close(self) -> None:
         """Abandon a running check."""
-        if self._checking is not None:
-            self._checking.cancel()
+        cancel(self._checking)
 
     async def problems(self) -> list[Problem]:
         """Return one problem for each unusable setting."""

@@ -13,7 +13,7 @@ import logging
 import math
 from typing import TYPE_CHECKING, Final
 
-from fdn.background import done_within, start_task
+from fdn.background import done_within, start_task, stop_task
 from fdn.errors import Conflict, Error
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
@@ -88,8 +88,7 @@ class Notifier:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(patience_s), self._sending:
                 pass
-        if self._task is not None and self._task.cancel():
-            await asyncio.wait([self._task])
+        await stop_task(self._task)
         self._match(wanted=False)
 
     def on_view(self, view: View) -> None:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.background import start_task
+from fdn.background import cancel, start_task
 from fdn.errors import Error
 from fdn.metrics.query import MetricSeries, MetricsQuery
 from fdn.problems import Problem
@@ -78,8 +78,7 @@ class VitalsReporter:
 
     async def close(self) -> None:
         """End the sample under way."""
-        if self._sampling is not None:
-            self._sampling.cancel()
+        cancel(self._sampling)
         await self._reading.close()
 
     async def _sample(self, services: frozenset[str], *, is_first: bool) -> Vitals:

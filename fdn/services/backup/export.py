@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import Final
 
 from fdn import __version__
-from fdn.background import start_task
+from fdn.background import cancel, start_task
 from fdn.coordination.backup import ConsensusBackup
 from fdn.errors import Conflict, Denied, Error
 from fdn.runtime.parts.backup_hooks import VOID, BackupRecord, BackupRun, PartBackup
@@ -96,8 +96,7 @@ class BackupExport:
                 async for record in records:
                     yield record
         finally:
-            for keeper in keepers:
-                keeper.cancel()
+            cancel(*keepers)
         if not self.has_data:
             self.run.notes.append("the cluster held no data when this backup was made")
         self.manifest.cluster_id = self.run.kernel.identity.cluster_id

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.background import cancel
 from fdn.messages.spans import trace_id_of
 from fdn.runtime.control.gathering import ClusterQuery, gather
 from fdn.runtime.control.request_fields import read
@@ -70,8 +71,7 @@ class BlackBoxPart(Part):
             self._tick(0)
 
     async def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        cancel(self._timer)
 
     def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> None:
         members = self.kernel.control.last_view.members

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from fdn.background import start_task
+from fdn.background import start_task, stop_task
 from fdn.errors import Error, NotFound
 from fdn.metrics.forecast import DAY_S
 from fdn.metrics.query import MetricPoint, MetricsQuery
@@ -73,9 +73,7 @@ class CapacityPart(Part):
             self._exporting = start_task(self._export(), name="fdn-capacity")
 
     async def close(self) -> None:
-        if self._exporting is not None:
-            self._exporting.cancel()
-            await asyncio.wait([self._exporting])
+        await stop_task(self._exporting)
 
     def stats(self) -> CapacityStats:
         at, report = self._exported

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.background import TaskSet, cancel_all, done_within
+from fdn.background import TaskSet, cancel, cancel_all, done_within
 from fdn.errors import BadRequest, Denied, Error, Unreachable
 from fdn.keys.files import StorageKey
 from fdn.keys.sealed import ROWS, masked
@@ -140,8 +140,7 @@ class ConfigPart(Part):
 
     async def close(self) -> None:
         await cancel_all(*self._tasks)
-        if self._publishing is not None:
-            self._publishing.cancel()
+        cancel(self._publishing)
 
     def on_view(self, view: View) -> None:
         records, foreign = self.records(view), self.kernel.consensus.foreign

@@ -11,6 +11,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta
 
+from fdn.background import cancel
 from fdn.errors import Conflict, Denied, Overloaded
 from fdn.runtime.control.gathering import ClusterQuery, gather
 from fdn.runtime.control.request_fields import read
@@ -181,8 +182,7 @@ class DebugPart(Part):
     def _remove(self, tap_id: str) -> None:
         tap, *timers = self._taps.pop(tap_id)
         tap.stop()
-        for timer in timers:
-            timer.cancel()
+        cancel(*timers)
 
     async def _logs(self, name: str, query: _LogsQuery) -> Any:
         if query.local:

@@ -14,7 +14,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from fdn.background import TaskSet, cancel_all, start_task
+from fdn.background import TaskSet, cancel, cancel_all, start_task
 from fdn.errors import DeadlineExceeded, Error, Unreachable, to_wire
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription, meta_to_forward
@@ -358,8 +358,7 @@ class FederationLink:
         ]
 
     def _stop_listening(self) -> None:
-        for task in self._listeners:
-            task.cancel()
+        cancel(*self._listeners)
 
     async def _pass_events(self, pattern: str) -> None:
         try:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.background import TaskSet, cancel_all
+from fdn.background import TaskSet, cancel, cancel_all
 from fdn.calls.client_workers import RemoteWorker, WorkerGone, WorkerRun
 from fdn.errors import BadRequest, Error, NotFound, Overloaded
 from fdn.messages.encoding import encode_inline
@@ -57,14 +57,12 @@ class LeasedRun:
 
     def end_in(self, seconds: float, outcome: Exception) -> None:
         """End the run later, unless something else ends or renews it before."""
-        if self._timer is not None:
-            self._timer.cancel()
+        cancel(self._timer)
         self._timer = asyncio.get_running_loop().call_later(seconds, self.end, outcome)
 
     def end(self, outcome: bytes | Exception) -> None:
         """Give the run its outcome, unless it has one."""
-        if self._timer is not None:
-            self._timer.cancel()
+        cancel(self._timer)
         if not self.outcome.done():
             self.outcome.set_result(outcome)
 
@@ -153,8 +151,7 @@ class PollingWorker(RemoteWorker):
 
     def leave(self) -> None:
         """Take no further run."""
-        if self._leaving is not None:
-            self._leaving.cancel()
+        cancel(self._leaving)
         self.is_leaving = True
         self._workers.forget(self)
         self.on_change()
@@ -195,8 +192,7 @@ class PollingWorker(RemoteWorker):
             if not self._polls and not self.running:
                 self.leave()
 
-        if self._leaving is not None:
-            self._leaving.cancel()
+        cancel(self._leaving)
         if not self.is_leaving:
             self._leaving = asyncio.get_running_loop().call_later(_IDLE_S, leave)
 

@@ -8,7 +8,7 @@ import click
 
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, operator_name, output_options, target_options
 from fdn.cli.output import printable
 from fdn.port import plain
 from fdn.runtime.parts.trends import rough_duration
@@ -21,7 +21,6 @@ from fdn.services.healing.requests import (
     ReadHealingPlan,
 )
 from fdn.services.healing.settings import REMEDY_KINDS, remedy_kinds
-from fdn.services.upgrade.commands.restart import operator_name
 
 __all__ = ("command",)
 

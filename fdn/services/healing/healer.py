@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from msgspec.structs import asdict, replace
 
-from fdn.background import start_task
+from fdn.background import start_task, stop_task
 from fdn.errors import Error
 from fdn.problems import Problem
 from fdn.runtime.parts.part import Part
@@ -154,8 +154,7 @@ class HealingLoop:
     async def end_experiment(self) -> None:
         """Cancel the experiment that this node runs."""
         task, self._experiment = self._experiment, None
-        if task is not None and task.cancel():
-            await asyncio.wait([task])
+        await stop_task(task)
 
     def _begun(self, plan: HealingPlan, situation: Situation) -> list[HealingAction]:
         """Return the first real step that may run, and the steps of disabled remedies that are not recorded yet."""

@@ -7,6 +7,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from fdn.background import cancel
 from fdn.errors import Error
 from fdn.metrics.error_share import is_callers_fault
 from fdn.problems import Problem
@@ -74,8 +75,7 @@ class PathReaders:
         kernel = self._kernel
         if not paths or (tree := config_tree(kernel)) is None:
             return {}
-        if self._timer is not None:
-            self._timer.cancel()
+        cancel(self._timer)
         self._timer = kernel.host.loop.call_later(_WATCH_READS_S, self.stop)
         readers, in_workers = tree.watch_reads(paths)
         pools: Mapping[str, Any] = {}

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from aiohttp import web
 
+from fdn.background import cancel
 from fdn.errors import BadRequest, Error
 from fdn.parts import PARTS
 from fdn.registry.service import Registry
@@ -90,8 +91,7 @@ class HttpService(HttpListener):
 
     async def close(self) -> None:
         """Answer no more. Idempotent."""
-        if self._telling is not None:
-            self._telling.cancel()
+        cancel(self._telling)
         await super().close()
 
     def on_change(self) -> None:

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from fdn.background import start_task
+from fdn.background import start_task, stop_task
 from fdn.runtime.control.gathering import ClusterQuery, gather
 from fdn.runtime.control.request_fields import read
 from fdn.runtime.diagnostics.journal import JournalEntry
@@ -62,9 +62,7 @@ class JournalPart(Part):
 
     async def close(self) -> None:
         file, self._file = self._file, None
-        if self._saving is not None:
-            self._saving.cancel()
-            await asyncio.wait([self._saving])
+        await stop_task(self._saving)
         if file is not None:
             await offload(file.save)
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import msgspec
 
-from fdn.background import start_task
+from fdn.background import start_task, stop_task
 from fdn.errors import BadRequest, Overloaded
 from fdn.metrics.api import own_readings
 from fdn.metrics.query import READ, MetricSeries, MetricsQuery, MetricsResult
@@ -102,9 +102,7 @@ class MetricsPart(Part):
         self._predecessors.update(it.node for it in view.members.values() if it.name == me.name and not it.me)
 
     async def close(self) -> None:
-        if self._ticks is not None:
-            self._ticks.cancel()
-            await asyncio.wait([self._ticks])
+        await stop_task(self._ticks)
         await self._reading.close()
 
     async def answer(self, name: str, payload: Any) -> Any:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from fdn.background import cancel
 from fdn.errors import ConfigError, Denied, NotFound, Unreachable
 from fdn.handlers.services import Service
 from fdn.parts import PartOf
@@ -121,8 +122,7 @@ class ModelsPart(Part):
             hosted.replica.retry_at -= seconds
 
     async def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        cancel(self._timer)
         hosted, self._hosted = self._hosted.values(), {}
         await asyncio.gather(*(it.close() for each in hosted for it in (each.replica, each.weights) if it))
 

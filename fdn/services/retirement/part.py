@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
-from fdn.background import start_task
+from fdn.background import start_task, stop_task
 from fdn.errors import Conflict, DeadlineExceeded, Error, to_wire
 from fdn.parts import PartOf
 from fdn.runtime.control.request_fields import read
@@ -55,8 +55,7 @@ class RetirementPart(Part):
         self._is_draining = False  # a drain cannot be called off
 
     async def close(self) -> None:
-        if self._task is not None and self._task.cancel():
-            await asyncio.wait([self._task])
+        await stop_task(self._task)
 
     async def answer(self, name: str, payload: Any) -> Any:
         action = read(payload or {}, _Request).action

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.background import cancel
 from fdn.errors import DeadlineExceeded, Error, Overloaded
 from fdn.messages.published import ID_REUSED, Published
 from fdn.services.log.leader_requests import LeaderRequests
@@ -26,7 +27,6 @@ _EVENT_BYTES: Final = 128  # counted for each event beside its payload
 _EXPIRE_S: Final = 0.02  # the shortest time between two searches for expired events
 _PUBLISH_S: Final = 20e-6  # about the time in which a woken task publishes its next event
 _HALVED_MIN: Final = 64  # events in flight
-_encode = msgspec.msgpack.Encoder().encode
 _decode_duplicates = msgspec.msgpack.Decoder(frozenset[int]).decode
 _Entry = tuple[NewEvent | list[NewEvent], asyncio.Future[Any], int, float]  # with the size and the deadline
 
@@ -177,8 +177,7 @@ class StreamOutbox:
         self._loop.call_soon(self._submit)  # after the publishers that were woken have queued their next events
 
     def _expire_at(self, at: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        cancel(self._timer)
         self._expires_at = at
         self._timer = None if at == math.inf else self._loop.call_at(at, self._expire)
 

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.background import as_future, cancel_all, start_task
+from fdn.background import as_future, cancel_all, start_task, stop_task
 from fdn.errors import Error, WorkerDied
 from fdn.exits import ends_task
 from fdn.failures import log_failure, message_of
@@ -85,9 +85,7 @@ class ChildHost:
 
     async def close(self) -> None:
         """Stop following, and stop the children."""
-        if self._following is not None:
-            self._following.cancel()
-            await asyncio.wait([self._following])
+        await stop_task(self._following)
         await self._stop_all("its node has stopped")
 
     async def _follow(self) -> None:

@@ -15,7 +15,7 @@ import random
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.background import start_task
+from fdn.background import cancel, start_task
 from fdn.exits import ends_task
 from fdn.failures import log_failure
 from fdn.handlers.injection import wants
@@ -135,8 +135,7 @@ class Timers:
     async def close(self) -> None:
         """Begin no further run, and cancel what is under way."""
         tasks = [timer.task for timer in self._timers if timer.stop() and timer.task is not None]
-        for task in tasks:
-            task.cancel()
+        cancel(*tasks)
         if tasks:
             await asyncio.wait(tasks)
 
@@ -240,9 +239,8 @@ class _Timer:
 
     def stop_waiting(self) -> bool:
         """Cancel the planned run. Returns whether the timer has stopped."""
-        if self._handle is not None:
-            self._handle.cancel()
-            self._handle = None
+        cancel(self._handle)
+        self._handle = None
         return self._stopped
 
     def stop(self) -> bool:

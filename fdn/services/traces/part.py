@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.background import done_within, start_task
+from fdn.background import done_within, start_task, stop_task
 from fdn.errors import BadRequest, NotFound, Unreachable
 from fdn.messages.spans import Symptom
 from fdn.registry.system.change_recorder import CodeDeployment, own_deployment
@@ -89,8 +89,7 @@ class TracesPart(Part):
 
     async def close(self) -> None:
         self._ring.on_symptom = None
-        self._task.cancel()
-        await asyncio.wait([self._task])
+        await stop_task(self._task)
 
     def stats(self) -> TraceStats:
         entries = self._ring.entries

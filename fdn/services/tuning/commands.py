@@ -1,6 +1,5 @@
 """`fdn tune`: shows, stops and resumes self-tuning."""
 
-import getpass
 from typing import Final, Literal
 
 import click
@@ -8,7 +7,7 @@ import click
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import clock, echo
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, operator_name, output_options, target_options
 from fdn.cli.output import Column
 from fdn.port import plain
 from fdn.services.tuning.requests import GetTuning, SwitchTuning
@@ -78,15 +77,8 @@ def _switch(to: Literal["on", "off", "reset"], text: str) -> None:
     @click.pass_obj
     def switch(invocation: Invocation, /) -> None:
         with connected(invocation) as client:
-            found = plain(ask(client, SwitchTuning(to, _user())))
+            found = plain(ask(client, SwitchTuning(to, operator_name())))
         invocation.emit(found) if invocation.printer.is_json else echo(found["summary"])
-
-
-def _user() -> str:
-    try:
-        return getpass.getuser()
-    except (OSError, KeyError):  # a container's user may have no name
-        return ""
 
 
 _switch("on", "Resume self-tuning on the nodes that have the setting tuning.enabled.")

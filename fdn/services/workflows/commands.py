@@ -11,7 +11,7 @@ from fdn.cli.calling import write_value
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import echo
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, output_options, stacked, target_options
 from fdn.cli.output import note, printable
 from fdn.errors import BadRequest, Conflict, Denied, NotFound
 from fdn.services.tasks.commands import check_name, command, name_option, read_tasks, value_of
@@ -88,15 +88,14 @@ def _is_name(client: "Client", word: str) -> bool:
 
 def _message_options(function: _Command) -> _Command:
     start = "Submit the workflow if it does not exist, with these arguments as a JSON list. Needs --name."
-    for option in (
-        click.argument("words", nargs=-1, metavar="[VALUE | NAME=VALUE...]"),
-        click.option("--start", metavar="ARGUMENTS", help=start),
-        name_option,
-        target_options,
+    return stacked(
+        function,
         output_options,
-    ):
-        function = option(function)
-    return function
+        target_options,
+        name_option,
+        click.option("--start", metavar="ARGUMENTS", help=start),
+        click.argument("words", nargs=-1, metavar="[VALUE | NAME=VALUE...]"),
+    )
 
 
 def _run(client: "Client", task_id: str, name: str) -> Any:

@@ -16,7 +16,7 @@ from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.gathered import clock, echo
 from fdn.cli.moment_options import moment_option
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, output_options, stacked, target_options
 from fdn.cli.output import Column, Output, Printer, note
 from fdn.errors import NoQuorum, NotFound
 from fdn.port import plain
@@ -74,18 +74,17 @@ def command() -> None:
 
 
 def _declaration(function: _Command) -> _Command:
-    for option in (
-        click.argument("more", metavar="[SUBJECT]...", nargs=-1),
-        click.argument("name"),
-        click.option("--dedup-window", "--dupe-window", metavar="DURATION", help="Time in which an id is stored once."),
-        click.option("--bytes-max", "--max-bytes", metavar="SIZE", help="Remove the oldest events beyond this size."),
-        click.option("--events-max", "--max-msgs", type=int, help="Remove the oldest events beyond this count."),
-        click.option("--keep", "--max-age", metavar="DURATION", help="Remove older events (7d for a new stream)."),
-        click.option("--copies", "--replicas", type=int, help="Nodes that store it (up to 3 for a new stream)."),
+    return stacked(
+        function,
         click.option("--subjects", "--subject", metavar="PATTERN", multiple=True, help="Repeat it, or use commas."),
-    ):
-        function = option(function)
-    return function
+        click.option("--copies", "--replicas", type=int, help="Nodes that store it (up to 3 for a new stream)."),
+        click.option("--keep", "--max-age", metavar="DURATION", help="Remove older events (7d for a new stream)."),
+        click.option("--events-max", "--max-msgs", type=int, help="Remove the oldest events beyond this count."),
+        click.option("--bytes-max", "--max-bytes", metavar="SIZE", help="Remove the oldest events beyond this size."),
+        click.option("--dedup-window", "--dupe-window", metavar="DURATION", help="Time in which an id is stored once."),
+        click.argument("name"),
+        click.argument("more", metavar="[SUBJECT]...", nargs=-1),
+    )
 
 
 def _fields(subjects: tuple[str, ...], more: tuple[str, ...], **limits: Any) -> dict[str, Any]:

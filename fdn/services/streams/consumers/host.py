@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.background import start_task
+from fdn.background import cancel, start_task
 from fdn.errors import Error, NotFound, Overloaded, Unreachable
 from fdn.services.log.records import StoredEvent, includes, overlap
 from fdn.services.log.standing import STANDING_S
@@ -86,9 +86,7 @@ class GroupHost:
         """End all activity, because the leadership has ended or the group is removed."""
         self._is_closed = True
         self._tail.discard(self)
-        for each in (self._beat, self._pause, self._serving):
-            if each is not None:
-                each.cancel()
+        cancel(self._beat, self._pause, self._serving)
         for consumer in list(self._waiting):
             self._answer(consumer, [])
 
@@ -349,8 +347,7 @@ class GroupHost:
                         self._waiting.popitem()[1][1].set_exception(error)
             else:
                 self._follows = self.position.cursor >= self._led.last
-                if self._pause is not None:
-                    self._pause.cancel()
+                cancel(self._pause)
                 if group.due_at < math.inf:
                     self._pause = self._loop.call_at(group.due_at + 1e-3, self.wake)
                 return

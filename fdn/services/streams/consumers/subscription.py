@@ -13,7 +13,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sized
 from typing import Any, Final, Generic, Self, TypeVar
 
-from fdn.background import cancel_all, done_within, start_task
+from fdn.background import cancel, cancel_all, done_within, start_task
 from fdn.errors import BadRequest, Error, NotFound, is_outage
 from fdn.exits import ends_task
 from fdn.failures import release_frames
@@ -250,8 +250,7 @@ class DurableSubscription(Generic[T]):
         """Cancel the running handlers, and close. The last report may take `leave_s`."""
         self._leave_s = leave_s
         if _handling.get() is not self:
-            for worker in self._workers:
-                worker.cancel()
+            cancel(*self._workers)
         await self.close()
 
     def _spawn(self, work: Coroutine[Any, Any, None], tasks: "set[asyncio.Task[None]]") -> None:

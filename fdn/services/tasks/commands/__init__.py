@@ -19,7 +19,7 @@ from fdn.cli.connection import connected, members_of
 from fdn.cli.examples import examples
 from fdn.cli.gathered import clock, echo
 from fdn.cli.moment_options import moment_option, wall_time
-from fdn.cli.options import Invocation, long_duration, output_options, target_options
+from fdn.cli.options import Invocation, long_duration, output_options, stacked, target_options
 from fdn.cli.output import Column, jsonable, note, printable
 from fdn.errors import Conflict, Denied, Error, NotFound
 from fdn.port import plain
@@ -138,9 +138,14 @@ def name_option(function: _Command) -> _Command:
 def _filter_options(function: _Command) -> _Command:
     """Add the options that select tasks. `_filters` reads them."""
     states = f"Only tasks in these states: {', '.join(STATES)}."
-    for option in (
-        moment_option("--until"),
-        moment_option("--since"),
+    return stacked(
+        function,
+        name_option,
+        click.option("--state", multiple=True, metavar="STATE,STATE", callback=_states, help=states),
+        click.option(
+            "--error", callback=_not_blank, metavar="TEXT", help="Only tasks whose last error contains this text."
+        ),
+        click.option("--node", callback=_not_blank, help="Only tasks that this node runs, or ran last."),
         click.option(
             "--label",
             "labels",
@@ -149,15 +154,9 @@ def _filter_options(function: _Command) -> _Command:
             callback=_labels,
             help="Only workflows with this label.",
         ),
-        click.option("--node", callback=_not_blank, help="Only tasks that this node runs, or ran last."),
-        click.option(
-            "--error", callback=_not_blank, metavar="TEXT", help="Only tasks whose last error contains this text."
-        ),
-        click.option("--state", multiple=True, metavar="STATE,STATE", callback=_states, help=states),
-        name_option,
-    ):
-        function = option(function)
-    return function
+        moment_option("--since"),
+        moment_option("--until"),
+    )
 
 
 def _filters(client: "Client", options: dict[str, Any]) -> dict[str, Any]:
@@ -450,17 +449,16 @@ def note_if_no_node(client: "Client", name: str) -> None:
 
 
 def _change_options(function: _Command) -> _Command:
-    for option in (
-        click.argument("ids", nargs=-1, metavar="[ID]..."),
-        click.option("--dry-run", is_flag=True, help="List the selected tasks, and change nothing."),
-        click.option("-y", "--yes", is_flag=True, help="Do not ask before a change of all selected tasks."),
-        click.option("--all", "every", is_flag=True, help="Change every task that the filters select."),
-        _filter_options,
-        target_options,
+    return stacked(
+        function,
         output_options,
-    ):
-        function = option(function)
-    return function
+        target_options,
+        _filter_options,
+        click.option("--all", "every", is_flag=True, help="Change every task that the filters select."),
+        click.option("-y", "--yes", is_flag=True, help="Do not ask before a change of all selected tasks."),
+        click.option("--dry-run", is_flag=True, help="List the selected tasks, and change nothing."),
+        click.argument("ids", nargs=-1, metavar="[ID]..."),
+    )
 
 
 @examples(

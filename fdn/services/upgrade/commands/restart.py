@@ -1,7 +1,6 @@
 """`fdn restart`: makes a node drain, stop and start again, and waits until it serves."""
 
 import contextlib
-import getpass
 import sys
 import time
 from typing import Any, Final
@@ -13,12 +12,12 @@ from fdn.cli.completing import complete_members
 from fdn.cli.confirmation import confirm
 from fdn.cli.connection import ask, connected, find_member, member_client, members_of
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, operator_name, output_options, target_options
 from fdn.cli.output import note
 from fdn.errors import Conflict, DeadlineExceeded, Error, NotFound, VersionMismatch
 from fdn.services.upgrade.requests import CheckRestart, RestartNode
 
-__all__ = ("command", "operator_name")
+__all__ = ("command",)
 
 _POLL_S: Final = 0.2
 _RETURN_S: Final = 120.0
@@ -74,11 +73,3 @@ def command(invocation: Invocation, /, why: str, force: bool, dry_run: bool, yes
 def _is_back(before: dict[str, Any], now: dict[str, Any]) -> bool:
     is_new = (now["node"], now["incarnation"][0]) != (before["node"], before["incarnation"][0])
     return bool(is_new and now["reachable"] and now["state"] == "serving")
-
-
-def operator_name() -> str:
-    """Return the name of the user who runs the command, for the journal."""
-    try:
-        return getpass.getuser()
-    except (KeyError, OSError):  # a container's user may have no name
-        return ""

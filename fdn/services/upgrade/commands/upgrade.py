@@ -15,7 +15,7 @@ from fdn.cli.connection import ask, connected, versioned_members
 from fdn.cli.contexts import user_folder
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.options import Invocation, duration, output_options, stacked, target_options
 from fdn.cli.output import Column, note, printable
 from fdn.cli.versions import confirmed_version, listed_versions, upgrade_status
 from fdn.errors import Conflict, Error, NotFound
@@ -49,7 +49,8 @@ def _version(text: str) -> str:
 
 
 def _selection(command: _Command) -> _Command:
-    options: tuple[Callable[[Any], Any], ...] = (
+    return stacked(
+        command,
         output_options,
         target_options,
         click.option("--node", "patterns", multiple=True, metavar="NAME", help="Only this node; `*` is a wildcard."),
@@ -60,9 +61,6 @@ def _selection(command: _Command) -> _Command:
         click.argument("words", metavar="[-- COMMAND...]", nargs=-1, type=click.UNPROCESSED),
         click.pass_obj,
     )
-    for option in reversed(options):
-        command = option(command)
-    return command
 
 
 @examples("fdn upgrade plan", "fdn upgrade run -- ssh {host} systemctl restart shop", "fdn upgrade confirm --yes")

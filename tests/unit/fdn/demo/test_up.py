@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from fdn.demo.up import ClusterReporter, UpOptions, _finished, up
+from fdn.demo.up import ClusterReporter, UpOptions, up
 from fdn.errors import ConfigError, Error
 from fdn.hosting.processes.cluster import ClusterPlan
 from fdn.hosting.processes.interrupt import Interrupt
@@ -15,7 +15,7 @@ def test_a_task_that_ends_first_is_finished():
             return 7
 
         task = asyncio.create_task(work())
-        assert await _finished(task, Interrupt())
+        assert await Interrupt().finishes(task)
         assert task.result() == 7
 
     asyncio.run(main())
@@ -36,7 +36,7 @@ def test_a_signal_cancels_the_task_and_waits_for_its_end():
                 cleaned.append("yes")
             return 0
 
-        assert not await _finished(asyncio.create_task(work()), interrupt)
+        assert not await interrupt.finishes(asyncio.create_task(work()))
 
     asyncio.run(main())
     assert cleaned == ["yes"]
@@ -53,7 +53,7 @@ def test_an_error_on_the_way_out_of_an_interrupted_task_is_not_news():
             finally:
                 raise Error("the node went away")
 
-        assert not await _finished(asyncio.create_task(work()), interrupt)
+        assert not await interrupt.finishes(asyncio.create_task(work()))
 
     asyncio.run(main())
 

@@ -1,0 +1,51 @@
+"""The routines that the benchmarks' node processes share."""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from fdn.app import App
+from fdn.bench.nodes import run_loop
+from fdn.bench.worker import exchange, until
+from fdn.node import Node
+from fdn.settings import Settings
+
+__all__ = ("await_count", "closed_loop", "serve")
+
+
+def serve(*apps: App, settings: Settings) -> None:
+    """Run a node, report its endpoint, and return when there are no more orders."""
+
+    async def main() -> None:
+        async with Node(*apps, settings=settings) as node:
+            await asyncio.to_thread(exchange, {"endpoint": node.endpoint})
+
+    run_loop(main)
+
+
+async def await_count(count: Callable[[], int], expected: int, look_s: float, still_s: float) -> float:
+    """Wait until a count reaches `expected`, or stands still for `still_s`. Return the time of its last change."""
+    last, last_at = count(), time.monotonic()
+    while last < expected and time.monotonic() - last_at < still_s:
+        await asyncio.sleep(look_s)
+        if count() != last:
+            last, last_at = count(), time.monotonic()
+    return last_at
+
+
+async def closed_loop(call: Callable[[int], Awaitable[object]], seconds: float, in_flight: int) -> dict[str, Any]:
+    """Keep a constant number of calls in flight, and count the answers. `call` gets a running number."""
+    numbers, answered = until(1 << 62, seconds, 1), 0
+
+    async def keep_calling() -> None:
+        nonlocal answered
+        for number in numbers:
+            await call(number)
+            answered += 1
+
+    started = time.perf_counter()
+    async with asyncio.TaskGroup() as group:
+        for _ in range(in_flight):
+            group.create_task(keep_calling())
+    return {"answered": answered, "elapsed_s": time.perf_counter() - started}
