@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
 
 from fdn.errors import Error, Unreachable, is_outage
-from fdn.repetition import repeat
+from fdn.repetition import Clock, repeat
 from fdn.values.backoff import Backoff
 from fdn.values.durations import Duration, to_seconds
 
@@ -38,7 +38,7 @@ _POLL_BACKOFF: Final = Backoff(0.05, 0.25)
 _EARLY_S: Final = 0.001  # by which a timer may fire before its time
 
 
-class Port(abc.ABC):
+class Port(Clock):
     """Sends system requests to the own node, or to a client's connected node.
 
     The blocking faces run a handle's coroutines without an event loop. A handle therefore awaits only its port.
@@ -158,10 +158,6 @@ class Port(abc.ABC):
         """Return whether an error is an outage, and the face has not lost its only node. Endless waits use it."""
         return is_outage(error)
 
-    def is_closed(self) -> bool:
-        """Return whether the user has closed the client."""
-        return False
-
     @abc.abstractmethod
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
         """Send one copy of a request. A handle uses `ask` or `ask_plain`."""
@@ -170,12 +166,8 @@ class Port(abc.ABC):
         """Call a service, as the face's `call` does. Only the ports of the four faces can."""
         raise NotImplementedError
 
-    def declare_repeated(self, name: str) -> None:  # noqa: B027  # only a client's port needs it
+    def declare_repeated(self, name: str) -> None:  # only a client's port needs it
         """Declare that the handle repeats lost requests of this name or service, so that a client may abandon them."""
-
-    @abc.abstractmethod
-    async def sleep(self, seconds: float) -> None:
-        """Wait in the way of the face."""
 
     @abc.abstractmethod
     def wall(self) -> float:

@@ -613,7 +613,7 @@ PARTS: Final = [
         requests=Requests("fdn.restart.", "fdn.services.upgrade.requests"),
         rows="upgrade",
         no_backup="its row describes a rolling restart of this cluster's nodes",
-        exports=("fdn.services.upgrade.commands.restart", "fdn.services.upgrade.requests"),
+        exports=("fdn.services.upgrade.requests",),
     ),
     PartOf(
         "healing",

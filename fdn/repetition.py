@@ -1,4 +1,4 @@
-"""The one retry loop. `Port.ask` and `Port.watch` use it, and so does every attempt that is no single request.
+"""The one retry loop. `Port.ask` and `Port.poll` use it, and so does every attempt that is no single request.
 
 Invariants:
 
@@ -10,9 +10,10 @@ Invariants:
 This module is not public API.
 """
 
+import abc
 import math
 from collections.abc import Awaitable, Callable
-from typing import Final, Protocol, TypeVar
+from typing import Final, TypeVar
 
 from fdn.errors import BadRequest, Conflict, Error, NotFound, is_outage, may_have_run
 from fdn.values.backoff import Backoff
@@ -23,20 +24,23 @@ _T = TypeVar("_T")
 _BACKOFF: Final = Backoff(0.1, 1.0)
 
 
-class Clock(Protocol):
+class Clock(abc.ABC):
     """Measures and waits. Each `Port` is a clock."""
 
+    @abc.abstractmethod
     def steady(self) -> float:
         """Return monotonic seconds."""
 
+    @abc.abstractmethod
     async def sleep(self, seconds: float) -> None:
         """Wait."""
 
     def is_closed(self) -> bool:
         """Return whether the user has closed the face. Another attempt would connect a closed client again."""
+        return False
 
 
-class _LoopClock:
+class _LoopClock(Clock):
     """The running event loop. A blocking client imports this module, and must not load asyncio."""
 
     def steady(self) -> float:
@@ -48,9 +52,6 @@ class _LoopClock:
         import asyncio
 
         await asyncio.sleep(seconds)
-
-    def is_closed(self) -> bool:
-        return False
 
 
 _LOOP: Final = _LoopClock()

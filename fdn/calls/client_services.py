@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from fdn.background import start_task
+from fdn.background import TaskSet, cancel_all, start_task
 from fdn.calls.client_jobs import ClientJobs
 from fdn.calls.client_liveness import ClientLiveness
 from fdn.calls.client_probe import ClientProbe
@@ -95,7 +95,7 @@ class ClientServices:
         self._by_number: dict[tuple[Session, int], str] = {}
         self._unannounced: list[tuple[Session, int]] = []  # names that arrive together share one announcement
         self._has_withdrawn = False  # since the last announcement of withdrawals
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
 
     def on_subscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """A client wants to serve."""
@@ -152,10 +152,7 @@ class ClientServices:
         """Give up what is under way."""
         for liveness in self._liveness.values():
             liveness.close()
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
         if self._workers is not None:
             await self._workers.close()
 
@@ -275,9 +272,7 @@ class ClientServices:
             await ending
 
     def _start(self, coroutine: Any) -> None:
-        task: asyncio.Task[None] = start_task(coroutine, self._loop, name="fdn-client-services")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.keep(start_task(coroutine, self._loop, name="fdn-client-services"))
 
     def _fail(self, session: Session, number: int, error: Error) -> None:
         session.answer(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))

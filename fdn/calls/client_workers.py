@@ -7,14 +7,13 @@ decides what runs. Wire format: spec 0001, section 4.24.
 
 import asyncio
 import contextlib
-import contextvars
 import dataclasses
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from typing import Any, Final
 
 import msgspec
 
-from fdn.background import start_task
+from fdn.background import TaskSet, cancel_all
 from fdn.calls.client_liveness import ClientLiveness
 from fdn.calls.client_probe import PROBE
 from fdn.calls.stream_calls import OpenCall, StreamCaller
@@ -340,7 +339,7 @@ class ClientWorkers:
         self.all: set[ClientWorker] = set()
         self._load = load
         self._connected = connected
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet("fdn-client-workers")
         self._probing: asyncio.Task[None] | None = None
 
     def add(self, session: Session, liveness: ClientLiveness, envelope: Envelope) -> None:
@@ -375,16 +374,11 @@ class ClientWorkers:
 
     def start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         """Run `work` until the node stops."""
-        task = start_task(work, name="fdn-client-workers", context=contextvars.Context())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+        return self._tasks.spawn(work)
 
     async def close(self) -> None:
         """Give up what is under way."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
 
     async def _admit(self, worker: ClientWorker, options: dict[str, Any]) -> None:
         try:

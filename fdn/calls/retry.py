@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from fdn._dataclass import dataclass
 from fdn.calls.retry_budget import RETRY_SHARE_MAX, RetryBudget
 from fdn.errors import ConfigError, Error, Overloaded
+from fdn.values.backoff import Backoff
 from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("Retries", "Retry", "was_not_begun")
@@ -80,7 +81,7 @@ class Retry:
         """Return the seconds to wait before retry number `attempt` (from 1)."""
         if attempt == 1:
             return 0.0
-        return rng.uniform(0.0, min(self.pause_max_s, self.pause_s * 2.0 ** (attempt - 2)))
+        return Backoff(self.pause_s, self.pause_max_s, jitter=1.0).pause_s(attempt - 1, rng.random())
 
 
 class Retries:

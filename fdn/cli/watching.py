@@ -3,24 +3,48 @@
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from time import sleep
-from typing import Any, Final, NoReturn
+from time import monotonic, sleep
+from typing import Any, Final, NoReturn, TypeVar
 
 import click
 
 from fdn.cli.options import Invocation
-from fdn.cli.output import Column, Output, Printer, note
-from fdn.errors import UNANSWERED
+from fdn.cli.output import Column, Output, Printer, note, printable
+from fdn.errors import UNANSWERED, Error
+from fdn.repetition import Clock, repeat
 
-__all__ = ("watch_option", "watch_rows")
+__all__ = ("persist", "watch_option", "watch_rows")
 
 _INTERVAL_S: Final = 0.5
 _CLEAR: Final = "\x1b[2J\x1b[H"
+_T = TypeVar("_T")
 _Row = Mapping[str, Any]
 
 watch_option = click.option(
     "-w", "--watch", is_flag=True, help="Keep running and show each change; as JSON, one changed row per line."
 )
+
+
+class _ThreadClock(Clock):
+    def steady(self) -> float:
+        return monotonic()
+
+    async def sleep(self, seconds: float) -> None:
+        sleep(seconds)  # noqa: ASYNC251
+
+
+def persist(read: Callable[[], _T], *also: type[Error]) -> _T:
+    """Repeat a read of a command that runs until Ctrl-C, through outages and the errors `also`. Note each failure."""
+    from fdn.sync.blocking import at_once
+
+    async def attempt() -> _T:
+        return read()
+
+    def tell(error: Error) -> None:
+        note(printable(f"note: {error.message}; trying again"))
+
+    passing = (*UNANSWERED, *also)
+    return at_once(repeat(attempt, 1.0, when=lambda it: isinstance(it, passing), on_retry=tell, clock=_ThreadClock()))
 
 
 def watch_rows(

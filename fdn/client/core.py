@@ -36,6 +36,7 @@ from fdn.errors import (
     to_wire,
 )
 from fdn.messages.drops import EXPIRED, DropLog
+from fdn.values.backoff import Backoff
 
 __all__ = ("Core", "Effect", "StartJob", "Stop", "closed_meanwhile")
 
@@ -595,7 +596,7 @@ class Core(Owner):
             return
         if service.refusals == 1:
             self._effects.append(LogNotice(f"{service.name} is refused, and tries other nodes: {error}", True))
-        self._serves_again_at = now + min(_REFUSED_S * 2 ** min(service.refusals, 10), _REFUSED_S_MAX)
+        self._serves_again_at = now + Backoff(_REFUSED_S, _REFUSED_S_MAX).pause_s(service.refusals + 1)
 
     def _serve_again(self) -> None:
         for service in self._services.values():

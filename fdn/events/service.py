@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.background import start_task
+from fdn.background import cancel, start_task
 from fdn.errors import ConfigError, Error, Overloaded
 from fdn.events.handler_options import check_concurrency
 from fdn.events.handlers import HandledSubscription, OrderedBy
@@ -316,8 +316,7 @@ class Events:
             subscription.end()
             self._here.discard(subscription)
         self._wanted.own_changed()
-        for task in self._tasks:
-            task.cancel()
+        cancel(*self._tasks)
         handled = (each.cancel() for each in subscriptions if isinstance(each, HandledSubscription))
         await asyncio.gather(*self._tasks, *handled, return_exceptions=True)
 

@@ -2,6 +2,8 @@
 
 import random
 
+from fdn.values import backoff
+
 __all__ = ("Backoff",)
 
 
@@ -30,5 +32,4 @@ class Backoff:
         Args:
             usual_s: How long an answer takes; where that is long, the first pause is, too.
         """
-        longest: float = min(self._most_s, max(self._least_s, usual_s) * 2.0 ** min(sends - 1, 32))
-        return longest * (0.5 + 0.5 * self._random())
+        return backoff.Backoff(max(self._least_s, usual_s), self._most_s, 0.5).pause_s(sends, self._random())

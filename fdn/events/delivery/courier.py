@@ -5,13 +5,13 @@ acknowledged. `Redelivery` then keeps it until it is handled. This node's own su
 """
 
 import asyncio
-import contextlib
 import logging
 import random
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from fdn._dataclass import dataclass
+from fdn.background import cancel, done_within
 from fdn.errors import BadRequest, DeadlineExceeded, NotFound, Overloaded, Unreachable
 from fdn.events.delivery.backoff import Backoff
 from fdn.events.delivery.causal import CausalPast
@@ -343,9 +343,7 @@ class Courier:
             _log.warning("the drain has ended: %d unhandled message(s) are given back", count, extra={"left": count})
         self.intake.answer()
         if self._sender.unacked > unacked:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_HAND_OVER_S):
-                    await self.drain()
+            await done_within(_HAND_OVER_S, self.drain())
 
     async def close(self) -> None:
         """Give up what is not acknowledged, and stop."""
@@ -356,8 +354,7 @@ class Courier:
             _log.warning(
                 "this node stops with %d unhandled message(s) that no other node keeps", left, extra={"left": left}
             )
-        if self._clock is not None:
-            self._clock.cancel()
+        cancel(self._clock)
         await self._pump.close()
 
     def stats(self) -> CourierStats:

@@ -7,7 +7,7 @@ is not acknowledged, one timer.
 import asyncio
 from collections.abc import Iterable
 
-from fdn.background import start_task
+from fdn.background import cancel, start_task
 from fdn.errors import Unreachable
 from fdn.events.delivery.backoff import Backoff
 from fdn.events.delivery.consignment import CHANNELS
@@ -97,10 +97,7 @@ class DeliveryPump:
         """Send nothing more."""
         self._closed = True
         carriers = list(self._carriers.values())
-        for carrier in carriers:
-            carrier.cancel()
-        for timer in self._timers.values():
-            timer.cancel()
+        cancel(*carriers, *self._timers.values())
         await asyncio.gather(*carriers, return_exceptions=True)
 
     async def _carry(self, way: Way) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from fdn._dataclass import dataclass
+from fdn.background import cancel
 from fdn.events.delivery.backoff import Backoff
 from fdn.events.delivery.consignment import CHANNELS, Consignment, Message, Way, way_to
 from fdn.events.delivery.frames import DeliveryAck, pack_query, read_message_id
@@ -169,8 +170,7 @@ class Redelivery:
         effects = self._sender.abandon(_STOPS) + self._sender.readmit(self._copies.unpark(lambda _: True), _STOPS)
         for copy in self._astray:
             effects += self._sender.give_up(copy, _STOPS)
-        for timer in filter(None, (*self._astray.values(), self._query_timer, self._park_timer)):
-            timer.cancel()
+        cancel(*self._astray.values(), self._query_timer, self._park_timer)
         self._astray.clear()
         self.carry_out(effects)
         self._log_dropped()

@@ -12,8 +12,9 @@ from fdn.cli.connection import ask, connected, members_of
 from fdn.cli.examples import examples
 from fdn.cli.gathered import ask_cluster, clock, echo, note_missing
 from fdn.cli.options import Invocation, output_options, target_options
-from fdn.cli.output import Output, Printer, note, printable
-from fdn.errors import UNANSWERED, NotFound, Unreachable
+from fdn.cli.output import Output, Printer, note
+from fdn.cli.watching import persist
+from fdn.errors import NotFound, Unreachable
 
 if TYPE_CHECKING:
     from fdn.sync import Client
@@ -55,11 +56,8 @@ def command(invocation: Invocation, /, name: str, follow: bool, level: str, tail
             emit(answer["lines"])
             while True:
                 time.sleep(_POLL_S)
-                try:
-                    answer = ask_cluster(client, "fdn.debug.logs", limit=_LINES_MAX, cursor=answer["cursor"], **query)
-                except UNANSWERED as error:
-                    note(printable(f"note: {error.message}; trying again"))
-                    continue
+                query["cursor"] = answer["cursor"]
+                answer = persist(lambda: ask_cluster(client, "fdn.debug.logs", limit=_LINES_MAX, **query))
                 note_missing(answer, told)
                 if answer["skipped"]:
                     note(f"note: up to {answer['skipped']} lines were skipped; raise debug.log_lines_max")

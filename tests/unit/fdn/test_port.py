@@ -1,9 +1,14 @@
+import ast
+import asyncio
+from pathlib import Path
+
 import msgspec
 import pytest
 
 import fdn
 from fdn.keys.acts import acts_of, is_audited
 from fdn.parts import PARTS, Requests, typed_request
+from fdn.reasons import reason_of, unknown_field
 from fdn.services.config.requests import SetConfig
 from fdn.services.streams.requests import CreateStream, ListStreams
 from fdn.sync.blocking import at_once
@@ -95,3 +100,44 @@ def test_a_handle_that_waits_for_a_loop_fails_loudly_on_a_blocking_face():
 
     with pytest.raises(RuntimeError, match="may await only its port"):
         at_once(Suspends())
+
+
+def test_each_released_request_keeps_its_bytes_and_its_repetition():
+    for line in Path(__file__).with_name("released_requests.txt").read_text().splitlines()[1:]:
+        name, repetition, text = line.split(" ", 2)
+        kind, payload = typed_request(name)[1], ast.literal_eval(text)
+        assert msgspec.msgpack.encode(kind.from_client(payload).to_payload()) == msgspec.msgpack.encode(payload), name
+        assert repetition == kind.REPETITION, name
+
+
+@pytest.mark.parametrize(
+    ("name", "reason", "field"),
+    [("fdn.stream.ls", "unknown_field", "later"), ("fdn.nothing.ls", "unknown_request", "")],
+)
+@virtual
+async def test_an_error_has_its_reason_as_a_code_and_in_the_released_words(name, reason, field):
+    async with Cluster(1) as cluster:
+        with pytest.raises(fdn.Error) as raised:
+            await cluster.client().call(name, {"later": 5}, channel="coordination")
+    for error in (fdn.Error("other words", **raised.value.facts), fdn.Error(raised.value.message)):
+        assert (reason_of(error), unknown_field(error)) == (reason, field)
+
+
+def test_a_misfit_of_a_users_value_has_no_reason():
+    assert not reason_of(fdn.BadRequest("payload does not fit: Object contains unknown field `order`"))
+
+
+@virtual
+async def test_a_client_repeats_a_lost_read_on_the_next_node_but_no_lost_deletion():
+    async with Cluster(3) as cluster, cluster.client() as client:
+        await client.streams.create("orders", "orders.>")
+        name = client.node["name"]
+        cluster.pause(name)
+        read = asyncio.create_task(client.streams.info("orders"))
+        deletion = asyncio.create_task(client.streams.delete("orders"))
+        await asyncio.sleep(0.1)
+        cluster.kill(name)
+        with pytest.raises(fdn.Unreachable) as raised:
+            await deletion
+        assert not raised.value.retryable
+        assert (await read).name == "orders"

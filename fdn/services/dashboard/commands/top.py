@@ -18,8 +18,9 @@ import click
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, duration, output_options, target_options
-from fdn.cli.output import Output, Printer, note, printable
-from fdn.errors import UNANSWERED, Error
+from fdn.cli.output import Output, Printer
+from fdn.cli.watching import persist
+from fdn.errors import Error
 from fdn.services.dashboard.commands.top_screen import BLOCKS, draw, fit
 
 __all__ = ("command",)
@@ -71,10 +72,7 @@ def _print_lines(first: Any, fetch: Callable[[], Any]) -> None:
     printer.emit(first)
     while True:
         time.sleep(_INTERVAL_S)
-        try:
-            printer.emit(fetch())
-        except UNANSWERED as error:
-            note(printable(f"note: {error.message}; trying again"))
+        printer.emit(persist(fetch))
 
 
 class _Screen:

@@ -2,15 +2,17 @@
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import logging
 import traceback
 from collections.abc import Callable
 from typing import Final, NamedTuple, cast
 
-from fdn.errors import Error, is_outage
+from fdn.errors import Error
 from fdn.failures import printable
 from fdn.port import A, Port, Request
+from fdn.repetition import repeat
 from fdn.runtime.diagnostics.log_ring import clipped
 from fdn.runtime.diagnostics.redaction import redacted
 from fdn.scopes.context import loop_time
@@ -20,6 +22,7 @@ from fdn.services.streams.consumers.options import DurableOptions
 from fdn.services.streams.consumers.requests import (
     POLL_S,
     EventOutcome,
+    PulledEvents,
     PullEvents,
     SettleEvents,
 )
@@ -113,20 +116,9 @@ class GroupFeed:
     async def _pull_forever(self) -> None:
         beat_s, number, transit_s = 0.0, 1, _TRANSIT_S
         while True:
-            if not self._wanted():
-                with contextlib.suppress(TimeoutError):  # a pull for no events is the heartbeat
-                    async with asyncio.timeout(beat_s):
-                        while not self._wanted():
-                            self.room.clear()
-                            await self.room.wait()
-            pull = PullEvents(*self._identity, number, self._wanted(), set(self._holding))
-            pull.stands = self._may_stand and bool(pull.count) and not self._holding and not self.problem
-            asked_at = loop_time()
-            try:
-                answer = await self._ask(pull, POLL_S)
-            except Error as error:
-                await self._outlast(error)
-                continue  # with the same number, which finds the events of a late answer
+            # A repetition has the same number, which finds the events of a late answer.
+            pull = functools.partial(self._pull, number, beat_s)
+            asked_at, answer = await repeat(pull, _RETRY_PAUSE_S, on_retry=self._note)
             beat_s = answer["beat_s"]
             age_s = loop_time() - asked_at - answer.get("waited_s", min(POLL_S, 2 * beat_s))
             is_old, transit_s = age_s > transit_s, max(_TRANSIT_S, 2 * age_s)  # a slow leader must not starve the group
@@ -138,6 +130,18 @@ class GroupFeed:
                 self._on_runs([EventRun(self, number, run, loop_time() + min(UNBEGUN_S, 2 * beat_s)) for run in runs])
             number += 1
 
+    async def _pull(self, number: int, beat_s: float) -> tuple[float, PulledEvents]:
+        """Wait for room, and pull. Return the time of the request, and its answer."""
+        if not self._wanted():
+            with contextlib.suppress(TimeoutError):  # a pull for no events is the heartbeat
+                async with asyncio.timeout(beat_s):
+                    while not self._wanted():
+                        self.room.clear()
+                        await self.room.wait()
+        pull = PullEvents(*self._identity, number, self._wanted(), set(self._holding))
+        pull.stands = self._may_stand and bool(pull.count) and not self._holding and not self.problem
+        return loop_time(), await self._ask(pull, POLL_S)
+
     async def _report_forever(self) -> None:
         while await self._has_outcomes.wait():
             if not await self._settle(leave=False):
@@ -148,13 +152,8 @@ class GroupFeed:
         sizes = itertools.accumulate(16 + len(each[3]) + len(each[4]) for each in self._outcomes)
         batch = self._outcomes[: sum(size <= _REPORT_CHARACTERS_MAX for size in sizes)]
         outcomes, leave = cast("list[EventOutcome]", batch), leave and len(batch) == len(self._outcomes)
-        try:
-            await self._ask(
-                SettleEvents(*self._identity, outcomes, self._options.retries, self._options.backoff_s, leave)
-            )
-        except Error as error:
-            await self._outlast(error)
-            return True
+        report = SettleEvents(*self._identity, outcomes, self._options.retries, self._options.backoff_s, leave)
+        await repeat(lambda: self._ask(report), _RETRY_PAUSE_S, on_retry=self._note)
         del self._outcomes[: len(batch)]
         for outcome in batch:
             if left := self._holding.pop(outcome[1]) - 1:
@@ -173,13 +172,10 @@ class GroupFeed:
         self.problem = ""
         return answer
 
-    async def _outlast(self, error: Error) -> None:
-        if not is_outage(error):
-            raise error
+    def _note(self, error: Error) -> None:
         if not self.problem:
             _log.warning("durable subscription %s waits for stream %s: %s", self._options.group, self.stream, error)
         self.problem = str(error)
-        await asyncio.sleep(_RETRY_PAUSE_S)
 
 
 def _described(error: BaseException) -> tuple[str, str]:

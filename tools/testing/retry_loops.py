@@ -1,0 +1,138 @@
+"""Rejects a retry loop outside the port: a loop that both catches errors and sleeps.
+
+Use `Port.ask`, `Port.poll` or `fdn.repetition.repeat` instead. A loop that repeats no request may join `STAYING`.
+The check reads one function at a time. It takes a call for a sleep if its name has the word `sleep` or `pause`.
+"""
+
+import ast
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+__all__ = ("STAYING", "retry_loops", "violations")
+
+# Each kind with its reason. An entry is a folder below `fdn/`, or `module:function`.
+STAYING: Final = {
+    "The one retry loop.": ("repetition:repeat",),
+    "The lower packages may not import fdn.": ("consensus/", "transports/"),
+    "Harnesses wait for other programs, and measure or cause the failures.": ("bench/", "demo/", "testing/"),
+    "Calls, casts and events keep their own paths and policies.": (
+        "calls/caller:call",
+        "calls/gateway:_call",
+        "client/verbs:call",
+        "client/verbs:_learn_streams",
+        "client/verbs:_hand_over",
+        "events/delivery/pump:_carry",
+        "registry/resilience/service:_insist",
+    ),
+    "These run a user's handler again, or restart a process or a task, after any exception.": (
+        "client/event_reader:_handle",
+        "handlers/reruns:run_with_retries",
+        "hosting/processes/node_supervisor:_tend",
+        "services/config/part:_forever",
+        "workers/pool:_start_for_calls",
+    ),
+    "These wait for the operating system, whose errors are no `fdn.Error`.": (
+        "coordination/founding/service:_resolve_join",
+        "hosting/restarts:feed",
+        "runtime/parts/part_host:_imported",
+    ),
+    "These locate a holder or a replica: each answer or failure chooses the next node.": (
+        "blobs/fetching:_request",
+        "coordination/leaderless/registers:_see_to_one",
+        "services/actors/host:_route",
+    ),
+    "Commands observe a cluster until it reaches a state, or run a user's command again and again.": (
+        "cli/claim_commands:run_held",
+        "cli/leave:_await_end",
+        "cli/watching:watch_rows",
+        "services/upgrade/commands/restart:command",
+        "services/upgrade/commands/rolling/driver:_compare",
+        "services/upgrade/commands/rolling/driver:_until",
+    ),
+    "Reconcilers derive each step from the present state, and go on after a success too.": (
+        "coordination/leaderless/registers:_hand_over",
+        "coordination/leaderless/rollback:_catch_up",
+        "coordination/raft_group/departure:give_up_vote",
+        "services/config/part:_keep_encrypted",
+        "services/config/rollout:run",
+        "services/log/catalog:propose_forever",
+        "services/log/logs:_run",
+        "services/partitions/hosting:_resume",
+        "services/partitions/steward:create",
+        "services/partitions/steward:run",
+        "services/streams/admin:declare_own",
+        "services/supervision/host:_follow",
+        "services/tasks/worker/runner:_pull_all",
+    ),
+    "Periodic rounds and heartbeats skip a failed round.": (
+        "calls/client_workers:_probe",
+        "coordination/key_value/keys_copy:_keep",
+        "coordination/key_value/resting:_poll",
+        "discovery/finder:_follow",
+        "services/alerts/notifier:_loop",
+        "services/backup/export:_keep_alive",
+        "services/backup/schedule:_show_life",
+        "services/capacity/part:_export",
+        "services/dashboard/feeds:_run",
+        "services/federation/link:_keep",
+        "services/healing/part:_heal",
+        "services/log/holder:_sweep_forever",
+        "services/metrics/part:_keep_history",
+        "services/tasks/worker/deadlocks:watch",
+        "services/traces/part:_keep_forever",
+        "services/tuning/tuner:run",
+    ),
+}
+
+_FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
+
+
+def retry_loops(source: str) -> Iterator[tuple[str, int]]:
+    """Yield the function and the line of each loop that catches and sleeps."""
+    for function in (it for it in ast.walk(ast.parse(source)) if isinstance(it, _FUNCTIONS)):
+        for loop in (it for it in _own_nodes(function) if isinstance(it, ast.While | ast.For | ast.AsyncFor)):
+            nodes = list(_own_nodes(loop))
+            if any(map(_catches, nodes)) and any(map(_sleeps, nodes)):
+                yield function.name, loop.lineno
+                break
+
+
+def violations(package: Path) -> Iterator[str]:
+    """Yield a line for each retry loop of the package that `STAYING` lacks."""
+    staying = {entry for entries in STAYING.values() for entry in entries}
+    for file in sorted(package.rglob("*.py")):
+        module = file.relative_to(package).with_suffix("")
+        source = file.read_text(encoding="utf-8")
+        if f"{module.parts[0]}/" not in staying and ("sleep" in source or "pause" in source):
+            for function, line in retry_loops(source):
+                if f"{module}:{function}" not in staying:
+                    yield f"{file}:{line}: {function} has a retry loop of its own"
+
+
+def _own_nodes(parent: ast.AST) -> Iterator[ast.AST]:
+    for node in ast.iter_child_nodes(parent):
+        if not isinstance(node, _FUNCTIONS):
+            yield node
+            yield from _own_nodes(node)
+
+
+def _called(node: ast.AST) -> str:
+    return getattr(node.func, "attr", getattr(node.func, "id", "")) if isinstance(node, ast.Call) else ""
+
+
+def _catches(node: ast.AST) -> bool:
+    """A handler that always raises only translates an error."""
+    if isinstance(node, ast.ExceptHandler):
+        return not isinstance(node.body[-1], ast.Raise) or any(isinstance(it, ast.Continue) for it in ast.walk(node))
+    return _called(node) == "suppress"
+
+
+def _sleeps(node: ast.AST) -> bool:
+    return not {"sleep", "pause"}.isdisjoint(_called(node).split("_"))
+
+
+if __name__ == "__main__":
+    if found := list(violations(Path("fdn"))):
+        sys.exit("\n".join([*found, "Use the port or fdn.repetition.repeat; see docs/explanation/requests.md."]))
