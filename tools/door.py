@@ -118,6 +118,9 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
     """Many real nodes on this machine."""
     if arguments[:1] == ["tests"]:
         return checks.long_tests(root, arguments[1:])
+    from fdn.cli.benching import name_ignored_settings  # here, because fdn is only in .venv
+
+    name_ignored_settings()
     name, *rest = arguments if arguments and arguments[0] in SOAKS else ("nodes", *arguments)
     return int(importlib.import_module(f"tools.soaks.{SOAKS[name]}").run(rest))
 

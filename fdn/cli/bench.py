@@ -18,7 +18,7 @@ from fdn.cli import (
     bench_switch,
     bench_telemetry,
 )
-from fdn.cli.benching import Keep, number, own_processes_only, progress, save_option, size
+from fdn.cli.benching import Keep, name_ignored_settings, number, own_processes_only, progress, save_option, size
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, UserPath, duration, output_options, stacked, target_options
 from fdn.cli.output import Column, note
@@ -78,6 +78,7 @@ _handler_option = click.option("--handler", type=click.Choice(list(_HANDLERS)), 
 @click.group("bench")
 def command() -> None:
     """Run benchmarks of casts, calls, events, streams and mixed load."""
+    name_ignored_settings()
 
 
 for _command in (

@@ -1,6 +1,7 @@
 """The shared code of the bench commands, which measure processes of their own and save the result."""
 
 import json
+import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -13,7 +14,7 @@ from fdn.cli.options import Invocation, UserPath
 from fdn.cli.output import note
 from fdn.values.units import parse_size
 
-__all__ = ("Keep", "number", "own_processes_only", "progress", "save_option", "size")
+__all__ = ("Keep", "name_ignored_settings", "number", "own_processes_only", "progress", "save_option", "size")
 
 save_option = click.option(
     "--save", type=UserPath(path_type=Path), metavar="FILE", help="Write the result to this file as JSON."
@@ -37,6 +38,18 @@ def own_processes_only(invocation: Invocation) -> None:
     if invocation.join or invocation.context:
         raise click.UsageError(
             "this version measures processes of its own, not a running cluster: leave out --join and --context"
+        )
+
+
+def name_ignored_settings() -> None:
+    """Tell the user which of their settings do not reach the nodes of a benchmark or of a development soak."""
+    from fdn.config_file import DEFAULT_FILES
+
+    variables = sorted(name for name, value in os.environ.items() if name.startswith("FDN_") and value)
+    if sources := [*variables, *(str(file) for file in DEFAULT_FILES if os.path.exists(file))]:
+        note(
+            f"note: this run starts nodes with settings of its own, and ignores {', '.join(sources)}; "
+            "`fdn soak` tests your cluster or your settings"
         )
 
 

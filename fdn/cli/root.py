@@ -58,6 +58,7 @@ COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
         "fdn.cli.bench",
         "Run benchmarks of casts, calls, events, streams and mixed load.",
     ),
+    "soak": ("fdn.cli.soak", "Send checked traffic through a cluster, and report lost work and outages."),
     "debug": ("fdn.cli.debug", "Inspect running nodes, and decode wire frames."),
     "context": ("fdn.cli.context", "Name clusters, and choose which one commands talk to."),
     "completion": ("fdn.cli.completion", "Print the shell completion script."),
@@ -80,7 +81,7 @@ HEADINGS: Final = {
     "Nodes": "node agent info join leave restart retire discover topology raft federation",
     "Deployment and recovery": "deploy upgrade backup restore migrate",
     "Security": "keys acl audit",
-    "Diagnosis": "why reachability rtt channel debug bench",
+    "Diagnosis": "why reachability rtt channel debug bench soak",
     "This command": "context completion version",
 }
 

@@ -45,7 +45,7 @@ RUNS = {
     "soaks.consumers": ([ones("handled cpu_us_per_event peak_rss_mib")], {"0.handled": 0}),
     "soaks.cuts": ({"nodes": 6, "rows": [{"recovery_s": 2}]}, {"nodes": 1, "rows": [], "rows.0.recovery_s": 11}),
     "soaks.everything.command": (
-        zeros("lost doubled diverged")
+        zeros("lost doubled unfinished diverged")
         | {"operations": {"call": 9}, "faults": {"cut": 1}, "errors": [], "availability": 1}
         | {"slopes": {"disk_mb": {"low": -1}}},
         {

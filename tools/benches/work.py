@@ -25,13 +25,13 @@ from pathlib import Path
 from typing import Any, Final
 
 import fdn
+from fdn.soak.keyed import OPERATOR_KEY, KeyedCluster
 from fdn.testing import ProcessCluster, eventually
 from tools.benches.peers import environment, machine, servers
 from tools.benches.peers.work_load import measure_async
 from tools.benches.work_app import Counter, add_one, three_steps
 from tools.progress import StepFailedError
 from tools.runs import NONE, SOME, RunParser, Targets, report
-from tools.soaks.everything.keyed import OPERATOR_KEY, KeyedCluster
 
 __all__ = ("run", "verdict")
 

@@ -1,25 +1,7 @@
 """The verdicts of `soak everything` can fail."""
 
-import pytest
-
 from tools.soaks.everything import census
 from tools.soaks.everything.slopes import slope_of
-from tools.soaks.everything.traffic import judge
-
-
-@pytest.mark.parametrize(
-    ("promised", "effects", "lost", "doubled"),
-    [
-        (["event/1 * 0.1"], ["event/1 7 0.2", "event/1 7 0.3"], 0, 0),
-        (["event/1 * 0.1"], ["event/1 7 0.2", "event/1 8 0.3"], 0, 1),
-        (["event/1 * 0.1"], ["event/2 7 0.2"], 1, 0),
-        (["actor/1 4 0.1"], ["actor/1 5 0.1"], 0, 1),
-        (["event/1 never-ended:Unreachable 0.1"], ["event/1 7 0.2"], 1, 0),
-    ],
-)
-def test_a_promise_needs_exactly_one_effect(promised, effects, lost, doubled):
-    found = judge(promised, effects)
-    assert (found["lost"], found["doubled"]) == (lost, doubled)
 
 
 def test_only_a_steady_rise_has_an_interval_above_zero():

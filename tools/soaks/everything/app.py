@@ -1,23 +1,23 @@
-"""The workers' app. Its handlers append what they did to files in the working directory."""
+"""The workers' app: the handlers of `fdn soak`, an actor, and a section of live configuration."""
 
 import asyncio
 import os
+from pathlib import Path
 from typing import Final
 
 import fdn
+from fdn.soak.app import SoakHandlers
+from fdn.soak.ledger import Ledger
+from fdn.soak.traffic import RATES
 from tools.soaks.everything import census
-from tools.soaks.streams_app import record
 
-__all__ = ("SLOW", "Endurance", "Tally", "app", "chain", "echo", "stamp")
+__all__ = ("LEDGER", "PREFIX", "SLOW", "Endurance", "Tally", "app")
 
-SLOW: Final = ".slow"  # while NODE.slow exists, that node's `echo` is slow
+PREFIX: Final = "endurance"
+LEDGER: Final = Ledger(Path())
+SLOW: Final = ".slow"  # while NODE.slow exists, that node's calls are slow
 _SLOW_S: Final = 0.25
 _KEEP: Final = "5m"  # short, so that the stores stop growing during the warm-up
-
-app = fdn.App("endurance")
-app.service("census")(census.take)
-app.service("malloc")(census.malloc_mb)
-app.stream("orders", ["orders.>"], keep=_KEEP, dedup_window="2m")
 
 
 class Endurance(fdn.Config):
@@ -26,41 +26,22 @@ class Endurance(fdn.Config):
     step: int = 0
 
 
-@app.service("echo")
-async def echo(number: int, node: fdn.Node) -> tuple[int, int]:
-    """Return the number, and the configured step."""
+async def _echo(number: int, node: fdn.Node) -> int:
     if os.path.exists(node.name + SLOW):  # noqa: ASYNC240  # one stat of a local folder
         await asyncio.sleep(_SLOW_S)
-    return number, node.config(Endurance).now.step
+    node.config(Endurance)  # declares the section before the first release
+    return number
 
 
-@app.subscribe("orders.created", durable="billing", concurrency=8)
-async def _bill(number: int, context: fdn.Context) -> None:
-    record("effects", f"event/{number} {context.sequence}")
+app = SoakHandlers(PREFIX, LEDGER, RATES, _KEEP).app(_echo)
+app.service("census")(census.take)
+app.service("malloc")(census.malloc_mb)
+app.stream(PREFIX, [f"{PREFIX}.>"], keep=_KEEP, dedup_window="2m")
 
 
-@app.task(retries=5, keep=_KEEP)
-async def stamp(number: int) -> str:
-    """Return a token that differs in each run."""
-    await asyncio.sleep(0.2)
-    return os.urandom(6).hex()
-
-
-async def _link(name: str, before: str) -> str:
-    """Record the result of the step before, and return a token that differs in each run."""
-    record("effects", f"{name} {before}")
-    await asyncio.sleep(0.1)
-    return os.urandom(6).hex()
-
-
-@app.workflow(keep=_KEEP)
-async def chain(number: int, flow: fdn.Flow) -> list[str]:
-    """Run three steps with a sleep before the last, and return their tokens."""
-    first = await flow.step(_link, f"workflow/{number}", "begun", name="first")
-    second = await flow.step(_link, f"workflow/{number}/first", first, name="second")
-    await flow.sleep("1s")
-    third = await flow.step(_link, f"workflow/{number}/second", second, name="third")
-    return [first, second, third]
+@app.service("step")
+async def _step(node: fdn.Node) -> int:
+    return node.config(Endurance).now.step
 
 
 @app.actor("tally", idle="20s")

@@ -33,6 +33,7 @@ _CORRECT: Final = {
     "faults": SOME,
     "lost": NONE,
     "doubled": NONE,
+    "unfinished": NONE,
     "errors": NONE,
     "diverged": NONE,
 }

@@ -21,13 +21,14 @@ import fdn
 import fdn.sync
 from fdn.cli.connection import ask
 from fdn.services.partitions.requests import ListPartitions
+from fdn.soak.keyed import OPERATOR_KEY, KeyedCluster
+from fdn.soak.traffic import TIMEOUT_S
 from fdn.testing import NodeProcess, ProcessCluster, eventually
 from tools.soaks.everything import census
 from tools.soaks.everything.app import SLOW
 from tools.soaks.everything.hardware import Hardware
-from tools.soaks.everything.keyed import OPERATOR_KEY, KeyedCluster
 from tools.soaks.everything.report import ENVIRONMENT, LapRecord, disk_mb, memory_mb, summarize
-from tools.soaks.everything.traffic import TIMEOUT_S, ClientTraffic
+from tools.soaks.everything.traffic import ClientTraffic
 
 __all__ = ("run_real",)
 
@@ -200,7 +201,7 @@ def run_real(minutes: float, operations: int, scale: float, seed: int, *, has_ke
             while time.monotonic() - began < 60 * minutes or census_at:
                 for kind, cause in faults.lap():
                     at = f"{time.monotonic() - began:.0f} s"
-                    counts = f"{traffic.tried.total()} operations, {traffic.failed.total()} failed"
+                    counts = f"{traffic.figures.tried.total()} operations, {traffic.figures.failed.total()} failed"
                     print(f"soak: {at}, {counts}; {kind}", file=sys.stderr)
                     try:
                         cause()
@@ -211,7 +212,7 @@ def run_real(minutes: float, operations: int, scale: float, seed: int, *, has_ke
                     caused[kind] += 1
                     time.sleep(_CALM_S)
                     _sample(record, faults.stores[0], faults.workers[0])
-                    if census_at and traffic.tried.total() >= census_at[0]:
+                    if census_at and traffic.figures.tried.total() >= census_at[0]:
                         del census_at[0]
                         censuses.append(_take_census(faults, cluster.nodes, traffic))
                         Path("censuses.json").write_text(json.dumps([it._asdict() for it in censuses]))
@@ -246,7 +247,7 @@ def _take_census(faults: _ClusterFaults, nodes: Sequence[NodeProcess], traffic: 
         malloc = {name: client.call(f"malloc@{name}") for name in pids}
         objects = {name: client.call(f"census@{name}") for name in pids}
     traffic.scale = scale
-    return _Census(traffic.tried.total(), pids, memory, malloc, objects)
+    return _Census(traffic.figures.tried.total(), pids, memory, malloc, objects)
 
 
 def _compared(half: _Census, end: _Census) -> dict[str, Any]:

@@ -10,8 +10,10 @@ from typing import Any, Final
 import psutil
 
 from fdn.services.healing.requests import HealingHistory
+from fdn.soak.figures import percentile
+from tools.soaks.everything.app import LEDGER
 from tools.soaks.everything.slopes import slope_of
-from tools.soaks.everything.traffic import ClientTraffic, judge
+from tools.soaks.everything.traffic import ClientTraffic
 
 __all__ = ("ENVIRONMENT", "LapRecord", "disk_mb", "memory_mb", "summarize")
 
@@ -38,7 +40,7 @@ class LapRecord:
     """The resources in each lap of faults.
 
     Attributes:
-        laps: For each lap, the hour of its end, the median of each resource, and the first attempts' 99th percentile.
+        laps: For each lap, the hour of its end, the median of each resource, and the operations' 99th percentile.
     """
 
     def __init__(self) -> None:
@@ -61,9 +63,10 @@ class LapRecord:
 
     def end_lap(self, hour: float, traffic: ClientTraffic) -> None:
         """Fold the lap's readings and latencies into one row."""
-        latencies, traffic.latencies = sorted(traffic.latencies), []
+        by_kind, traffic.figures.latencies = traffic.figures.latencies, collections.defaultdict(collections.Counter)
+        latencies = sum(by_kind.values(), collections.Counter[float]())
         row = {name: statistics.median(it[name] for it in self._samples) for name in self._samples[0]}
-        row |= {"hour": hour, "p99_ms": 1000 * latencies[len(latencies) * 99 // 100]}
+        row |= {"hour": hour, "p99_ms": percentile(latencies, 0.99)}
         self.laps.append({name: round(value, 3) for name, value in row.items()})
         self._samples.clear()
 
@@ -85,18 +88,18 @@ def memory_mb(process: psutil.Process) -> float:
 
 def summarize(traffic: ClientTraffic, record: LapRecord, warm_up_h: float) -> dict[str, Any]:
     """Judge the files in the working directory, and fit the slopes of the laps that ended after the warm-up."""
-    tried, warm = traffic.tried.total(), [lap for lap in record.laps if lap["hour"] > warm_up_h]
+    tried, warm = traffic.figures.tried.total(), [lap for lap in record.laps if lap["hour"] > warm_up_h]
     hours = [lap["hour"] for lap in warm]
     slopes = {name: slope_of(hours, [lap[name] for lap in warm]) for name in record.laps[0] if name != "hour"}
     logs = "".join(file.read_text(errors="replace") for file in Path().glob("*.log"))
     return {
         "hours": record.laps[-1]["hour"],
         "operations_per_s": round(tried / 3600 / record.laps[-1]["hour"], 2),
-        "operations": dict(traffic.tried),
-        **judge(_lines("promised"), _lines("effects")),
-        "availability": round(1 - traffic.failed.total() / tried, 5),
-        "within_1_s": round(1 - traffic.slow / tried, 5),
-        "failed": dict(traffic.failed),
+        "operations": dict(traffic.figures.tried),
+        **LEDGER.judge(),
+        "availability": round(1 - traffic.figures.failed.total() / tried, 5),
+        "within_1_s": round(1 - traffic.figures.slow / tried, 5),
+        "failed": {f"{kind}: {error}": count for (kind, error), count in traffic.figures.failed.items()},
         "diverged": len(set(re.findall(r"FIRING \w+_diverged:\S+", logs))),
         "alerts_fired": logs.count("FIRING "),
         "alerts_resolved": logs.count("RESOLVED "),
@@ -106,8 +109,3 @@ def summarize(traffic: ClientTraffic, record: LapRecord, warm_up_h: float) -> di
         "growing": [name for name, slope in slopes.items() if slope and slope["low"] > 0],
         "laps": record.laps,
     }
-
-
-def _lines(name: str) -> list[str]:
-    file = Path(f"{name}.txt")
-    return file.read_text().splitlines() if file.exists() else []

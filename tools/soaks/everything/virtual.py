@@ -17,11 +17,12 @@ import psutil
 from fdn.config_file import load
 from fdn.hosting.own_process import settle_process
 from fdn.scopes.context import clock_var
+from fdn.soak.traffic import TIMEOUT_S
 from fdn.testing import Cluster
 from fdn.testing.clock import VirtualLoop
 from tools.soaks.everything.app import app
 from tools.soaks.everything.report import ENVIRONMENT, LapRecord, disk_mb, memory_mb, summarize
-from tools.soaks.everything.traffic import TIMEOUT_S, ClientTraffic
+from tools.soaks.everything.traffic import ClientTraffic
 
 __all__ = ("run_virtual",)
 
@@ -106,7 +107,7 @@ async def _play(hours: float, scale: float, warm_up_h: float, seed: int) -> dict
                 await _cause(kind, cluster, rng)
                 caused[kind] += 1
             record.end_lap((loop.time() - began) / 3600, traffic)
-            print(f"soak: {traffic.failed.total()} failed; {record.laps[-1]}", file=sys.stderr)
+            print(f"soak: {traffic.figures.failed.total()} failed; {record.laps[-1]}", file=sys.stderr)
         stop.set()
         await sending
         await asyncio.sleep(_HARM_S)  # for the handlers of the last events

@@ -1,0 +1,227 @@
+"""One run of the soak: prepare, send, check, and remove what the run has stored.
+
+Every name begins with a random prefix, so two runs do not meet, and the removal cannot reach a user's name.
+"""
+
+import abc
+import asyncio
+import contextlib
+import dataclasses
+import secrets
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from fdn.client.client import Client
+from fdn.errors import Conflict, DeadlineExceeded, Error, NotFound
+from fdn.soak.ledger import Ledger
+from fdn.soak.traffic import RATES, TIMEOUT_S, SoakTraffic
+
+__all__ = ("KEEP", "PREFIX_PATTERN", "SoakPlan", "SoakRun", "SoakTarget", "remove_names")
+
+KEEP: Final = "1h"  # for events, their ids, and finished tasks; the checks assume shorter outages
+PREFIX_PATTERN: Final = r"soak-[0-9a-f]{8}"
+_WINDOW_S: Final = 30.0  # of traffic that may be unanswered
+_WINDOW_MIN: Final = 64
+_PROBE_S: Final = 2 * TIMEOUT_S
+_REMOVAL_S: Final = 2 * TIMEOUT_S
+_TICK_S: Final = 0.25
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class SoakPlan:
+    """The extent of a run.
+
+    Attributes:
+        folder: A scratch folder for the ledger and for local nodes.
+        duration_s: The time of traffic.
+        rate: The operations a second, of all kinds together.
+        grace_s: The longest wait for the operations under way at the end.
+        kinds: The kinds of traffic.
+        prefix: The beginning of each name.
+    """
+
+    folder: Path
+    duration_s: float
+    rate: float
+    grace_s: float
+    kinds: Sequence[str] = tuple(RATES)
+    prefix: str = dataclasses.field(default_factory=lambda: f"soak-{secrets.token_hex(4)}")
+
+
+class SoakTarget(abc.ABC):
+    """The cluster under test.
+
+    Attributes:
+        is_scratch: Whether the cluster ends with the run, so that no name needs to be removed.
+    """
+
+    is_scratch = False
+
+    @abc.abstractmethod
+    def client(self) -> Client:
+        """Return a new client with the time limit `TIMEOUT_S`."""
+
+    @abc.abstractmethod
+    def serving(self, plan: SoakPlan) -> contextlib.AbstractAsyncContextManager[dict[str, str]]:
+        """Run the handlers during the block, and yield the reason for each kind that they cannot serve."""
+
+    async def disturb(self, stop: asyncio.Event) -> list[dict[str, Any]]:
+        """Cause faults until `stop` is set, and return them. By default the operator causes the faults."""
+        return []
+
+
+class SoakRun:
+    """Drives one run.
+
+    Args:
+        plan: The extent of the run.
+        target: The cluster under test.
+        say: Shows a line to the operator.
+        progress: Takes the seconds of traffic so far, and a line of counts.
+
+    Attributes:
+        is_interrupted: Whether `interrupt` was called.
+    """
+
+    def __init__(
+        self, plan: SoakPlan, target: SoakTarget, say: Callable[[str], None], progress: Callable[[float, str], None]
+    ) -> None:
+        self.is_interrupted = False
+        self._plan = plan
+        self._target = target
+        self._say = say
+        self._progress = progress
+        self._ledger = Ledger(plan.folder)
+        self._phase: asyncio.Timeout | None = None
+
+    def interrupt(self) -> None:
+        """End the present phase early. The later phases still run, so that the names are removed."""
+        self.is_interrupted = True
+        if self._phase is not None and not self._phase.expired():
+            self._phase.reschedule(asyncio.get_running_loop().time())
+
+    async def run(self) -> dict[str, Any]:
+        """Return the report.
+
+        Raises:
+            Error: A kind of traffic does not work before the first fault.
+        """
+        async with self._target.client() as client:
+            try:
+                report = await self._soak(client)
+            finally:
+                is_clean = self._target.is_scratch or await self._remove(client)
+        is_sound = not any(report[it] for it in ("lost", "doubled", "unfinished"))
+        has_recovered = not any(it["error"] for it in report["faults"])
+        has_passed = report["operations"] > 0 and is_sound and has_recovered and is_clean
+        return {"passed": has_passed, "prefix": self._plan.prefix, **report, "removed": is_clean}
+
+    async def _soak(self, client: Client) -> dict[str, Any]:
+        plan = self._plan
+        if "event" in plan.kinds:
+            async with self._preparing("event"):
+                await client.streams.create(plan.prefix, f"{plan.prefix}.>", keep=KEEP, dedup_window=KEEP)
+        async with self._target.serving(plan) as skipped:
+            for kind, reason in skipped.items():
+                self._say(f"note: the run has no {kind}s: {reason}")
+            rates = {kind: RATES[kind] for kind in plan.kinds if kind not in skipped}
+            traffic = SoakTraffic(client, plan.prefix, self._ledger, rates, max(_WINDOW_MIN, _WINDOW_S * plan.rate))
+            traffic.scale = plan.rate / (sum(rates.values()) or 1)
+            for kind in rates:
+                if not self.is_interrupted:
+                    async with self._preparing(kind, traffic):
+                        await traffic.probe(kind)
+            return await self._send(traffic) | {"skipped": skipped}
+
+    async def _send(self, traffic: SoakTraffic) -> dict[str, Any]:
+        clock = asyncio.get_running_loop().time
+        figures = traffic.figures
+        stop = asyncio.Event()
+        began_at = clock()
+        self._say(f"sending {self._plan.rate:g} operations a second for {self._plan.duration_s:g} s")
+        async with asyncio.TaskGroup() as group:
+            sending = group.create_task(traffic.run(stop))
+            faults = group.create_task(self._target.disturb(stop))
+            async with self._at_most(self._plan.duration_s):
+                while not self.is_interrupted:
+                    counts = f"{figures.tried.total()} operations, {figures.failed.total()} failed, {figures.slow} slow"
+                    self._progress(clock() - began_at, counts)
+                    await asyncio.sleep(_TICK_S)
+            stop.set()
+            duration_s = round(clock() - began_at, 1)
+            self._say(f"checking, for at most {self._plan.grace_s:g} s; Ctrl-C ends the wait")
+            async with self._at_most(self._plan.grace_s):
+                await sending
+                # Only an event's effect can follow its operation. Other processes may write that effect.
+                while (await asyncio.to_thread(self._ledger.judge, "event/"))["lost"]:  # noqa: ASYNC110
+                    await asyncio.sleep(_TICK_S)
+        verdict = await asyncio.to_thread(self._ledger.judge)
+        return {"duration_s": duration_s, **verdict, **figures.summary(began_at), "faults": faults.result()}
+
+    async def _remove(self, client: Client) -> bool:
+        reason = "the cluster has not answered"
+        try:
+            async with self._at_most(_REMOVAL_S):
+                await remove_names(client, self._plan.prefix, self._plan.kinds)
+                return True
+        except Error as error:
+            reason = error.message
+        self._say(f"names of the run may remain ({reason}); run `fdn soak --remove {self._plan.prefix}`")
+        return False
+
+    @contextlib.asynccontextmanager
+    async def _preparing(self, kind: str, traffic: SoakTraffic | None = None) -> AsyncIterator[None]:
+        """Name the kind of traffic in an error of its first use."""
+        try:
+            async with self._at_most(_PROBE_S) as phase:
+                yield
+            if phase.expired() and not self.is_interrupted:
+                last_error = traffic.last_error if traffic else None
+                raise last_error or DeadlineExceeded(f"the first {kind} has not ended within {_PROBE_S:g} s")
+        except Error as error:
+            error.add_note(f"note: {kind}s fail before any fault; mend that, or pass --skip {kind}")
+            raise
+
+    @contextlib.asynccontextmanager
+    async def _at_most(self, seconds: float) -> AsyncIterator[asyncio.Timeout]:
+        """Leave the block quietly after `seconds`, or at an interruption."""
+        try:
+            async with asyncio.timeout(seconds) as phase:
+                self._phase = phase
+                yield phase
+        except TimeoutError:
+            if not phase.expired():
+                raise
+        finally:
+            self._phase = None
+
+
+async def remove_names(client: Client, prefix: str, kinds: Collection[str]) -> None:
+    """Delete the stream, keys and tasks of a run. Locks and barriers end with their leases.
+
+    Raises:
+        Error: One of the deletions has failed. The others were tried.
+    """
+    removals = [_remove_kind(client, prefix, kind) for kind in kinds]
+    for error in await asyncio.gather(*removals, return_exceptions=True):
+        if error is not None and not isinstance(error, NotFound):
+            raise error
+
+
+async def _remove_kind(client: Client, prefix: str, kind: str) -> None:
+    if kind == "key":
+        await client.kv.delete(f"{prefix}/", prefix=True)
+    elif kind == "event":
+        await client.streams.delete(prefix)
+    elif kind in ("task", "workflow"):
+        gives_up_at = asyncio.get_running_loop().time() + _REMOVAL_S
+        while True:
+            await client.tasks.cancel_all(f"{prefix}-{kind}")
+            try:
+                await client.tasks.forget(f"{prefix}-{kind}")
+                break
+            except Conflict:  # the leader has not yet noticed that the worker is gone
+                if asyncio.get_running_loop().time() > gives_up_at:
+                    raise
+            await asyncio.sleep(_TICK_S)

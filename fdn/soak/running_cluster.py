@@ -1,0 +1,98 @@
+"""The user's running cluster as the soak's target. The handlers run in the soak's own process.
+
+Only a member runs workflows, so the process joins as a stateless worker where it can. Otherwise a client serves.
+"""
+
+import contextlib
+import socket
+from collections.abc import AsyncIterator, Sequence
+from typing import Final
+
+from fdn.client.client import Client
+from fdn.config_file import Loaded, load
+from fdn.errors import ConfigError, Error
+from fdn.keys.files import read_key
+from fdn.node import Node
+from fdn.settings import Settings
+from fdn.soak.app import SoakHandlers
+from fdn.soak.ledger import Ledger
+from fdn.soak.run import KEEP, SoakPlan, SoakTarget
+from fdn.soak.settings import split_settings
+from fdn.soak.traffic import TIMEOUT_S
+from fdn.transports.endpoint import Endpoint
+
+__all__ = ("RunningCluster",)
+
+_TAG: Final = "soak-worker"
+_SHARED: Final = ("streams.", "healing.", "alerts.")  # with these settings, a node changes the whole cluster
+_KEY_HINT: Final = "issue a node key for the soak (`fdn keys issue soak`), and set FDN_KEY_FILE"
+
+
+class RunningCluster(SoakTarget):
+    """A cluster that the soak has not started.
+
+    Args:
+        loaded: The settings of the command.
+        seeds: The addresses of some members.
+        bind: The worker's address. Empty selects free ports on the interface that leads to the cluster.
+    """
+
+    def __init__(self, loaded: Loaded, seeds: Sequence[str], bind: str = "") -> None:
+        self._loaded = loaded
+        self._seeds = seeds
+        self._bind = bind
+
+    def client(self) -> Client:
+        settings = self._loaded.settings
+        return Client(*self._seeds, cluster=settings.cluster, key_file=settings.key_file, timeout=TIMEOUT_S)
+
+    @contextlib.asynccontextmanager
+    async def serving(self, plan: SoakPlan) -> AsyncIterator[dict[str, str]]:
+        handlers = SoakHandlers(plan.prefix, Ledger(plan.folder), plan.kinds, KEEP)
+        skipped = {}
+        async with self.client() as client, contextlib.AsyncExitStack() as stack:
+            if "workflow" in plan.kinds:
+                try:
+                    settings = await self._worker_settings(client, plan.prefix)
+                    await stack.enter_async_context(Node(handlers.app(), settings=settings))
+                except Error as error:
+                    skipped["workflow"] = f"the soak cannot join as a member: {error.message}; {error.hint}"
+            if skipped or "workflow" not in plan.kinds:
+                await handlers.serve(client)
+            yield skipped
+
+    async def _worker_settings(self, client: Client, name: str) -> Settings:
+        settings = self._loaded.settings
+        if settings.key_file:
+            key = read_key(settings.key_file).entry
+            name = key.name
+            if key.role != "node":
+                raise ConfigError(f"the key of {name} is a client's key", hint=_KEY_HINT)
+            if any(it.name == name and _TAG not in it.tags for it in await client.members()):
+                raise ConfigError(f"the key belongs to the member {name}", hint=_KEY_HINT)
+        kept, _ = split_settings(self._loaded)
+        own = {
+            "name": name,
+            "cluster": settings.cluster,
+            "key_file": settings.key_file,
+            "insecure": settings.insecure,
+            "bind": self._bind or _facing(client.endpoint),
+            "join": (client.endpoint,),
+            "join_timeout_s": TIMEOUT_S,
+            "stateless": True,
+            "tags": (_TAG,),
+        }
+        return load({key: it for key, it in kept.items() if not key.startswith(_SHARED)} | own, files=()).settings
+
+
+def _facing(address: str) -> str:
+    """Return an endpoint with free ports, on the interface from which this machine reaches `address`."""
+    peer = Endpoint.parse(address)
+    if peer.scheme != "tcp":
+        return "tcp://127.0.0.1:0"
+    try:
+        with socket.socket(socket.AF_INET6 if peer.is_ipv6 else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.connect((peer.host, peer.port))  # selects the route, and sends nothing
+            return str(Endpoint("tcp", probe.getsockname()[0], 0))
+    except OSError as error:
+        raise ConfigError(f"no interface leads to {address}: {error}", hint="pass --bind") from None

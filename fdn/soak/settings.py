@@ -1,0 +1,57 @@
+"""Selects the user's settings that a node of the soak may have.
+
+A number or a choice cannot name an address, a file or a command, so it stays. Free text stays only if this module lists
+its key. So a setting that a later version adds cannot lead a soak's node to the user's systems.
+"""
+
+import json
+from collections.abc import Mapping
+from typing import Any, Final
+
+from fdn.config_file import Loaded, field_of
+from fdn.settings.node import value_of
+
+__all__ = ("as_toml", "split_settings")
+
+_HARMLESS_TABLES: Final = ("services.", "streams.")
+_HARMLESS_TEXT: Final = frozenset(
+    {"tags", "warnings_off", "overlay.server_tag", "healing.enable"}
+    | {"alerts.builtin", "alerts.quiet", "alerts.notices", "alerts.rules", "alerts.patterns"}
+)
+# The soak gives each node its role.
+_ROLES: Final = frozenset({"expect", "stateless", "consensus.witness", "streaming.stores", "tasks.runs"})
+_OUTWARD: Final = ("insecure", "metrics.public", "traces.opentelemetry", "federation.")
+
+
+def split_settings(loaded: Loaded) -> tuple[dict[str, Any], dict[str, str]]:
+    """Return the values that stay, and the origin of each ignored setting. Both omit defaults."""
+    kept, ignored = {}, {}
+    for key, origin in loaded.origins.items():
+        if origin == "default":
+            continue
+        value = value_of(loaded.settings, key)
+        if _stays(key, value):
+            kept[key] = value
+        else:
+            ignored[key] = origin
+    return kept, ignored
+
+
+def as_toml(values: Mapping[str, Any]) -> str:
+    """Return a settings file with these values."""
+    lines = []
+    for key, value in values.items():
+        path = ".".join(json.dumps(part, ensure_ascii=False) for part in key.split("."))
+        lines.append(f"{path} = {value if isinstance(value, float) else json.dumps(value, ensure_ascii=False)}\n")
+    return "".join(lines)
+
+
+def _stays(key: str, value: Any) -> bool:
+    if key in _ROLES or key.startswith(_OUTWARD):
+        return False
+    if (key, value) == ("topology", "static"):  # its links name the user's nodes
+        return False
+    if key in _HARMLESS_TEXT or key.startswith(_HARMLESS_TABLES):
+        return True
+    field = field_of(key)
+    return isinstance(value, int | float) or (field is not None and "choices" in field.metadata)

@@ -1,0 +1,263 @@
+"""One client's checked traffic, in real or virtual time.
+
+Operations start on a schedule, whether or not earlier ones have ended, so a stall cannot hide in the figures. An
+operation is available if its first attempt succeeds: one method call with a time limit, and no loop around it. A failed
+write is then repeated under its id, so that every write has a known outcome.
+"""
+
+import asyncio
+import collections
+import contextlib
+import itertools
+import math
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from typing import Any, Final, TypeVar
+
+from fdn.client.client import Client
+from fdn.errors import Cancelled, Denied, Error, NotFound, RemoteError
+from fdn.soak.figures import SoakFigures
+from fdn.soak.ledger import ANY, UNFINISHED, Ledger
+
+__all__ = ("RATES", "TIMEOUT_S", "SoakTraffic")
+
+RATES: Final = {"call": 12.0, "event": 4.0, "key": 2.0, "lock": 0.5, "barrier": 0.5, "task": 2.0, "workflow": 1.0}
+TIMEOUT_S: Final = 15.0
+_REREAD_S: Final = 15.0  # between a write and its check, so that a failover can fall between them
+_LEASE_S: Final = 10.0  # below the time limit, so that a wait outlasts an abandoned claim
+_HOLD_S: Final = 0.05
+_PAUSE_S: Final = 0.5
+_T = TypeVar("_T")
+
+
+class SoakTraffic:
+    """Sends each kind of operation at its rate. The method `_KIND` performs and checks one operation.
+
+    Args:
+        client: A client with the time limit `TIMEOUT_S`.
+        prefix: The beginning of each name.
+        ledger: The record of promises and effects.
+        rates: The operations a second, by kind.
+        window: The number of unanswered requests at which a due operation is not sent, and counts as failed.
+
+    Attributes:
+        scale: A factor for the rates, which the owner may change.
+        figures: The counts so far.
+        last_error: The newest error of any attempt.
+    """
+
+    def __init__(
+        self, client: Client, prefix: str, ledger: Ledger, rates: Mapping[str, float], window: float = math.inf
+    ) -> None:
+        self.scale = 1.0
+        self.figures = SoakFigures()
+        self.last_error: Error | None = None
+        self._client = client
+        self._prefix = prefix
+        self._ledger = ledger
+        self._rates = rates
+        self._window = window
+        self._unanswered = 0
+        self._free_names = collections.defaultdict[str, list[str]](list)
+        self._serials = itertools.count()
+        self._tokens = collections.Counter[str]()  # the newest fencing token of each lock
+        self._reread_s = 0.0  # a probe checks at once
+        self._stop = asyncio.Event()
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Send until `stop` is set, and wait for the operations under way. A cancellation leaves them unfinished."""
+        self._stop = stop
+        self._reread_s = _REREAD_S
+        async with asyncio.TaskGroup() as group:
+            pacers = [group.create_task(self._pace(group, kind)) for kind in self._rates]
+            await stop.wait()
+            for pacer in pacers:
+                pacer.cancel()
+
+    async def probe(self, kind: str) -> None:
+        """Perform one operation before the run. The figures omit it, because a first use costs more."""
+        self.last_error = None
+        await getattr(self, f"_{kind}")(0)
+        self.figures = SoakFigures()
+
+    # -- the schedule
+
+    async def _pace(self, group: asyncio.TaskGroup, kind: str) -> None:
+        due_at = _now()
+        for number in itertools.count(1):
+            # A suspended process must not send its whole backlog at once.
+            due_at = max(due_at, _now() - 1) + 1 / (self._rates[kind] * self.scale)
+            await asyncio.sleep(due_at - _now())
+            if self._unanswered < self._window:
+                group.create_task(self._operate(kind, number))
+            else:
+                self._skip(kind)
+
+    def _skip(self, kind: str) -> None:
+        self.figures.tried[kind] += 1
+        self.figures.failed[kind, "NotSent"] += 1
+
+    async def _operate(self, kind: str, number: int) -> None:
+        try:
+            await getattr(self, f"_{kind}")(number)
+        except Error as error:
+            self._ledger.promise(f"{kind}/{number}", UNFINISHED + type(error).__name__)
+        except asyncio.CancelledError:
+            self._ledger.promise(f"{kind}/{number}", UNFINISHED + "no-answer")
+            raise
+
+    # -- the operations
+
+    async def _call(self, number: int) -> None:
+        if await self._first("call", lambda: self._client.call(f"{self._prefix}-call", number, retry=3)) != number:
+            self._ledger.promise(f"call/{number}", "its-own-reply")
+
+    async def _event(self, number: int) -> None:
+        await self._first("event", lambda: self._client.publish(f"{self._prefix}.event", number, id=str(number)))
+        self._ledger.promise(f"event/{number}", ANY)
+
+    async def _key(self, number: int) -> None:
+        value = str(number).encode()
+        with self._own_name("key") as key:
+            await self._first("key", lambda: self._client.kv.put(key, value))
+            await self._await_reread()
+            row = await self._insist(lambda: self._client.kv.get(key))
+        self._ledger.promise(f"key/{number}", number)
+        if row is not None and row.value == value:
+            self._ledger.effect(f"key/{number}", number)
+
+    async def _lock(self, number: int) -> None:
+        """Let two holders contend. Their own clock, and not the cluster, says whether a lease may have expired."""
+        leases_end_at: list[float] = []
+
+        async def hold(name: str) -> None:
+            ends_at = _now() + _LEASE_S
+            newest_token = self._tokens[name]
+            async with self._client.lock(name, ttl=_LEASE_S) as held:
+                if any(_now() < min(ends_at, other) for other in leases_end_at):
+                    self._ledger.effect(f"lock/{number}", "two-holders")
+                if held.token <= newest_token:
+                    self._ledger.effect(f"lock/{number}", "reused-token")
+                self._tokens[name] = max(self._tokens[name], held.token)
+                leases_end_at.append(ends_at)
+                await asyncio.sleep(_HOLD_S)
+                leases_end_at.remove(ends_at)
+
+        with self._own_name("lock") as name:
+            await self._first("lock", lambda: _both(hold(name), hold(name)))
+        self._ledger.promise(f"lock/{number}", "one-holder")
+        self._ledger.effect(f"lock/{number}", "one-holder")
+
+    async def _barrier(self, number: int) -> None:
+        arrivals = collections.Counter[str]()
+
+        async def arrive(name: str, delay_s: float) -> int:
+            await asyncio.sleep(delay_s)
+            arrivals[name] += 1
+            passed_round = await self._client.barrier(name, 2, ttl=_LEASE_S).wait()
+            if arrivals[name] < 2:
+                self._ledger.effect(f"barrier/{number}", "passed-alone")
+            return passed_round
+
+        async def meet() -> list[int]:
+            with self._own_name("barrier") as name:
+                return await _both(arrive(name, 0), arrive(name, _HOLD_S))
+
+        early_round, late_round = await self._first("barrier", meet)
+        self._ledger.promise(f"barrier/{number}", early_round)
+        self._ledger.effect(f"barrier/{number}", late_round)
+
+    async def _task(self, number: int) -> None:
+        run = await self._submit("task", number)
+        with self._losing(f"task/{number}"):
+            result = await self._result(run)
+            await self._await_reread()
+            self._ledger.effect(f"task/{number}", await self._result(run))
+            self._ledger.promise(f"task/{number}", result)
+
+    async def _workflow(self, number: int) -> None:
+        run = await self._submit("workflow", number)
+        with self._losing(f"workflow/{number}/result"):
+            first, second = await self._result(run)
+            self._ledger.promise(f"workflow/{number}/first", first)
+            self._ledger.promise(f"workflow/{number}/second", second)
+
+    async def _submit(self, kind: str, number: int) -> Any:
+        name = f"{self._prefix}-{kind}"
+        return await self._first(kind, lambda: self._client.submit(name, number, id=f"{name}-{number}"))
+
+    async def _result(self, run: Any) -> Any:
+        return await self._insist(run.result, NotFound, Cancelled, RemoteError)
+
+    @contextlib.contextmanager
+    def _losing(self, name: str) -> Iterator[None]:
+        """Record a loss if an acknowledged task is unknown, or has ended without its result."""
+        try:
+            yield
+        except (NotFound, Cancelled, RemoteError) as error:
+            self._ledger.promise(name, f"a-result-and-not-{type(error).__name__}")
+
+    @contextlib.contextmanager
+    def _own_name(self, kind: str) -> Iterator[str]:
+        """Lend a name that no other operation uses. After an error a request may be under way, so the name retires."""
+        free = self._free_names[kind]
+        name = free.pop() if free else f"{self._prefix}/{kind}/{next(self._serials)}"
+        yield name
+        free.append(name)
+
+    async def _await_reread(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._reread_s):
+                await self._stop.wait()
+
+    # -- attempts
+
+    async def _first(self, kind: str, attempt: Callable[[], Awaitable[_T]]) -> _T:
+        """Count the first attempt, and repeat it after a failure."""
+        began_at = _now()
+        has_failed = False
+        self.figures.tried[kind] += 1
+        try:
+            with self._asking():
+                return await attempt()
+        except Error as error:
+            has_failed = True
+            self.last_error = error
+            self.figures.failed[kind, type(error).__name__] += 1
+            self._ledger.append("failures", f"{kind} after {_now() - began_at:.1f} s: {error!a}")
+            return await self._insist(attempt)
+        finally:
+            self.figures.note_end(kind, began_at, _now(), has_failed=has_failed)
+
+    async def _insist(self, attempt: Callable[[], Awaitable[_T]], *final: type[Error]) -> _T:
+        """Repeat an attempt until the run is cancelled. This loop must not rely on the repetition that it tests."""
+        with self._asking():
+            while True:
+                try:
+                    return await attempt()
+                except (Denied, *final):
+                    raise
+                except Error as error:
+                    self.last_error = error
+                await asyncio.sleep(_PAUSE_S)
+
+    @contextlib.contextmanager
+    def _asking(self) -> Iterator[None]:
+        self._unanswered += 1
+        try:
+            yield
+        finally:
+            self._unanswered -= 1
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+async def _both(one: Awaitable[_T], other: Awaitable[_T]) -> list[_T]:
+    """Await both to their end, also if one fails, so that a repetition never overlaps its first attempt."""
+    results = []
+    for result in await asyncio.gather(one, other, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
+        results.append(result)
+    return results
