@@ -20,6 +20,7 @@ logger = logging.getLogger("transports.intake")
 _SENT = int(Kind.SENT)
 _RUN = int(Kind.RUN)
 _ARRAY16 = 0xDC
+_PLAIN_REQ = "its first frame is empty, as from a plain REQ socket; connect such a program to `fdn bridge`"
 
 
 class Intake:
@@ -89,7 +90,7 @@ class Intake:
         try:
             envelopes, malformed = decode_batch(frame)
         except RemoteProtocolError as error:
-            self._drop(str(error))
+            self._drop(_PLAIN_REQ if attachments and not frame else str(error))
             return
         weighs = 0
         if attachments and self._with_parcels:

@@ -233,7 +233,9 @@ class RegistryDirectory:
         close = self.index.hints.closest(target)
         service = target.rpartition(".")[0]
         siblings = self.index.hints.starting_with(f"{service}.", 8)
-        if close:
+        if target.startswith("fdn."):
+            hint = "send system requests on the coordination channel"
+        elif close:
             hint = f"did you mean {close!r}?"
         elif siblings:
             hint = f"{service!r} has {', '.join(siblings)}"
