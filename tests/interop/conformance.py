@@ -24,8 +24,10 @@ __all__ = ("CAPABILITIES", "Scene")
 
 APP: Final = "tests.interop.apps:app"
 _LARGE: Final = bytes(range(256)) * 1024
+_BYE: Final = 4
 _CALL: Final = 5
 _REPLY: Final = 6
+_ERROR: Final = 7
 _SUBSCRIBE: Final = 12
 
 
@@ -340,6 +342,32 @@ def reconnect(peer: Peer, scene: Scene) -> None:
     assert peer.ask("call", to="math.add", body={"a": 2, "b": 3}) == 5
 
 
+def resubscribe(peer: Peer, scene: Scene) -> None:
+    """reconnects after a BYE, and repeats a SUBSCRIBE that the next node refuses"""
+    name = peer.name("again")
+    scene.leave(peer)
+    with Listener() as listener:
+
+        def answer_subscribe(kind: int, body: Any = None) -> None:
+            asked = listener.read()
+            assert asked[:2] == [_SUBSCRIBE, name]
+            listener.send("data", [kind, "", asked[2], 0, None, body])
+
+        connected = peer.tell("connect", endpoints=[listener.endpoint], cluster="bytes")
+        listener.read()
+        peer.result(connected)
+        served = peer.tell("serve", to=name, **{"as": "echo"})
+        answer_subscribe(_REPLY)
+        peer.result(served)
+        listener.send("coordination", [_BYE, "", 0, 0, None, {"reason": "it stops"}])
+        listener.read()
+        answer_subscribe(_ERROR, {"code": "no_quorum", "message": "the voters are starting"})
+        answer_subscribe(_REPLY)
+        listener.send("data", [_CALL, name, 1, 0, None, "served"])
+        assert listener.read()[5] == "served"
+    scene.meet(peer)
+
+
 def keys(peer: Peer, scene: Scene) -> None:
     """authenticates with CURVE, and is subject to permissions"""
     scene.leave(peer)
@@ -379,6 +407,6 @@ CAPABILITIES: Final[dict[str, Callable[[Peer, Scene], None]]] = {
     check.__name__: check
     for check in (
         *(reconnect, handshake, call, serve, stream, deadline, cancel, publish, subscribe),
-        *(lock, watch, submit, work, consume, attachment, keys, wrong_key, goodbye),
+        *(lock, watch, submit, work, consume, attachment, resubscribe, keys, wrong_key, goodbye),
     )
 }

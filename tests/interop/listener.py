@@ -9,6 +9,7 @@ __all__ = ("Listener",)
 
 _HELLO: Final = 1
 _WELCOME: Final = 2
+_REPLY: Final = 6
 _PATIENCE_MS: Final = 20_000
 
 
@@ -37,12 +38,15 @@ class Listener:
         self._context.destroy(linger=0)
 
     def read(self) -> list[Any]:
-        """The next envelope that is no HELLO; those are answered."""
+        """Return the next envelope. Answer pings and HELLOs, and of these return only a HELLO on `coordination`."""
         while True:
             assert self._socket.poll(_PATIENCE_MS), "nothing came"
             routing_id, frame, *self.beside = self._socket.recv_multipart()
             assert frame[0] == 1
             [envelope] = msgpack.unpackb(frame[1:], strict_map_key=False)
+            if envelope[1] == "fdn.node.ping":
+                self._socket.send_multipart([routing_id, b"\x01" + msgpack.packb([[_REPLY, "", envelope[2]]])])
+                continue
             if envelope[0] != _HELLO:
                 return list(envelope)
             hello = envelope[5]

@@ -18,15 +18,29 @@ from typing import Any, Final
 
 import msgpack
 
+from fdn.hosting.processes.launcher import launch
 from tools.clients import typescript_build as typescript
 from tools.testing import components
 
-__all__ = ("LANGUAGES", "PATIENCE_S", "PATIENT", "ROOT", "Failure", "Language", "Peer", "why_not")
+__all__ = (
+    "C_FLAGS",
+    "LANGUAGES",
+    "PATIENCE_S",
+    "PATIENT",
+    "ROOT",
+    "Failure",
+    "Language",
+    "Peer",
+    "build",
+    "c_objects",
+    "why_not",
+)
 
 ROOT: Final = Path(__file__).parents[2]
 HERE: Final = Path(__file__).parent
 PATIENCE_S: Final = 60.0  # a busy machine is slow; nothing is asserted about it
 PATIENT: Final = {"FDN_EVENTS__SUBSCRIBE_TIMEOUT_S": "60"}  # for nodes whose members confirm late
+C_FLAGS: Final = ("-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")  # a finding ends the program
 
 
 @dataclasses.dataclass(frozen=True)
@@ -56,24 +70,32 @@ def _typescript(folder: Path) -> Sequence[str | Path]:
 
 
 def _c(folder: Path) -> Sequence[str | Path]:
-    _build("make", "-j2", "-C", HERE / "c", f"BUILD={folder}", "CFLAGS=-O1")
+    build("make", "-j2", "-C", HERE / "c", f"BUILD={folder}", f"CFLAGS={' '.join(C_FLAGS)}")
     return (folder / "peer",)
 
 
+def c_objects(folder: Path) -> list[Path]:
+    """Return the C client's object files in the folder of its build, without those of the driver."""
+    return [each for each in folder.glob("*.o") if each.stem not in ("peer", "handlers", "say")]
+
+
 def _java(folder: Path) -> Sequence[str | Path]:
-    sources = sorted((HERE / "java").glob("*.java"))
-    _build(
+    sources = [*sorted(HERE.glob("java/*.java")), HERE / "programs" / "Program.java"]
+    build(
         "javac", "-J-XX:TieredStopAtLevel=1", "-Xlint:all", "-Werror", "-cp", components.JEROMQ, "-d", folder, *sources
     )
-    return ("java", "-XX:TieredStopAtLevel=1", "-cp", f"{folder}:{components.JEROMQ}", "Peer", "why_not")
+    return ("java", "-XX:TieredStopAtLevel=1", "-cp", f"{folder}:{components.JEROMQ}", "Peer")
 
 
 def _erlang(folder: Path) -> Sequence[str | Path]:
-    _build("erlc", "-Wall", "-Werror", "-o", folder, *sorted((HERE / "erlang").glob("*.erl")))
-    return ("env", "ERL_CRASH_DUMP_BYTES=0", "erl", "-noshell", "-noinput", "-pa", folder, "-s", "fdn_peer", "main")
+    build(
+        "erlc", "-Wall", "-Werror", "-o", folder, *sorted(HERE.glob("erlang/*.erl")), HERE / "programs" / "program.erl"
+    )
+    return ("env", "ERL_CRASH_DUMP_BYTES=0", "erl", "-noshell", "-pa", folder, "-noinput", "-s", "fdn_peer", "main")
 
 
-def _build(*command: str | Path) -> None:
+def build(*command: str | Path) -> None:
+    """Run a compiler, and fail with its output."""
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -84,7 +106,6 @@ def _script(*command: str) -> Callable[[Path], Sequence[str | Path]]:
 
 def _scripted(name: str, prepare: Callable[[Path], Sequence[str | Path]], **lacks: str) -> Language:
     title, *_ = components.SCRIPTS[name].title.split()
-    lacks |= {} if name == "lua" else {"consume": "its `serve` takes no options"}
     return Language(title, functools.partial(components.missing_script, name), prepare, lacks)
 
 
@@ -124,7 +145,7 @@ class Peer:
 
     def __init__(self, language: str, command: Sequence[str | Path]) -> None:
         self.language = language
-        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+        self.process = launch(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
         self._numbers = itertools.count(1)
         self._said: list[dict[str, Any]] = []
         self._rest = b""
@@ -210,9 +231,4 @@ class Peer:
 
     def end(self) -> None:
         """Kill it, if it still runs."""
-        if self.process.poll() is None:
-            self.process.kill()
-        self.process.wait(10)
-        for stream in (self.process.stdin, self.process.stdout):
-            if stream is not None:
-                stream.close()
+        self.process.close()

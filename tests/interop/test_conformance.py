@@ -11,7 +11,7 @@ import pytest
 from fdn.testing import NodeProcess
 from tests.interop import table
 from tests.interop.conformance import CAPABILITIES, Scene
-from tests.interop.peers import LANGUAGES, ROOT, Failure, Peer, why_not
+from tests.interop.peers import C_FLAGS, LANGUAGES, ROOT, Failure, Peer, build, c_objects, why_not
 
 # The first test builds the programs and starts them all, and the nodes: on a busy machine that takes its time.
 pytestmark = pytest.mark.timeout(600)
@@ -87,11 +87,10 @@ def test_the_example_in_c_runs(scene: Scene, tmp_path: Path, prepared: Callable[
     built = Path(prepared("c")[0]).parent
     program = tmp_path / "example.c"
     program.write_text(example("c", scene.first))
-    client = [str(each) for each in built.glob("*.o") if each.stem not in ("peer", "handlers", "say")]
-    build = ["cc", "-std=c11", f"-I{HERE / 'c'}", "-o", str(tmp_path / "example"), str(program), *client, "-lzmq"]
-    assert subprocess.run(build, capture_output=True, text=True, timeout=60, check=False).stderr == ""
+    options = ("-std=c11", "-Werror", *C_FLAGS, f"-I{HERE / 'c'}")
+    build("cc", *options, "-o", tmp_path / "example", program, *c_objects(built), "-lzmq")
     done = subprocess.run([tmp_path / "example"], capture_output=True, text=True, timeout=60, check=False)
-    assert done.stdout == "5\n", done.stderr
+    assert (done.returncode, done.stdout) == (0, "5\n"), done.stderr
 
 
 @pytest.mark.slow

@@ -28,6 +28,7 @@ __all__ = (
     "ensure_program",
     "install_node",
     "missing_c",
+    "missing_c_library",
     "missing_library",
     "missing_node",
     "missing_program",
@@ -41,7 +42,7 @@ NODE_FOLDER: Final = Path("tests", "interop", "node")
 TYPESCRIPT_FOLDER: Final = Path("tools", "clients", "typescript")
 JEROMQ: Final = Path("/usr/share/java/jeromq.jar")
 _PROBE: Final = "#include <zmq.h>\nint main(void) { return zmq_errno(); }\n"
-_DEBIAN_PACKAGES: Final = {"cc": "gcc", "make": "make", "zmq.h": "libzmq3-dev"}
+_DEBIAN_PACKAGES: Final = {"cc": "gcc", "make": "make", "zmq.h": "libzmq3-dev"}  # gcc brings its sanitizers
 _SBIN: Final = "/usr/sbin:/usr/local/sbin"  # not on every user's path
 _OWN: Final = Path(".venv", "components")  # what only tests use, and no package manager of the system has
 KMOCK: Final = _OWN / "kmock"  # not in .venv itself: it brings a pytest plugin that wants another one
@@ -82,6 +83,9 @@ PROGRAMS: Final = {
     "systemd-analyze": Program("Debian", "systemd"),
     "curl": Program("Debian", "curl"),
     "openssl": Program("Debian", "openssl"),
+    "c++": Program("Debian", "g++"),
+    "cmake": Program("Debian", "cmake"),
+    "pkg-config": Program("Debian", "pkg-config"),
     "chromium-headless-shell": Program("Debian", "chromium-headless-shell"),
     "nginx": Program("Debian", "nginx", is_service=True),
     "go": Program("conda-forge", "go-nocgo"),
@@ -153,6 +157,12 @@ def missing_c(root: Path) -> str:
     """What the C program lacks; nothing when it can be built."""
     lacking = _lacking_for_c(root)
     return _missing(lacking)
+
+
+def missing_c_library(root: Path) -> str:
+    """Return what the tests of the installed C library lack, or an empty text."""
+    reasons = (missing_c(root), *(missing_program(name, root) for name in ("c++", "cmake", "pkg-config")))
+    return "; ".join(filter(None, reasons))
 
 
 def program(name: str, root: Path) -> str:

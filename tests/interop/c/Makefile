@@ -3,7 +3,8 @@ CC ?= cc
 BUILD ?= build
 CFLAGS ?= -O2 -g
 override CFLAGS += -std=c11 -D_GNU_SOURCE -Wall -Wextra -Wpedantic -Wconversion -Werror
-OBJECTS := $(addprefix $(BUILD)/,fdn.o calls.o connection.o attached.o values.o wire.o msgpack.o say.o handlers.o peer.o)
+CLIENT := fdn.o calls.o posts.o registrations.o connection.o attached.o values.o wire.o msgpack.o
+OBJECTS := $(addprefix $(BUILD)/,$(CLIENT) say.o handlers.o peer.o)
 
 $(BUILD)/peer: $(OBJECTS)
 	$(CC) $(CFLAGS) -o $@ $^ -lzmq

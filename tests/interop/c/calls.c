@@ -1,3 +1,4 @@
+/* Calls in both directions, and their streams: sections 4.3 and 4.6 of docs/spec/0001-wire.md. */
 #include "inside.h"
 
 #include <stdlib.h>
@@ -78,23 +79,8 @@ void sweep(fdn *client)
 
 static void arrived(call_state *call)
 {
-    const fdn_handlers handlers = call->call.client->handlers;
-    mp_span value;
-    if (!call->quiet) {
-        if (!call->dead)
-            handlers.arrived(&call->call);
-        return;
-    }
-    switch (fdn_take(&call->call, &value)) {
-    case FDN_NOTHING:
-        return;
-    case FDN_FAILED:
-        handlers.withdrawn(call->call.client->user, call->call.id, value);
-        break;
-    default:
-        break;
-    }
-    fdn_done(&call->call);
+    if (!call->is_internal && !call->dead)
+        call->call.client->handlers.arrived(&call->call);
 }
 
 /* The last that comes in for this call; `failure` is the body of an ERROR, or empty. */
@@ -125,7 +111,7 @@ void cancel(call_state *call)
         return;
     call->over = true;
     disown(call, true);
-    if (!call->call.served)
+    if (call->is_sent)
         send_for(call, CANCEL, "", (mp_span){0});
 }
 

@@ -1,3 +1,4 @@
+/* One connection: its handshake, its credit and its send queues. Sections 3, 5 and 6 of docs/spec/0001-wire.md. */
 #include "inside.h"
 
 #include <errno.h>
@@ -20,14 +21,42 @@ static void forget(outgoing *entry)
     free(entry);
 }
 
+static size_t bytes_of(const outgoing *entry)
+{
+    return sizeof *entry + entry->envelope.to.size + entry->envelope.meta.size + entry->envelope.body.size;
+}
+
+static bool is_post(const outgoing *entry)
+{
+    return entry->envelope.kind == CAST || entry->envelope.kind == EVENT;
+}
+
+static void push(queue *behind, outgoing *entry)
+{
+    entry->next = NULL;
+    if (behind->first == NULL)
+        behind->last = &behind->first;
+    *behind->last = entry;
+    behind->last = &entry->next;
+    behind->size++;
+    behind->bytes += bytes_of(entry);
+}
+
 static outgoing *shift(queue *from)
 {
     outgoing *entry = from->first;
     from->first = entry->next;
     from->size--;
+    from->bytes -= bytes_of(entry);
     if (from->first == NULL)
         from->last = &from->first;
     return entry;
+}
+
+void clear_queue(queue *line)
+{
+    while (line->first)
+        forget(shift(line));
 }
 
 void enqueue(connection *to, envelope sent, fdn_call *call, int64_t deadline_at)
@@ -38,11 +67,7 @@ void enqueue(connection *to, envelope sent, fdn_call *call, int64_t deadline_at)
     sent.meta = mp_copy(sent.meta);
     sent.body = mp_copy(sent.body);
     *entry = (outgoing){.call = call, .deadline_at = deadline_at, .envelope = sent};
-    if (behind->first == NULL)
-        behind->last = &behind->first;
-    *behind->last = entry;
-    behind->last = &entry->next;
-    behind->size++;
+    push(behind, entry);
 }
 
 /* Hand one envelope to ZeroMQ; false when it does not take it now. */
@@ -53,8 +78,9 @@ bool transmit(connection *to, const outgoing *entry)
     mp_span beside = {0};
     if (to->takes_attachments)
         lay_beside(&sent, &beside, &meta);
+    int64_t now = now_ms();
     if (entry->deadline_at != NEVER)
-        sent.deadline_ms = (uint64_t)(entry->deadline_at - now_ms());
+        sent.deadline_ms = entry->deadline_at > now ? (uint64_t)(entry->deadline_at - now) : 1;
     batch_write(&frame, 1);
     envelope_write(&frame, &sent);
     bool taken = zmq_send(to->socket, frame.at, frame.size, ZMQ_DONTWAIT | (beside.size > 0 ? ZMQ_SNDMORE : 0)) >= 0;
@@ -63,14 +89,28 @@ bool transmit(connection *to, const outgoing *entry)
     if (taken && needs_credit(sent.kind)) {
         to->sent[0] += 1;
         to->sent[1] += frame.size + beside.size;
+        to->progress_at = now;
+        to->transmitted += is_post(entry);
+        if (sent.kind == CALL && entry->call)
+            entry->call->state->is_sent = true;
     }
     mp_free(&frame);
     mp_free(&meta);
     return taken;
 }
 
+static bool has_ended(const connection *open)
+{
+    int events = 0;
+    size_t size = sizeof events;
+    return open->state == OPEN && zmq_getsockopt(open->monitor, ZMQ_EVENTS, &events, &size) == 0 && events & ZMQ_POLLIN;
+}
+
 void pump(connection *to)
 {
+    /* The node may have gone while the program was busy. Unsent envelopes then go to the next node. */
+    if (to->waiting.first && (has_ended(to) || has_ended(&to->client->connections[COORDINATION])))
+        return;
     while (to->state != CLOSED) {
         queue *from = to->exempt.first ? &to->exempt : &to->waiting;
         if (from->first == NULL)
@@ -136,7 +176,8 @@ void dial(connection *to, const char *endpoint, size_t size)
     snprintf(monitor, sizeof monitor, "inproc://monitor-%" PRIu64, ++client->monitors);
     to->endpoint = text_copy(endpoint, size);
     to->state = GREETING;
-    to->greeting_until = now_ms() + GREETING_MS;
+    to->progress_at = now_ms();
+    to->greeting_until = to->progress_at + GREETING_MS;
     to->epoch = ++client->last_epoch;
     to->sent[0] = to->sent[1] = 0;
     to->deaf = to->takes_attachments = false;
@@ -144,6 +185,7 @@ void dial(connection *to, const char *endpoint, size_t size)
     /* What is queued for this life of the node must never reach the next. */
     zmq_setsockopt(to->socket, ZMQ_RECONNECT_IVL, &never, sizeof never);
     zmq_setsockopt(to->socket, ZMQ_LINGER, &linger, sizeof linger);
+    zmq_setsockopt(to->socket, ZMQ_SNDHWM, &unlimited, sizeof unlimited); /* credit bounds this queue */
     if (to->channel == COORDINATION) { /* which tells for all of them that the node is silent */
         zmq_setsockopt(to->socket, ZMQ_RCVHWM, &unlimited, sizeof unlimited); /* pings and a full queue end a process */
         zmq_setsockopt(to->socket, ZMQ_HEARTBEAT_IVL, &ping, sizeof ping);
@@ -168,6 +210,14 @@ void dial(connection *to, const char *endpoint, size_t size)
 
 void shut(connection *gone)
 {
+    clear_queue(&gone->exempt);
+    for (size_t left = gone->waiting.size; left > 0; left--) {
+        outgoing *entry = shift(&gone->waiting);
+        if (is_post(entry) || (entry->call && !entry->call->served && !entry->call->state->is_sent))
+            push(&gone->waiting, entry);
+        else
+            forget(entry);
+    }
     if (gone->state == CLOSED)
         return;
     gone->state = CLOSED;
@@ -175,10 +225,6 @@ void shut(connection *gone)
     zmq_close(gone->monitor);
     zmq_close(gone->socket);
     free(gone->endpoint);
-    while (gone->exempt.first)
-        forget(shift(&gone->exempt));
-    while (gone->waiting.first)
-        forget(shift(&gone->waiting));
 }
 
 static bool has_feature(mp_span welcome, const char *name)
@@ -211,6 +257,8 @@ static void on_welcome(connection *from, mp_span body)
     client->up = true;
     client->pause = REDIAL_MS_MIN;
     client->tried = 0;
+    client->last_report[0] = 0;
+    release(&client->refusal);
     client->handlers.connected(client->user, client->identity);
 }
 

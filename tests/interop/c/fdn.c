@@ -1,3 +1,4 @@
+/* The client as a whole: it dispatches incoming envelopes, moves to the next node, and polls. */
 #include "inside.h"
 
 #include <errno.h>
@@ -12,92 +13,6 @@
 #define REDIAL_MS_MAX 1000
 
 static const uint64_t REQUEST_WINDOW[2] = {256, 1 << 20};
-
-static void send_once(fdn *client, int channel, int64_t kind, const char *to, mp_span body, mp_span headers)
-{
-    mp_writer writer = {0};
-    mp_span meta = request_meta(headers, NULL, false, &writer);
-    envelope sent = {.kind = kind, .to = text_span(to), .meta = meta, .body = body};
-    enqueue(&client->connections[channel], sent, NULL, NEVER);
-    mp_free(&writer);
-}
-
-void fdn_cast(fdn *client, const char *to, mp_span body, mp_span headers)
-{
-    send_once(client, DATA, CAST, to, body, headers);
-}
-
-void fdn_publish(fdn *client, const char *subject, mp_span body, mp_span headers)
-{
-    send_once(client, EVENTS, EVENT, subject, body, headers);
-}
-
-/* --- subscriptions and services --------------------------------------------------------------------------------- */
-
-static call_state *send_registration(fdn *client, const registration *made)
-{
-    call_state *call = new_call(client, made->channel, false, made->id, text_span(made->to));
-    for (int i = 0; i < 2; i++)
-        call->window[i] = call->granted[i] = UNLIMITED;
-    call->deadline_at = now_ms() + 2 * CALL_MS;
-    envelope sent = {.kind = SUBSCRIBE, .to = text_span(made->to), .id = made->id, .body = made->body};
-    enqueue(&client->connections[made->channel], sent, &call->call, NEVER);
-    return call;
-}
-
-static fdn_call *add_registration(fdn *client, registration fresh)
-{
-    registration *made = mp_room(sizeof *made);
-    *made = fresh;
-    made->id = ++client->last_id;
-    made->next = client->registrations;
-    client->registrations = made;
-    return &send_registration(client, made)->call;
-}
-
-fdn_call *fdn_subscribe(fdn *client, const char *pattern, mp_span options)
-{
-    char *to = text_copy(pattern, strlen(pattern));
-    return add_registration(client, (registration){.channel = EVENTS, .to = to, .body = mp_copy(options)});
-}
-
-fdn_call *fdn_serve(fdn *client, const char *name, bool takes_stream, mp_span options)
-{
-    registration fresh = {.channel = DATA, .to = text_copy(name, strlen(name)), .body = mp_copy(options)};
-    fresh.service = true;
-    fresh.takes_stream = takes_stream;
-    return add_registration(client, fresh);
-}
-
-static registration *find_registration(fdn *client, uint64_t id)
-{
-    registration *made = client->registrations;
-    while (made && made->id != id)
-        made = made->next;
-    return made;
-}
-
-static void remove_registration(fdn *client, uint64_t id)
-{
-    for (registration **at = &client->registrations; *at; at = &(*at)->next)
-        if ((*at)->id == id) {
-            registration *gone = *at;
-            *at = gone->next;
-            release(&gone->body);
-            free(gone->to);
-            free(gone);
-            return;
-        }
-}
-
-void fdn_withdraw(fdn *client, uint64_t id)
-{
-    registration *made = find_registration(client, id);
-    if (made == NULL)
-        return;
-    enqueue(&client->connections[made->channel], (envelope){.kind = UNSUBSCRIBE, .id = id}, NULL, NEVER);
-    remove_registration(client, id);
-}
 
 /* --- what comes in ---------------------------------------------------------------------------------------------- */
 
@@ -159,6 +74,31 @@ static void on_end(call_state *call, mp_span body)
     finish(call, mp_peek(body).type == MP_MAP ? body : (mp_span){0});
 }
 
+static void on_error(fdn *client, call_state *call, const envelope *heard)
+{
+    registration *made = find_registration(client, heard->id);
+    if (made)
+        on_registration_error(client, made, heard->body, call != NULL);
+    if (call)
+        finish(call, heard->body);
+    if (heard->id == 0) {
+        report(client, "the node refused a cast or an event", message_of(heard->body));
+        client->has_losses = true;
+    }
+}
+
+static void on_reply(fdn *client, call_state *call, const envelope *heard)
+{
+    registration *made = find_registration(client, heard->id);
+    if (made)
+        made->was_accepted = made->is_confirmed = true;
+    if (call) {
+        call->over = true;
+        came(call, heard->body, false);
+        finish(call, (mp_span){0});
+    }
+}
+
 void on_envelope(connection *from, const envelope *heard)
 {
     fdn *client = from->client;
@@ -177,19 +117,10 @@ void on_envelope(connection *from, const envelope *heard)
             leave(served, true);
         break;
     case REPLY:
-        if (ours) {
-            ours->over = true;
-            came(ours, heard->body, false);
-            finish(ours, (mp_span){0});
-        }
+        on_reply(client, ours, heard);
         break;
     case ERROR:
-        if (ours)
-            finish(ours, heard->body);
-        else if (find_registration(client, heard->id)) {
-            client->handlers.withdrawn(client->user, heard->id, heard->body);
-            remove_registration(client, heard->id);
-        }
+        on_error(client, ours, heard);
         break;
     case ITEM:
         if (reader == NULL)
@@ -216,7 +147,7 @@ void on_envelope(connection *from, const envelope *heard)
 
 /* --- connections ------------------------------------------------------------------------------------------------ */
 
-/* One connection is gone, so all of them are given up, and with them what was under way. */
+/* Leaves the node after the end of one connection. Sent calls fail, and unsent calls wait for the next node. */
 void lose(connection *lost, const char *why)
 {
     fdn *client = lost->client;
@@ -226,9 +157,11 @@ void lose(connection *lost, const char *why)
     snprintf(text, sizeof text, "%s: %s", lost->endpoint, why);
     bool was_up = client->up;
     client->up = false;
-    for (int i = 0; i < CHANNELS; i++)
-        if (client->connections[i].state != CLOSED)
-            shut(&client->connections[i]);
+    for (int i = 0; i < CHANNELS; i++) {
+        connection *each = &client->connections[i];
+        shut(each);
+        report_unconfirmed(each, each->transmitted, text);
+    }
     client->way = (client->way + 1) % client->ways;
     if (!was_up) {
         if (client->refusal.size == 0)
@@ -238,28 +171,23 @@ void lose(connection *lost, const char *why)
             client->redial_at = now_ms() + client->pause / 2 + (int64_t)(chance() % (uint64_t)client->pause) / 2;
             client->pause = client->pause * 2 < REDIAL_MS_MAX ? client->pause * 2 : REDIAL_MS_MAX;
             client->tried = 0;
-            client->handlers.unreachable(client->user, client->refusal);
+            (client->handlers.unreachable)(client->user, client->refusal); /* C23 has a macro of this name */
             release(&client->refusal);
         }
         return;
     }
     client->redial_at = now_ms();
+    for (registration *made = client->registrations; made; made = made->next)
+        made->due_at = 0;
     client->handlers.lost(client->user, text);
     for (call_state *call = client->calls; call; call = call->next) {
         if (call->over || call->dead)
             continue;
         if (call->call.served)
             leave(call, true);
-        else {
-            call->over = true;
-            if (call->quiet)
-                call->dead = true;
-            else
-                fail_with(call, "unreachable", text, true);
-        }
+        else if (call->is_sent)
+            fail_with(call, "unreachable", text, false); /* not retryable, because the call may have run */
     }
-    for (registration *made = client->registrations; made; made = made->next)
-        send_registration(client, made)->quiet = true;
 }
 
 /* Dial what is wanted and not yet there. */
@@ -270,10 +198,9 @@ static void see_to_connections(fdn *client)
         const char *endpoint = client->endpoints[client->way * client->endpoint_count / client->ways];
         dial(first, endpoint, strlen(endpoint));
     }
+    send_registrations(client);
     for (int i = 0; i < CHANNELS; i++) {
         connection *other = &client->connections[i];
-        if (other->state == GREETING && now_ms() >= other->greeting_until)
-            lose(other, "did not answer HELLO");
         if (!client->up || other->state != CLOSED || (!other->exempt.first && !other->waiting.first))
             continue;
         mp_span endpoint = mp_peek(mp_find(mp_find(client->identity, "endpoints"), CHANNEL_NAMES[i])).octets;
@@ -309,10 +236,12 @@ static fdn_handlers with_all(fdn_handlers given)
 
 fdn *fdn_open(const char *cluster, const char *name, const char *const *endpoints, const fdn_handlers *handlers, void *user)
 {
+    if (endpoints == NULL || endpoints[0] == NULL)
+        return NULL;
     fdn *client = mp_room(sizeof *client);
     size_t size = strlen(name) + 18;
     client->context = zmq_ctx_new();
-    client->handlers = with_all(*handlers);
+    client->handlers = with_all(handlers ? *handlers : (fdn_handlers){0});
     client->user = user;
     client->cluster = text_copy(cluster, strlen(cluster));
     client->name = text_copy(name, strlen(name));
@@ -346,10 +275,15 @@ void fdn_close(fdn *client)
 {
     mp_writer body = {0};
     int linger = LINGER_MS;
+    if (client == NULL)
+        return;
+    client->handlers = with_all((fdn_handlers){0}); /* the program may have freed their state */
+    drain(&client->connections[DATA]);
+    drain(&client->connections[EVENTS]);
     mp_map(&body, 1);
     mp_str(&body, "reason");
     mp_str(&body, "done");
-    for (int i = 0; i < CHANNELS; i++) {
+    for (int i = CHANNELS - 1; i >= 0; i--) { /* coordination is last, because its end fails a worker's open runs */
         connection *open = &client->connections[i];
         if (open->state == OPEN) {
             outgoing bye = {.deadline_at = NEVER, .envelope = {.kind = BYE, .body = mp_written(&body)}};
@@ -358,6 +292,7 @@ void fdn_close(fdn *client)
             transmit(open, &bye);
         }
         shut(open);
+        clear_queue(&open->waiting);
     }
     mp_free(&body);
     zmq_ctx_term(client->context);
@@ -393,6 +328,9 @@ static long until_next(const fdn *client, long timeout_ms)
     for (int i = 0; i < CHANNELS; i++)
         if (client->connections[i].state == GREETING && client->connections[i].greeting_until < next)
             next = client->connections[i].greeting_until;
+    for (const registration *made = client->registrations; made && client->up; made = made->next)
+        if (made->due_at < next)
+            next = made->due_at;
     if (client->connections[COORDINATION].state == CLOSED && client->redial_at < next)
         next = client->redial_at;
     return next == NEVER ? -1 : next <= now ? 0 : (long)(next - now);
@@ -413,7 +351,8 @@ static bool see_to_calls(fdn *client)
             more = true;
         }
     }
-    sweep(client);
+    if (client->poll_depth == 1) /* an outer poll may still use a dead call */
+        sweep(client);
     return more;
 }
 
@@ -427,7 +366,7 @@ static void settle(fdn *client)
     } while (see_to_calls(client));
 }
 
-bool fdn_poll(fdn *client, int fd, long timeout_ms)
+static bool poll_once(fdn *client, int fd, long timeout_ms)
 {
     zmq_pollitem_t items[1 + 2 * CHANNELS] = {{.fd = fd, .events = ZMQ_POLLIN}};
     connection *polled[CHANNELS];
@@ -454,15 +393,26 @@ bool fdn_poll(fdn *client, int fd, long timeout_ms)
             receive(polled[i]);
         if (polled[i]->state != CLOSED && polled[i]->socket == socket && items[2 + 2 * i].revents)
             watch(polled[i]);
+        /* After the reading, because WELCOME may have waited for a program that was busy. */
+        if (polled[i]->state == GREETING && now_ms() >= polled[i]->greeting_until)
+            lose(polled[i], "did not answer HELLO");
     }
     settle(client);
-    return items[0].revents & ZMQ_POLLIN;
+    return items[0].revents != 0; /* the end of a pipe is readable too */
+}
+
+bool fdn_poll(fdn *client, int fd, long timeout_ms)
+{
+    client->poll_depth++;
+    bool is_readable = poll_once(client, fd, timeout_ms);
+    client->poll_depth--;
+    return is_readable;
 }
 
 fdn_taken fdn_wait(fdn_call *call, mp_span *value)
 {
     fdn_taken taken;
     while ((taken = fdn_take(call, value)) == FDN_NOTHING)
-        fdn_poll(call->client, -1, -1);
+        fdn_poll(call->client, -1, SLICE_MS);
     return taken;
 }

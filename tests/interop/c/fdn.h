@@ -5,13 +5,21 @@
  *     fdn_call *call = fdn_begin(client, &(fdn_request){.to = "math.add", .body = mp_written(&body)});
  *     if (fdn_wait(call, &sum) == FDN_ITEM) ...
  *
- * One thread, no locks: everything happens inside `fdn_poll`, which tells what happened through `fdn_handlers`.
+ * Use a client from one thread. The client works inside `fdn_poll`, which calls the `fdn_handlers`. A program that serves
+ * or subscribes calls `fdn_poll` in a loop. A program that only calls, casts and publishes needs no such loop.
+ * The client reports lost messages and refused subscriptions on standard error.
+ *
  * Bodies are spans of encoded MessagePack; an empty span is nil. What a function takes it copies; what a handler is
  * given lives until the handler returns. */
 #ifndef FDN_H
 #define FDN_H
 
 #include "msgpack.h"
+
+#ifdef __cplusplus
+extern "C" {
+#endif
+#pragma GCC visibility push(default)
 
 typedef struct fdn fdn;
 typedef struct fdn_call fdn_call;
@@ -59,10 +67,14 @@ typedef struct {
 
 typedef enum { FDN_NOTHING, FDN_ITEM, FDN_END, FDN_FAILED } fdn_taken;
 
+/* `endpoints` ends with NULL. Returns NULL without an endpoint. The handlers may be NULL. The first use dials. */
 fdn *fdn_open(const char *cluster, const char *name, const char *const *endpoints, const fdn_handlers *, void *user);
-void fdn_close(fdn *client); /* says goodbye */
 
-/* Before the first `fdn_poll`, in a cluster with keys. All keys have 32 octets; `nodes` are the public ones of the nodes
+/* Delivers the remaining casts and events, says BYE, and frees the client with its calls. It runs no handler, and no
+ * handler may call it. Each channel waits 30 s for a stalled node, or 10 s without a node. */
+void fdn_close(fdn *client);
+
+/* Right after `fdn_open`, in a cluster with keys. All keys have 32 octets; `nodes` are the public ones of the nodes
  * that may be dialled, one behind the other. `fdn keys` writes them in hexadecimal digits, and says whose our own is:
  * that has to be our name. */
 void fdn_use_keys(fdn *client, const uint8_t *own, const uint8_t *secret, const uint8_t *nodes, size_t node_count);
@@ -80,14 +92,29 @@ void fdn_end(fdn_call *call);
 void fdn_fail(fdn_call *call, const char *code, const char *message, const char *hint);
 void fdn_reply(fdn_call *call, mp_span body);
 
+/* Casts and events are sent at most once. They wait in a queue for credit, and through a failover.
+ *
+ * Without an open call, a service or a subscription, both functions poll until the message has left, or until the
+ * connection has stalled for 1 s. Otherwise they poll only while the queue exceeds FDN_QUEUE_BYTES_MAX. A full queue
+ * drops the message inside a handler, without a node, or after a stall of 30 s. */
 void fdn_cast(fdn *client, const char *to, mp_span body, mp_span headers);
 void fdn_publish(fdn *client, const char *subject, mp_span body, mp_span headers);
 
-/* Both are answered like a call, whose id is then the subscription's. `options`: a map of section 4.5 or 4.7. */
+/* Polls until the node has all earlier casts and events, for at most `timeout_ms` on each channel (0: 30 s).
+ * Returns false after that time, or if a message since the last flush may be lost. */
+bool fdn_flush(fdn *client, uint64_t timeout_ms);
+
+/* Both are answered like a call, whose id is then the subscription's. `options`: a map of section 4.5, 4.7 or 4.24.
+ * The subscription outlives that call and every failover. Only `fdn_withdraw` or a node's ERROR ends it. */
 fdn_call *fdn_subscribe(fdn *client, const char *pattern, mp_span options);
 fdn_call *fdn_serve(fdn *client, const char *name, bool takes_stream, mp_span options);
 void fdn_withdraw(fdn *client, uint64_t id);
 
 void fdn_listen(fdn *client, const char *channel, bool listening); /* stop reading a channel, or go on */
+
+#pragma GCC visibility pop
+#ifdef __cplusplus
+}
+#endif
 
 #endif

@@ -6,6 +6,7 @@
 #include "wire.h"
 
 #define CALL_MS 5000
+#define SLICE_MS 100 /* of a wait whose condition may come true just before the poll blocks */
 #define QUEUE_MAX 64 /* items waiting for the connection's credit, until `fdn_item` says no */
 #define REDIAL_MS_MIN 50
 #define KEY_SIZE 32
@@ -27,7 +28,7 @@ typedef struct outgoing {
 
 typedef struct {
     outgoing *first, **last;
-    size_t size;
+    size_t size, bytes;
 } queue;
 
 /* One connection: a DEALER for one attempt. */
@@ -38,10 +39,12 @@ typedef struct {
     void *socket, *monitor;
     char *endpoint;
     int64_t greeting_until;
+    int64_t progress_at; /* the dial, or the last use of credit */
     uint64_t epoch;
     uint64_t granted[2], sent[2]; /* messages and bytes since HELLO */
     bool deaf, takes_attachments;
     queue exempt, waiting; /* what does not need credit goes ahead */
+    uint64_t posted, transmitted, settled; /* totals of casts and events, over all nodes: see posts.c */
 } connection;
 
 typedef struct item {
@@ -56,7 +59,8 @@ struct fdn_call_state {
     int64_t deadline_at;
     bool over;   /* the far side expects and sends nothing more */
     bool dead;   /* swept at the end of the turn */
-    bool quiet;  /* ours: a subscription made again at another node */
+    bool is_internal; /* the program does not know this call */
+    bool is_sent;     /* its CALL has left, so a lost connection fails it */
     bool windowed;
     /* What comes in: a reply's items, or a request's. */
     item *first, **last;
@@ -77,6 +81,9 @@ typedef struct registration {
     char *to;
     mp_span body;
     bool service, takes_stream;
+    int64_t due_at;    /* of the next SUBSCRIBE; NEVER once it is queued */
+    bool was_accepted; /* by any node */
+    bool is_confirmed; /* by the present node */
 } registration;
 
 struct fdn {
@@ -97,6 +104,9 @@ struct fdn {
     call_state *calls;
     registration *registrations;
     uint64_t last_id, last_epoch, monitors;
+    int poll_depth;  /* above 0 inside a handler */
+    bool has_losses; /* of casts or events, since the last `fdn_flush` */
+    char last_report[512];
 };
 
 /* values.c */
@@ -108,6 +118,9 @@ void release(mp_span *span);
 int channel_of(const char *name);
 /* The body of an ERROR; ends with `release`. */
 mp_span failure_body(const char *code, mp_span message, const char *hint, bool retryable);
+mp_span message_of(mp_span failure);
+/* Writes a line to standard error, unless it repeats the previous line. */
+void report(fdn *client, const char *what, mp_span why);
 /* Two unsigned totals of an array, from its element `from` on. */
 bool read_pair(mp_span array, uint32_t from, uint64_t pair[2]);
 void raise_totals(uint64_t held[2], const uint64_t heard[2]);
@@ -115,7 +128,8 @@ bool within(const uint64_t used[2], const uint64_t allowed[2]);
 
 /* connection.c: one connection, its handshake, its credit and what waits to be sent on it */
 void dial(connection *to, const char *endpoint, size_t size);
-void shut(connection *gone);
+void shut(connection *gone); /* keeps the unsent calls, casts and events for the next node */
+void clear_queue(queue *line);
 void enqueue(connection *to, envelope sent, fdn_call *call, int64_t deadline_at);
 bool transmit(connection *to, const outgoing *entry); /* false when ZeroMQ does not take it now */
 void pump(connection *to);
@@ -144,6 +158,17 @@ void late(call_state *call);
 void came(call_state *call, mp_span body, bool counted);
 void sweep(fdn *client);
 mp_span request_meta(mp_span headers, const uint64_t window[2], bool request_stream, mp_writer *writer);
+
+/* posts.c: casts and events */
+void report_unconfirmed(connection *of, uint64_t until, const char *why); /* `until` is a total of posts */
+void drain(connection *of); /* waits for as long as the node takes posts, and reports the rest */
+
+/* registrations.c: subscriptions and services */
+registration *find_registration(fdn *client, uint64_t id);
+void remove_registration(fdn *client, uint64_t id);
+void send_registrations(fdn *client); /* queues each SUBSCRIBE that is due */
+/* With `is_awaited`, the registration's call tells the program of the failure. */
+void on_registration_error(fdn *client, registration *made, mp_span failure, bool is_awaited);
 
 /* fdn.c: the client as a whole */
 void lose(connection *lost, const char *why);

@@ -1,11 +1,16 @@
 /* MessagePack: a reader that believes no length before its octets are there and bounds nesting, and a writer of the
  * shortest forms. A value that nobody looks into stays as it came: a span of encoded octets. */
-#ifndef MSGPACK_H
-#define MSGPACK_H
+#ifndef FDN_MSGPACK_H
+#define FDN_MSGPACK_H
 
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
+
+#ifdef __cplusplus
+extern "C" {
+#endif
+#pragma GCC visibility push(default)
 
 #define MP_DEPTH_MAX 128
 
@@ -65,5 +70,10 @@ void mp_map(mp_writer *writer, size_t count);
 
 mp_span mp_copy(mp_span span); /* ends with free((void *)copy.at) */
 void *mp_room(size_t size);    /* zeroed; a machine without memory ends the program */
+
+#pragma GCC visibility pop
+#ifdef __cplusplus
+}
+#endif
 
 #endif

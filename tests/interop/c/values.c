@@ -1,5 +1,7 @@
+/* Small functions on times, texts, errors and totals of credit. */
 #include "inside.h"
 
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/random.h>
@@ -64,6 +66,20 @@ mp_span failure_body(const char *code, mp_span message, const char *hint, bool r
         mp_str(&writer, hint);
     }
     return mp_written(&writer);
+}
+
+mp_span message_of(mp_span failure)
+{
+    return mp_peek(mp_find(failure, "message")).octets;
+}
+
+void report(fdn *client, const char *what, mp_span why)
+{
+    char line[sizeof client->last_report];
+    snprintf(line, sizeof line, "%s: %.*s", what, (int)why.size, why.size > 0 ? (const char *)why.at : "");
+    if (strcmp(line, client->last_report) != 0)
+        fprintf(stderr, "fdn: %s\n", line);
+    strcpy(client->last_report, line);
 }
 
 /* Two unsigned totals of an array, from its element `from` on. */

@@ -8,7 +8,7 @@
 %% Whoever started it hears {fdn, Tag, What, Body} of what it asked under that tag: any number of `item`, then one of
 %% `reply`, `'end'` and `error`; and {fdn, connected, Node} and {fdn, lost, Reason}.
 -module(fdn).
--export([start/1, ask/3, call/5, cancel/2, publish/3, subscribe/4, serve/4, stop/1]).
+-export([start/1, ask/3, call/5, cancel/2, publish/3, cast/3, flush/1, subscribe/4, serve/4, serve/5, stop/1]).
 
 -define(HELLO, 1).
 -define(WELCOME, 2).
@@ -27,6 +27,13 @@
 -define(PATIENCE_MS, 5000).
 -define(REDIAL_MS, 200).
 -define(LARGE, 65536).
+-define(RESUBSCRIBE_MS, 1000).
+-define(PING_MS, 1000).
+-define(PINGS_MAX, 5).  % unanswered pings, after which the node counts as lost
+-define(STALL_MS, 30000).  % the longest wait for credit, or for a confirmation
+-define(CREDIT_POLL_MS, 2).
+-define(QUEUE_MAX, 65536).  % casts or events of handlers that wait for credit
+-define(PING, <<"fdn.node.ping">>).
 
 %% --- what people use ----------------------------------------------------------------------------------------------
 
@@ -50,15 +57,51 @@ ask(Client, To, Body) ->
 %% Options: channel, timeout_ms.
 call(Client, Tag, To, Body, Options) -> Client ! {call, Tag, To, Body, Options}.
 cancel(Client, Tag) -> Client ! {cancel, Tag}.
-publish(Client, Subject, Body) -> Client ! {publish, Subject, Body}.
 subscribe(Client, Tag, Pattern, Queue) -> Client ! {offer, Tag, events, Pattern, #{queue => Queue}, none}.
-%% Handler is a function from body to answer.
-serve(Client, Tag, Name, Handler) -> Client ! {offer, Tag, data, Name, nil, Handler}.
+%% Handler is a function from body to answer. It runs in the client's process, so it must not wait for a process that
+%% uses this client. Options are those of sections 4.7 and 4.24.
+serve(Client, Tag, Name, Handler) -> serve(Client, Tag, Name, Handler, nil).
+serve(Client, Tag, Name, Handler, Options) -> Client ! {offer, Tag, data, Name, Options, Handler}.
 
+%% Both send at most once. They wait for credit, except inside a handler, and return ok or {error, Why}.
+publish(Client, Subject, Body) -> post(Client, events, {?EVENT, Subject, 0, 0, Body}, now_ms() + ?STALL_MS).
+cast(Client, To, Body) -> post(Client, data, {?CAST, To, 0, 0, Body}, now_ms() + ?STALL_MS).
+
+%% Waits until the node has all earlier casts and events. Returns {error, Why} if one since the last flush may be lost.
+flush(Client) -> request(Client, flush).
+
+%% Flushes, and says BYE. Returns {error, Why} if the node does not confirm the remaining casts and events.
 stop(Client) ->
     Monitor = monitor(process, Client),
-    Client ! stop,
-    receive {'DOWN', Monitor, process, _, _} -> ok end.
+    Client ! {request, none, stop},
+    receive
+        {'DOWN', Monitor, process, _, {unconfirmed, Why}} -> {error, Why};
+        {'DOWN', Monitor, process, _, _} -> ok
+    end.
+
+post(Client, Channel, Envelope, _) when Client =:= self() ->
+    Client ! {post, Channel, Envelope},
+    ok;
+post(Client, Channel, Envelope, Deadline) ->
+    case request(Client, {post, Channel, Envelope, Deadline}) of
+        no_credit ->
+            timer:sleep(?CREDIT_POLL_MS),
+            post(Client, Channel, Envelope, Deadline);
+        Result ->
+            Result
+    end.
+
+request(Client, Request) ->
+    Alias = monitor(process, Client, [{alias, reply_demonitor}]),
+    Client ! {request, Alias, Request},
+    receive
+        {Alias, Result} -> Result;
+        {'DOWN', Alias, process, _, _} -> {error, failure(cancelled, <<"the client has stopped">>)}
+    end.
+
+failure(Code, Message) -> #{code => Code, message => iolist_to_binary(Message)}.
+
+now_ms() -> erlang:monotonic_time(millisecond).
 
 %% --- the process --------------------------------------------------------------------------------------------------
 
@@ -69,9 +112,13 @@ begin_client(#{name := Name} = Options) ->
         links => #{},
         calls => #{},   % by id: {Tag, channel, timer}
         offers => #{},  % by id: {Tag, channel, to, body, handler}; said again to the next node
+        pings => 0,     % since the last input on coordination
+        loss => none,   % of casts or events, since the last flush
+        last_report => none,
         last_id => rand:uniform(1 bsl 47),  % a late answer to an earlier life meets nobody
         epoch => erlang:system_time(millisecond)
     },
+    erlang:send_after(?PING_MS, self(), ping),
     case dial_any(State) of
         {ok, Connected} -> loop(Connected);
         {error, Why} -> exit({refused, Why})
@@ -79,24 +126,59 @@ begin_client(#{name := Name} = Options) ->
 
 loop(State) ->
     receive
-        stop ->
-            [transmit(Link, ?BYE, <<>>, 0, 0, #{reason => done}) || Link <- maps:values(maps:get(links, State))],
-            close_links(State);
+        {request, _, stop} ->
+            {Result, #{links := Links}} = on_request(flush, State#{loss := none}),  % an earlier loss is reported already
+            %% Coordination is last, because its end fails a worker's open runs.
+            [leave(Link) || {_, Link} <- lists:reverse(lists:keysort(1, maps:to_list(Links)))],
+            [exit({unconfirmed, Why}) || {error, Why} <- [Result]];
+        {request, Alias, Request} ->
+            {Result, Next} = on_request(Request, State),
+            Alias ! {Alias, Result},
+            loop(Next);
         Message ->
             loop(on(Message, State))
     end.
 
+on_request({post, Channel, Envelope, Deadline}, State) ->
+    case {backlog(Channel, State), now_ms() < Deadline} of
+        {0, _} -> send_post(Channel, Envelope, State);
+        {_, true} -> {no_credit, State};
+        {_, false} -> refuse(overloaded, "the node gives no credit", State)
+    end;
+on_request(flush, State) ->
+    case lists:foldl(fun confirm/2, State, [data, events]) of
+        #{loss := none} = Confirmed -> {ok, Confirmed};
+        #{loss := Why} = Failed -> {{error, Why}, Failed#{loss := none}}
+    end.
+
+on({call, Tag, _, _, _}, #{links := Links} = State) when map_size(Links) =:= 0 ->
+    finish(Tag, error, failure(unreachable, "no node is connected"), State);
 on({call, Tag, To, Body, Options}, #{last_id := Last} = State) ->
     {Channel, TimeoutMs} = {maps:get(channel, Options, data), maps:get(timeout_ms, Options, 5000)},
     Timer = erlang:send_after(TimeoutMs, self(), {late, Last + 1}),
     Called = add_call(Last + 1, {Tag, Channel, Timer}, State),
-    send(Channel, {?CALL, To, Last + 1, erlang:monotonic_time(millisecond) + TimeoutMs, Body}, Called);
+    send(Channel, {?CALL, To, Last + 1, now_ms() + TimeoutMs, Body}, Called);
 on({late, Id}, State) ->
     give_up(Id, <<"deadline_exceeded">>, State);
 on({cancel, Tag}, #{calls := Calls} = State) ->
     lists:foldl(fun(Id, Now) -> give_up(Id, <<"cancelled">>, Now) end, State, [Id || {Id, {Of, _, _}} <- maps:to_list(Calls), Of =:= Tag]);
-on({publish, Subject, Body}, State) ->
-    send(events, {?EVENT, Subject, 0, 0, Body}, State);
+on({post, Channel, Envelope}, State) ->
+    {_, Next} = case backlog(Channel, State) < ?QUEUE_MAX of
+        true -> send_post(Channel, Envelope, State);
+        false -> refuse(overloaded, "its queue is full", State)
+    end,
+    Next;
+%% ZMTP 3.0 has no heartbeats, so a call detects a silent node (section 7). A slow handler delays the count too.
+on(ping, #{links := Links, pings := Pings, last_id := Last} = State) ->
+    erlang:send_after(?PING_MS, self(), ping),
+    if
+        map_size(Links) =:= 0 -> State;
+        Pings >= ?PINGS_MAX -> lost(<<"the node answers no ping">>, State);
+        true -> send(coordination, {?CALL, ?PING, Last + 1, 0, nil}, State#{pings := Pings + 1, last_id := Last + 1})
+    end;
+%% The epoch excludes a repetition that was meant for an earlier connection.
+on({offer_again, Id, Epoch}, #{links := #{coordination := #{epoch := Epoch}}, offers := Offers} = State) ->
+    offer(Id, maps:get(Id, Offers), {'$again', Id, Epoch}, State);
 on({offer, Tag, Channel, To, Body, Handler}, #{last_id := Last} = State) ->
     offer(Last + 1, {Tag, Channel, To, Body, Handler}, Tag, State);
 on({tcp, Socket, Data}, #{links := Links} = State) ->
@@ -105,7 +187,8 @@ on({tcp, Socket, Data}, #{links := Links} = State) ->
             #{Channel := #{zmtp := Connection} = Link} = Links,
             {Messages, Fed} = zmtp:feed(Connection, Data),
             inet:setopts(Socket, [{active, once}]),
-            Read = State#{links := Links#{Channel := Link#{zmtp := Fed}}},
+            Pings = case Channel of coordination -> 0; _ -> maps:get(pings, State) end,
+            Read = State#{links := Links#{Channel := Link#{zmtp := Fed}}, pings := Pings},
             lists:foldl(fun(Each, Now) -> on_envelope(Channel, Each, Now) end, Read, lists:flatmap(fun envelopes/1, Messages));
         [] ->
             State  % of an earlier life
@@ -117,8 +200,8 @@ on({tcp_closed, Socket}, #{links := Links} = State) ->
     end;
 on(redial, State) ->
     case dial_any(State) of
-        {ok, #{offers := Offers} = Connected} ->
-            maps:fold(fun(Id, Offer, Now) -> offer(Id, Offer, none, Now) end, Connected, Offers);
+        {ok, #{offers := Offers, links := #{coordination := #{epoch := Epoch}}} = Connected} ->
+            lists:foldl(fun(Id, Now) -> on({offer_again, Id, Epoch}, Now) end, Connected, maps:keys(Offers));
         {error, _} ->
             erlang:send_after(?REDIAL_MS, self(), redial),
             State
@@ -127,6 +210,25 @@ on(_, State) ->
     State.
 
 tell(#{owner := Owner}, Tag, What, Body) -> Owner ! {fdn, Tag, What, Body}.
+
+%% Ends a call. The tags '$again' and '$confirm' mark the client's own calls.
+finish({'$again', _, _}, error, #{<<"code">> := <<"denied">>}, State) ->
+    State;
+finish({'$again', Id, Epoch}, What, _, State) ->
+    %% A node may refuse for a while: it lacks a quorum, or still holds this client's earlier offer.
+    What =:= error andalso erlang:send_after(?RESUBSCRIBE_MS, self(), {offer_again, Id, Epoch}),
+    State;
+finish({'$confirm', Channel, Count}, reply, _, State) ->
+    add_unconfirmed(Channel, -Count, State);
+finish({'$confirm', Channel, _}, _, _, State) ->
+    report_unconfirmed(Channel, "the node did not confirm them", State);
+finish(Tag, What, Body, State) ->
+    Tag =/= none andalso tell(State, Tag, What, Body),
+    State.
+
+report(Line, #{last_report := Last} = State) ->
+    Line =/= Last andalso io:format(standard_error, "fdn: ~ts~n", [Line]),
+    State#{last_report := Line}.
 
 add_call(Id, Call, #{calls := Calls} = State) -> State#{calls := Calls#{Id => Call}, last_id := max(Id, maps:get(last_id, State))}.
 
@@ -145,13 +247,65 @@ give_up(Id, Code, State) ->
         {none, none, _} ->
             State;
         {Tag, Channel, Left} ->
-            tell(State, Tag, error, #{code => Code, message => <<"the call was given up: ", Code/binary>>}),
-            send(Channel, {?CANCEL, <<>>, Id, 0, nil}, Left)
+            Told = finish(Tag, error, failure(Code, ["the call was given up: ", Code]), Left),
+            send(Channel, {?CANCEL, <<>>, Id, 0, nil}, Told)
     end.
 
 offer(Id, {_, Channel, To, Body, _} = Offer, Tag, #{offers := Offers} = State) ->
-    Offered = add_call(Id, {Tag, Channel, none}, State#{offers := Offers#{Id => Offer}}),
+    %% An offer from the time of an outage still owes its first answer.
+    Call = maps:get(Id, maps:get(calls, State), {Tag, Channel, none}),
+    Offered = add_call(Id, Call, State#{offers := Offers#{Id => Offer}}),
     send(Channel, {?SUBSCRIBE, To, Id, 0, Body}, Offered).
+
+%% --- casts and events (section 9.4) -------------------------------------------------------------------------------
+
+backlog(Channel, #{links := Links}) ->
+    case Links of
+        #{Channel := #{waiting := Waiting}} -> length(Waiting);
+        _ -> 0
+    end.
+
+send_post(Channel, Envelope, State) ->
+    case send(Channel, Envelope, State) of
+        #{links := #{Channel := _}} = Sent -> {ok, add_unconfirmed(Channel, 1, Sent)};
+        Lost -> refuse(unreachable, "no node is connected", Lost)
+    end.
+
+%% A program may ignore the result of `publish`, so the refusal also counts as a loss.
+refuse(Code, Reason, State) ->
+    Why = failure(Code, ["a cast or an event is dropped: ", Reason]),
+    {{error, Why}, report_loss(Why, State)}.
+
+report_loss(#{message := Message} = Why, State) -> report(Message, State#{loss := Why}).
+
+unconfirmed(Channel, #{links := Links}) -> maps:get(unconfirmed, maps:get(Channel, Links, #{}), 0).
+
+add_unconfirmed(Channel, Count, #{links := Links} = State) ->
+    #{Channel := Link} = Links,
+    State#{links := Links#{Channel := Link#{unconfirmed => unconfirmed(Channel, State) + Count}}}.
+
+report_unconfirmed(Channel, Reason, State) ->
+    case unconfirmed(Channel, State) of
+        0 ->
+            State;
+        Count ->
+            Why = failure(unreachable, [integer_to_list(Count), " casts or events may not have arrived: ", Reason]),
+            report_loss(Why, add_unconfirmed(Channel, -Count, State))
+    end.
+
+%% The node answers a ping after it has taken the connection's earlier messages.
+confirm(Channel, #{last_id := Last} = State) ->
+    Options = #{channel => Channel, timeout_ms => ?STALL_MS},
+    case unconfirmed(Channel, State) of
+        0 -> State;
+        Count -> await(Last + 1, on({call, {'$confirm', Channel, Count}, ?PING, nil, Options}, State))
+    end.
+
+%% Handles all messages except further requests, until a call has ended.
+await(Id, #{calls := Calls} = State) when is_map_key(Id, Calls) ->
+    receive Message when is_atom(Message); element(1, Message) =/= request -> await(Id, on(Message, State)) end;
+await(_, State) ->
+    State.
 
 %% --- connecting ---------------------------------------------------------------------------------------------------
 
@@ -162,7 +316,8 @@ dial_any([Endpoint | Others], State, _) ->
     case dial(coordination, Endpoint, State) of
         {ok, #{<<"identity">> := Node}, Connected} ->
             maps:get(owner, State) ! {fdn, connected, Node},
-            {ok, Connected#{node => Node}};
+            Rotated = Others ++ (maps:get(endpoints, State) -- Others),  % after a loss, this node is the last to try
+            {ok, Connected#{node => Node, endpoints := Rotated, pings := 0, last_report := none}};
         {error, Why} ->
             dial_any(Others, State, Why)
     end.
@@ -175,7 +330,8 @@ dial(Channel, Endpoint, #{epoch := Last, links := Links} = State) ->
         features => [attachments], identity => #{node => Id, name => Name}
     },
     Unreachable = {error, #{code => <<"unreachable">>, message => <<Endpoint/binary, " does not answer">>}},
-    case zmtp:connect(Endpoint, []) of
+    %% Credit bounds the socket's queue. At a low watermark, a silent node would suspend this process.
+    case zmtp:connect(Endpoint, [{high_watermark, 1 bsl 30}]) of
         {ok, Connection} ->
             Link = #{zmtp => Connection, epoch => Epoch, sent => [0, 0], granted => [0, 0], waiting => []},
             transmit(Link, ?HELLO, <<>>, 0, 0, Hello),
@@ -201,14 +357,19 @@ dial(Channel, Endpoint, #{epoch := Last, links := Links} = State) ->
 granted([0, 0]) -> [infinity, infinity];  % an atom is greater than any number
 granted(Credit) -> Credit.
 
-close_links(#{links := Links}) -> [zmtp:close(Connection) || #{zmtp := Connection} <- maps:values(Links)].
+leave(#{zmtp := Connection} = Link) ->
+    transmit(Link, ?BYE, <<>>, 0, 0, #{reason => done}),
+    zmtp:close(Connection).
 
-lost(Reason, #{owner := Owner, calls := Calls} = State) ->
-    close_links(State),
+lost(_, #{links := Links} = State) when map_size(Links) =:= 0 ->
+    State;
+lost(Reason, #{owner := Owner, links := Links, calls := Calls} = State) ->
+    [zmtp:abort(Connection) || #{zmtp := Connection} <- maps:values(Links)],
     Owner ! {fdn, lost, Reason},
-    [tell(State, Tag, error, #{code => unreachable, message => Reason}) || {Tag, _, _} <- maps:values(Calls)],
     self() ! redial,
-    State#{links := #{}, calls := #{}}.
+    Reported = report_unconfirmed(data, Reason, report_unconfirmed(events, Reason, State)),
+    Fail = fun({Tag, _, _}, Now) -> finish(Tag, error, failure(unreachable, Reason), Now) end,
+    lists:foldl(Fail, Reported#{links := #{}, calls := #{}}, maps:values(Calls)).
 
 %% --- sending ------------------------------------------------------------------------------------------------------
 
@@ -237,7 +398,7 @@ pump(Link) ->
 transmit(#{zmtp := Connection}, Kind, To, Id, Deadline, Body) ->
     Left = case Deadline of
         0 -> 0;
-        _ -> max(1, Deadline - erlang:monotonic_time(millisecond))  % a moment later it is cancelled
+        _ -> max(1, Deadline - now_ms())  % a moment later it is cancelled
     end,
     Packed = msgpack:encode(Body),
     Head = [1, 16#91, 16#96 | lists:map(fun msgpack:encode/1, [Kind, To, Id, Left])],
@@ -277,6 +438,13 @@ fill(Items, Parts) when is_list(Items) -> [fill(Item, Parts) || Item <- Items];
 fill(Map, Parts) when is_map(Map) -> maps:map(fun(_, Item) -> fill(Item, Parts) end, Map);
 fill(Value, _) -> Value.
 
+on_error(0, #{<<"code">> := Code, <<"message">> := Message}, State) ->
+    report_loss(failure(Code, ["the node refused a cast or an event: ", Message]), State);
+on_error(Id, #{<<"message">> := Message}, #{offers := Offers} = State) when is_map_key(Id, Offers) ->
+    report([element(3, maps:get(Id, Offers)), ": ", Message], State);
+on_error(_, _, State) ->
+    State.
+
 on_envelope(_, [?ITEM, _, Id, _, _, Body], #{calls := Calls} = State) when is_map_key(Id, Calls) ->
     tell(State, element(1, maps:get(Id, Calls)), item, Body),
     State;
@@ -287,8 +455,7 @@ on_envelope(_, [Kind, _, Id, _, _, Body], State) when Kind =:= ?REPLY; Kind =:= 
         ?END when Body =:= nil -> 'end';
         _ -> error
     end,
-    Tag =/= none andalso tell(State, Tag, What, Body),
-    Left;
+    finish(Tag, What, Body, case Kind of ?ERROR -> on_error(Id, Body, Left); _ -> Left end);
 on_envelope(_, [?EVENT, Subject, Id, _, _, Body], #{offers := Offers} = State) when is_map_key(Id, Offers) ->
     tell(State, element(1, maps:get(Id, Offers)), event, {Subject, Body}),
     State;
@@ -302,6 +469,7 @@ on_envelope(Channel, [Kind, To, Id, _, _, Body], #{offers := Offers} = State) wh
         end,
     case Kind of
         ?CALL -> send(Channel, {Answer, <<>>, Id, 0, Result}, State);
+        ?CAST when Answer =:= ?ERROR -> report(["a cast to ", To, " failed: ", maps:get(message, Result)], State);
         ?CAST -> State
     end;
 on_envelope(Channel, [?CREDIT, <<>>, _, _, _, [Epoch | Totals]], #{links := Links} = State) ->

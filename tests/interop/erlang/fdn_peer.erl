@@ -59,7 +59,7 @@ obey(Output, #{<<"id">> := Id, <<"do">> := Do} = Told, Client) ->
             fdn:subscribe(Client, Id, To, maps:get(<<"queue">>, Told, <<>>)),
             Client;
         <<"serve">> ->
-            fdn:serve(Client, Id, To, fun(Request) -> Request end),
+            fdn:serve(Client, Id, To, fun(Request) -> Request end, maps:with([<<"pattern">>], Told)),
             Client;
         _ ->
             case Do of

@@ -1,6 +1,6 @@
 %% ZMTP 3.0 (rfc.zeromq.org/spec/23) as a DEALER speaks it over TCP, with the NULL mechanism. A connection is a map.
 -module(zmtp).
--export([connect/2, close/1, send/2, receive_message/2, feed/2]).
+-export([connect/2, close/1, abort/1, send/2, receive_message/2, feed/2]).
 
 -define(GREETING, <<16#ff, 0:64, 16#7f, 3, 0, "NULL", 0:(16 * 8), 0, 0:(31 * 8)>>).
 -define(READY, <<5, "READY", 11, "Socket-Type", 6:32, "DEALER", 8, "Identity", 0:32>>).
@@ -24,6 +24,11 @@ connect(<<"tcp://", Address/binary>>, Options) ->
     end.
 
 close(#{socket := Socket}) -> gen_tcp:close(Socket).
+
+%% Closes without waiting for a silent peer to read the queued octets.
+abort(#{socket := Socket}) ->
+    inet:setopts(Socket, [{linger, {true, 0}}]),
+    gen_tcp:close(Socket).
 
 %% One message: a list of frames.
 send(#{socket := Socket}, Frames) ->

@@ -1,8 +1,11 @@
 import java.security.SecureRandom;
 import java.util.ArrayList;
+import java.util.Collections;
 import java.util.HashMap;
+import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.locks.LockSupport;
 import java.util.function.BiConsumer;
 import java.util.function.Consumer;
 import org.zeromq.ZMQ;
@@ -16,6 +19,9 @@ import org.zeromq.ZMQ;
  * client.subscribe("orders.>", "", (subject, body) -> System.out.println(subject), Client.NOBODY);
  * while (true) client.poll(null);
  * }</pre>
+ *
+ * <p>Only a program that serves or subscribes needs that loop. Every request first reads the connections, and dials if
+ * no node is connected. Handlers therefore run inside any request.
  */
 final class Client implements AutoCloseable {
     /** Hears ITEMs, and then one REPLY, END or ERROR, each with its body. */
@@ -30,8 +36,15 @@ final class Client implements AutoCloseable {
 
     static final Heard NOBODY = (kind, body) -> {};
     private static final int REDIAL_MS = 200;
+    private static final int RESUBSCRIBE_MS = 1000;
+    private static final int PING_MS = 1000;
+    private static final int SILENCE_MS = 5000;
+    private static final int STALL_MS = 30_000; // the longest wait for credit, or for a confirmation
+    private static final int QUEUE_MAX = 65_536; // messages that wait for credit
+    private static final int READ_MAX = 256; // messages of one connection in one turn
+    private static final long NEVER = Long.MAX_VALUE;
 
-    private record Call(String channel, long deadline, Heard heard) {}
+    private record Call(Link link, long deadline, Heard heard) {}
 
     private record Offer(String channel, String to, Object body, BiConsumer<String, Object> listener, Handler handler) {}
 
@@ -42,16 +55,22 @@ final class Client implements AutoCloseable {
     private final String cluster;
     private final Map<String, Object> identity;
     private final ZMQ.Context context = ZMQ.context(1);
-    private final Map<String, Link> links = new HashMap<>();
+    private final Map<String, Link> links = new LinkedHashMap<>();
     private final Map<Long, Call> calls = new HashMap<>();
     private final Map<Long, Offer> offers = new HashMap<>(); // said again to the next node
+    private final Map<Long, Long> dueAt = new HashMap<>(); // by id: the time of an offer's next SUBSCRIBE
     private long lastId;
     private long epoch = System.currentTimeMillis();
-    private long redialAt;
+    private long redialAt = now(); // NEVER after `close`
+    private long pingAt; // NEVER while a ping is unanswered
+    private int depth; // above 0 inside a handler
+    private Failure failure = new Failure("config", "pass at least one endpoint"); // why no node is connected
+    private Failure loss; // of casts or events, since the last flush
+    private String lastReport;
 
     Client(List<String> endpoints, String cluster, String name) {
         var chance = new SecureRandom();
-        this.endpoints = endpoints;
+        this.endpoints = new ArrayList<>(endpoints);
         this.cluster = cluster;
         lastId = chance.nextLong() >>> 17; // a late answer to an earlier life meets nobody
         identity = Map.of("node", "%s-%016x".formatted(name, chance.nextLong()), "name", name);
@@ -59,10 +78,13 @@ final class Client implements AutoCloseable {
 
     /** Dial the first that answers. Throws what the last of them said. */
     void connect() throws Failure {
-        Failure failure = null;
-        for (var endpoint : endpoints) {
+        if (!links.isEmpty()) return;
+        for (var endpoint : List.copyOf(endpoints)) {
+            Collections.rotate(endpoints, -1); // after a loss, this node is the last to try
             try {
                 node = (Map<?, ?>) dial("coordination", endpoint).welcome.get("identity");
+                pingAt = now() + PING_MS;
+                lastReport = null;
                 onConnected.accept(node);
                 return;
             } catch (Failure error) {
@@ -74,11 +96,7 @@ final class Client implements AutoCloseable {
 
     /** Ask, and go on. Returns the call's id. */
     long begin(String to, Object body, String channel, long timeoutMs, Heard heard) throws Failure {
-        long id = ++lastId;
-        var call = new Call(channel, now() + timeoutMs, heard);
-        calls.put(id, call);
-        link(channel).send(Link.CALL, to, id, call.deadline, body);
-        return id;
+        return ask(ready(channel), to, body, timeoutMs, heard);
     }
 
     /** Ask, and wait for the answer. */
@@ -96,52 +114,69 @@ final class Client implements AutoCloseable {
     void cancel(long id, String code) throws Failure {
         var call = calls.remove(id);
         if (call == null) return;
-        link(call.channel).send(Link.CANCEL, "", id, 0, null);
+        call.link.send(Link.CANCEL, "", id, 0, null);
         call.heard.hear(Link.ERROR, Map.of("code", code, "message", "the call was given up: " + code));
     }
 
+    /** Sends an event at most once. Waits for credit, except inside a handler, and throws if it cannot send. */
     void publish(String subject, Object body) throws Failure {
-        link("events").send(Link.EVENT, subject, 0, 0, body);
+        post("events", Link.EVENT, subject, body);
+    }
+
+    /** Sends a call without an answer, with the guarantees of `publish`. */
+    void cast(String to, Object body) throws Failure {
+        post("data", Link.CAST, to, body);
+    }
+
+    /** Waits until the node has all earlier casts and events. Throws if a message since the last flush may be lost. */
+    void flush() throws Failure {
+        for (var link : openLinks()) confirm(link);
+        var found = loss;
+        loss = null;
+        if (found != null) throw found;
     }
 
     /** `listener` hears subjects and bodies, `known` once that the node has answered. */
     void subscribe(String pattern, String queue, BiConsumer<String, Object> listener, Heard known) throws Failure {
-        offer(++lastId, new Offer("events", pattern, Map.of("queue", queue), listener, null), known);
+        offer(new Offer("events", pattern, Map.of("queue", queue), listener, null), known);
     }
 
     void serve(String name, Handler handler, Heard known) throws Failure {
-        offer(++lastId, new Offer("data", name, null, null, handler), known);
+        serve(name, handler, known, null);
+    }
+
+    /** `options` are those of sections 4.7 and 4.24. */
+    void serve(String name, Handler handler, Heard known, Map<String, ?> options) throws Failure {
+        offer(new Offer("data", name, options, null, handler), known);
     }
 
     /** Wait until something comes, on our connections or on `other`, or a deadline passes. */
     void poll(ZMQ.Socket other) throws Failure {
-        if (links.isEmpty() && now() >= redialAt) redial();
+        restore();
         long next = calls.values().stream().mapToLong(Call::deadline).min().orElse(Long.MAX_VALUE) - now();
         var sockets = new ArrayList<ZMQ.Socket>();
         if (other != null) sockets.add(other);
         for (var link : links.values()) sockets.addAll(List.of(link.socket, link.watch));
         await(sockets, Math.max(0, Math.min(REDIAL_MS, next)));
-        for (var link : List.copyOf(links.values())) {
-            for (var envelopes = link.receive(); envelopes != null; envelopes = link.receive()) {
-                for (var envelope : envelopes) onEnvelope(link, envelope);
-            }
-            if (link.isOver()) {
-                lost("the connection was closed");
-                break;
-            }
-        }
-        for (var id : List.copyOf(calls.keySet())) {
-            if (calls.containsKey(id) && calls.get(id).deadline <= now()) cancel(id, "deadline_exceeded");
-        }
+        readAll();
     }
 
+    /** Flushes, and says BYE. Throws IllegalStateException if the node does not confirm the last casts and events. */
     @Override
     public void close() {
-        for (var link : links.values()) {
-            link.send(Link.BYE, "", 0, 0, Map.of("reason", "done"));
-            link.close();
+        if (redialAt == NEVER) return;
+        loss = null; // an earlier loss is on standard error already
+        try {
+            flush();
+        } catch (Failure unconfirmed) {
+            throw new IllegalStateException(unconfirmed.getMessage(), unconfirmed);
+        } finally {
+            openLinks().forEach(Link::leave);
+            links.clear();
+            redialAt = NEVER;
+            failure = new Failure("cancelled", "the client is closed");
+            context.term(); // waits until BYE has left
         }
-        context.term(); // which waits until that has left
     }
 
     static long now() {
@@ -149,23 +184,136 @@ final class Client implements AutoCloseable {
     }
 
     static void await(List<ZMQ.Socket> sockets, long timeoutMs) {
+        if (sockets.isEmpty()) { // JeroMQ would return at once
+            LockSupport.parkNanos(timeoutMs * 1_000_000);
+            return;
+        }
         var poller = new ZMQ.Poller(sockets.size());
         for (var socket : sockets) poller.register(socket, ZMQ.Poller.POLLIN);
         poller.poll(timeoutMs + 1);
     }
 
-    private void redial() {
+    /** Coordination is last: its end hides the other channels' last answers, and fails a worker's open runs. */
+    private List<Link> openLinks() {
+        var open = new ArrayList<>(links.values());
+        Collections.reverse(open);
+        return open;
+    }
+
+    /** Dials coordination if it is lost, and then sends the ping and each SUBSCRIBE that is due (section 9.3). */
+    private void restore() {
+        if (links.isEmpty() && now() < redialAt) return;
         try {
             connect();
-            for (var each : Map.copyOf(offers).entrySet()) offer(each.getKey(), each.getValue(), NOBODY);
+            if (pingAt <= now()) ping(link("coordination"));
+            for (var each : Map.copyOf(dueAt).entrySet()) {
+                if (each.getValue() <= now()) offerAgain(each.getKey());
+            }
         } catch (Failure error) {
+            failure = error;
             redialAt = now() + REDIAL_MS;
         }
     }
 
+    /** JeroMQ 0.3 has no ZMTP heartbeats, so a call detects a silent node (section 7). */
+    private void ping(Link link) {
+        pingAt = NEVER;
+        ask(link, "fdn.node.ping", null, SILENCE_MS, (kind, body) -> {
+            pingAt = now() + PING_MS;
+            if (hasCode(body, "deadline_exceeded")) lost("the node answered no ping for " + SILENCE_MS + " ms");
+        });
+    }
+
+    private static boolean hasCode(Object body, String code) {
+        return body instanceof Map<?, ?> error && code.equals(error.get("code"));
+    }
+
+    /** Returns a channel's connection. The node may have gone while the program was busy. */
+    private Link ready(String channel) throws Failure {
+        if (depth == 0) readAll();
+        restore();
+        var link = link(channel);
+        if (link.backlog() >= QUEUE_MAX) throw new Failure("overloaded", QUEUE_MAX + " messages wait for credit");
+        return link;
+    }
+
     private Link link(String channel) throws Failure {
-        var held = links.get(channel);
-        return held != null ? held : dial(channel, (String) ((Map<?, ?>) node.get("endpoints")).get(channel));
+        if (links.isEmpty()) throw failure;
+        if (links.containsKey(channel)) return links.get(channel);
+        try {
+            return dial(channel, (String) ((Map<?, ?>) node.get("endpoints")).get(channel));
+        } catch (Failure error) {
+            lost(error.getMessage());
+            throw error;
+        }
+    }
+
+    private long ask(Link link, String to, Object body, long timeoutMs, Heard heard) {
+        var call = new Call(link, now() + timeoutMs, heard);
+        calls.put(++lastId, call);
+        link.send(Link.CALL, to, lastId, call.deadline, body);
+        return lastId;
+    }
+
+    private void post(String channel, int kind, String to, Object body) throws Failure {
+        long deadline = now() + STALL_MS;
+        var link = ready(channel);
+        while (!link.hasCredit() && depth == 0) {
+            if (now() >= deadline) throw new Failure("overloaded", "the node gave no credit for " + STALL_MS + " ms");
+            poll(null);
+            link = ready(channel);
+        }
+        link.send(kind, to, 0, 0, body);
+        link.posted++;
+    }
+
+    /** The node answers a ping after it has taken the connection's earlier messages. */
+    private void confirm(Link link) throws Failure {
+        long posted = link.posted;
+        if (link.confirmed == posted) return;
+        ask(link, "fdn.node.ping", null, STALL_MS, (kind, body) -> {
+            if (kind == Link.ERROR) reportUnconfirmed(link, ((Map<?, ?>) body).get("message"));
+            else link.confirmed = Math.max(link.confirmed, posted);
+        });
+        while (link.confirmed < posted) poll(null);
+    }
+
+    private void reportUnconfirmed(Link link, Object reason) {
+        if (link.confirmed == link.posted) return;
+        loss = new Failure("unreachable", (link.posted - link.confirmed) + " casts or events may not have arrived: " + reason);
+        link.confirmed = link.posted;
+        report(loss.getMessage());
+    }
+
+    private void report(String line) {
+        if (!line.equals(lastReport)) System.err.println("fdn: " + line);
+        lastReport = line;
+    }
+
+    private void readAll() throws Failure {
+        long startedAt = now(); // an answer that arrives during a slow handler is not late
+        depth++;
+        try {
+            openLinks().forEach(this::read);
+            for (var id : List.copyOf(calls.keySet())) {
+                if (calls.containsKey(id) && calls.get(id).deadline <= startedAt) cancel(id, "deadline_exceeded");
+            }
+        } finally {
+            depth--;
+        }
+    }
+
+    private void read(Link link) {
+        for (int count = 0; count < READ_MAX && !link.isClosed; count++) {
+            var envelopes = link.receive();
+            if (envelopes == null) {
+                if (link.isOver()) lost("the connection was closed");
+                return;
+            }
+            for (var envelope : envelopes) {
+                if (!link.isClosed) onEnvelope(link, envelope);
+            }
+        }
     }
 
     private Link dial(String channel, String endpoint) throws Failure {
@@ -178,7 +326,12 @@ final class Client implements AutoCloseable {
     }
 
     private void lost(String reason) {
-        links.values().forEach(Link::close);
+        for (var link : links.values()) {
+            link.close();
+            reportUnconfirmed(link, reason);
+        }
+        for (var id : offers.keySet()) dueAt.put(id, now());
+        failure = new Failure("unreachable", reason);
         links.clear();
         var broken = List.copyOf(calls.values());
         calls.clear();
@@ -186,14 +339,34 @@ final class Client implements AutoCloseable {
         for (var call : broken) call.heard.hear(Link.ERROR, Map.of("code", "unreachable", "message", reason));
     }
 
-    private void offer(long id, Offer offer, Heard known) throws Failure {
-        offers.put(id, offer);
-        calls.put(id, new Call(offer.channel, Long.MAX_VALUE, known));
-        link(offer.channel).send(Link.SUBSCRIBE, offer.to, id, 0, offer.body);
+    private void offer(Offer offer, Heard known) throws Failure {
+        var link = ready(offer.channel);
+        offers.put(++lastId, offer);
+        calls.put(lastId, new Call(link, NEVER, known));
+        link.send(Link.SUBSCRIBE, offer.to, lastId, 0, offer.body);
+    }
+
+    /** A node may refuse for a while: it lacks a quorum, or still holds this client's earlier offer. */
+    private void offerAgain(long id) throws Failure {
+        var offer = offers.get(id);
+        var link = link(offer.channel);
+        dueAt.remove(id);
+        calls.put(id, new Call(link, NEVER, (kind, body) -> {
+            if (kind == Link.ERROR && !hasCode(body, "denied")) dueAt.putIfAbsent(id, now() + RESUBSCRIBE_MS);
+        }));
+        link.send(Link.SUBSCRIBE, offer.to, id, 0, offer.body);
+    }
+
+    private void onError(long id, Map<?, ?> body) {
+        if (offers.containsKey(id)) report(offers.get(id).to + ": " + body.get("message"));
+        if (id != 0) return;
+        loss = new Failure(body);
+        report("the node refused a cast or an event: " + loss.getMessage());
     }
 
     private void onEnvelope(Link link, Link.Envelope envelope) {
         var body = envelope.body();
+        if (envelope.kind() == Link.ERROR && body instanceof Map<?, ?> error) onError(envelope.id(), error);
         switch (envelope.kind()) {
             case Link.REPLY, Link.END, Link.ERROR -> {
                 var call = calls.remove(envelope.id());
@@ -222,6 +395,7 @@ final class Client implements AutoCloseable {
             var service = offers.values().stream().filter(it -> it.handler != null && it.to.equals(call.to())).findFirst();
             answer = service.orElseThrow(() -> new Failure("not_found", "nobody serves this here")).handler.handle(call.body());
         } catch (Exception error) {
+            if (call.kind() == Link.CAST) report("a cast to " + call.to() + " failed: " + error);
             kind = Link.ERROR;
             answer = error instanceof Failure it ? it.body : Map.of("code", "error", "message", String.valueOf(error));
         }

@@ -26,6 +26,9 @@ final class Link {
     final ZMQ.Socket socket;
     final ZMQ.Socket watch;
     final Map<?, ?> welcome;
+    boolean isClosed;
+    long posted; // the total of casts and events
+    long confirmed; // the part of that total that is confirmed, or reported as lost
     private final long epoch;
     private final long[] granted = {0, 0};
     private final long[] sent = {0, 0};
@@ -36,7 +39,7 @@ final class Link {
         socket = context.socket(ZMQ.DEALER);
         watch = context.socket(ZMQ.PAIR);
         socket.setSndHWM(0); // so that sending fails for one reason only: the connection is gone
-        socket.setLinger(1000);
+        socket.setLinger(0);
         socket.setReconnectIVL(-1);
         var monitor = "inproc://monitor-" + ++monitors;
         socket.monitor(monitor, ZMQ.EVENT_CLOSED | ZMQ.EVENT_DISCONNECTED | ZMQ.EVENT_MONITOR_STOPPED);
@@ -61,7 +64,22 @@ final class Link {
         throw new Failure("unreachable", endpoint + " does not answer");
     }
 
+    boolean hasCredit() {
+        return sent[0] < granted[0] && sent[1] < granted[1];
+    }
+
+    int backlog() {
+        return waiting.size();
+    }
+
+    void leave() {
+        socket.setLinger(1000);
+        transmit(BYE, "", 0, 0, Map.of("reason", "done"));
+        close();
+    }
+
     void close() {
+        isClosed = true;
         socket.close();
         // Its I/O thread may be telling us something just now, and dies if the monitor is closed meanwhile.
         watch.setReceiveTimeOut(PATIENCE_MS);
@@ -137,17 +155,18 @@ final class Link {
     }
 
     private void pump() {
-        while (!waiting.isEmpty() && sent[0] < granted[0] && sent[1] < granted[1]) {
+        while (!waiting.isEmpty() && hasCredit()) {
             var next = waiting.remove();
-            sent[1] += transmit(next.kind, next.to, next.id, next.deadline, next.body);
-            sent[0]++;
+            int octets = transmit(next.kind, next.to, next.id, next.deadline, next.body);
+            if (octets > 0) sent[0]++; // the node returns no credit for an expired call
+            sent[1] += octets;
         }
     }
 
     /** What is left of the deadline is written as the envelope leaves. Returns the octets sent. */
     private int transmit(int kind, String to, long id, long deadline, Object body) {
         long left = deadline == 0 ? 0 : deadline - Client.now() + 1;
-        if (left < 0) return 0;
+        if (isClosed || (deadline != 0 && left <= 0)) return 0;
         var packed = MessagePack.encode(body);
         boolean large = packed.length >= LARGE;
         var frame = ByteBuffer.allocate(64 + 4 * to.length() + packed.length);

@@ -85,7 +85,8 @@ final class Peer {
             }
             case "subscribe" -> client.subscribe(
                 to, told(told, "queue", ""), (subject, event) -> say("re", id, "event", event, "to", subject), answer(id));
-            case "serve" -> client.serve(to, request -> request, answer(id));
+            case "serve" -> client.serve(
+                to, request -> request, answer(id), told.containsKey("pattern") ? Map.of("pattern", told.get("pattern")) : null);
             case "cancel" -> {
                 client.cancel(CALLS.get(told.get("of")), "cancelled");
                 say("re", id, "ok", null);

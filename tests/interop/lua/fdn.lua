@@ -1,11 +1,14 @@
 -- An fdn client for LuaJIT, written from docs/spec/0001-wire.md. Section numbers refer to that document.
--- Callbacks run inside `poll`. An error is a table with `code` and `message` (section 4.3).
+-- Callbacks run inside `poll`, which every request calls. Only a program that serves or subscribes needs a polling loop.
+-- An error is a table with `code` and `message` (section 4.3).
 local Link = require("link")
 local mp = require("msgpack")
 local zmq = require("zmq")
 
 local CALL_TIMEOUT_MS, PAUSE_MIN_MS, PAUSE_MAX_MS, LINGER_MS, MESSAGES_PER_POLL = 30000, 50, 2000, 1000, 256
 local META_MISSED = 17
+local RESUBSCRIBE_MS = 1000
+local QUEUE_MAX = 65536 -- casts or events of handlers that wait for credit
 
 local M = { null = mp.null, bin = mp.bin, array = mp.array, map = mp.map }
 local Client = {}
@@ -48,10 +51,49 @@ local function finish(self, call, problem, result)
   notify(call.on_done, problem, result)
 end
 
+local function open(self, requests, envelope)
+  self.last_id = self.last_id + 1
+  envelope.id = self.last_id
+  send(self, envelope)
+  self[requests][envelope.id] = envelope
+  return envelope
+end
+
+local function report(self, line)
+  if line ~= self.last_report then io.stderr:write("fdn: ", line, "\n") end
+  self.last_report = line
+end
+
+local function report_unconfirmed(self, link, problem)
+  local count = link.posted - link.confirmed
+  if count == 0 then return end
+  link.confirmed = link.posted
+  self.loss = failure("unreachable", ("%d casts or events may not have arrived: %s"):format(count, problem.message))
+  report(self, self.loss.message)
+end
+
+-- Ping each connection that has unconfirmed casts or events, and return these calls (section 9.4).
+local function confirm(self)
+  local pings = {}
+  for channel, link in pairs(self.links) do
+    local posted = link.posted
+    local function on_done(problem)
+      if problem then report_unconfirmed(self, link, problem) else link.confirmed = math.max(link.confirmed, posted) end
+    end
+    if link.confirmed < posted then
+      pings[#pings + 1] = open(self, "calls", {
+        kind = "CALL", channel = channel, to = "fdn.node.ping", deadline = zmq.now_ms() + CALL_TIMEOUT_MS, on_done = on_done,
+      })
+    end
+  end
+  return pings
+end
+
 local function disconnect(self, problem, goodbye)
   for _, link in pairs(self.links) do
     if goodbye then link:send({ kind = "BYE", body = { reason = problem.message } }) end
     link.dealer:close(goodbye and link.identity and LINGER_MS or 0)
+    report_unconfirmed(self, link, problem)
   end
   local calls = self.calls
   self.links, self.calls, self.node, self.draining = {}, {}, nil, false
@@ -76,10 +118,17 @@ end
 
 local on = {}
 
+local function subscribe_again(self, subscription)
+  subscription.due_at = nil
+  subscription.repeating = subscription.confirmed
+  send(self, subscription)
+end
+
 function on.WELCOME(self, _, link)
   if link.channel ~= "coordination" then return end
   self.node, self.failures, self.was_connected = link.identity, 0, true
-  for _, subscription in pairs(self.subscriptions) do send(self, subscription) end
+  self.last_report = nil
+  for _, subscription in pairs(self.subscriptions) do subscribe_again(self, subscription) end
   notify(self.options.on_connected, self.node)
 end
 
@@ -93,6 +142,7 @@ function on.CORE(self, envelope) self.draining = self.draining or envelope.to ==
 
 function on.REPLY(self, envelope)
   local call, subscription = self.calls[envelope.id], self.subscriptions[envelope.id]
+  if subscription then subscription.repeating = false end
   if call then
     notify(call.on_item, envelope.body)
     if not call.over then finish(self, call, nil, envelope.body) end
@@ -105,9 +155,15 @@ end
 function on.ERROR(self, envelope)
   local problem = setmetatable(envelope.body, Error)
   local request = self.calls[envelope.id] or self.subscriptions[envelope.id]
+  if request and request.repeating and problem.code ~= "denied" then
+    -- A node may refuse for a while: it lacks a quorum, or still holds this client's earlier subscription.
+    request.due_at = zmq.now_ms() + RESUBSCRIBE_MS
+    return report(self, request.to .. ": " .. problem.message)
+  end
+  if envelope.id == 0 then self.loss = problem end
   self.subscriptions[envelope.id] = nil
   if request then finish(self, request, problem) end
-  if envelope.id == 0 or (request and not request.on_done) then io.stderr:write("fdn: ", tostring(problem), "\n") end
+  if envelope.id == 0 or (request and not request.on_done) then report(self, tostring(problem)) end
 end
 
 function on.ITEM(self, envelope)
@@ -137,6 +193,7 @@ function on.CALL(self, envelope, link)
     end
   end
   answer.id = envelope.id
+  if envelope.kind == "CAST" and answer.body then report(self, ("a cast to %s failed: %s"):format(envelope.to, answer.body)) end
   if envelope.kind == "CALL" and self.links[link.channel] == link then link:send(answer) end
 end
 on.CAST = on.CALL
@@ -157,15 +214,13 @@ local function read(self, link)
   end
 end
 
--- The API ------------------------------------------------------------------------------------------------------------
-
--- Handle input and timers, waiting at most `timeout_ms`. Return whether the optional descriptor `fd` is readable.
-function Client:poll(timeout_ms, fd)
+local function poll_once(self, timeout_ms, fd)
   local dealers, wake_at = {}, math.min(self.dial_at, zmq.now_ms() + (timeout_ms or 1000))
   for _, link in pairs(self.links) do
     dealers[#dealers + 1], wake_at = link.dealer, math.min(wake_at, link.dealer.failure and 0 or link.welcome_by)
   end
   for _, call in pairs(self.calls) do wake_at = math.min(wake_at, call.deadline) end
+  for _, each in pairs(self.node and self.subscriptions or {}) do wake_at = math.min(wake_at, each.due_at or wake_at) end
   local readable = zmq.wait(dealers, wake_at - zmq.now_ms(), fd)
   for _, channel in ipairs({ "data", "events", "coordination" }) do
     if self.links[channel] then read(self, self.links[channel]) end
@@ -175,7 +230,12 @@ function Client:poll(timeout_ms, fd)
     if call.deadline <= now then expired[#expired + 1] = call end
   end
   for _, call in ipairs(expired) do self:cancel(call, failure("deadline_exceeded", call.to .. " did not answer in time")) end
-  if self.draining and not next(self.calls) then move_on(self, failure("unreachable", "the node is draining")) end
+  if self.draining and not next(self.calls) and not next(confirm(self)) then
+    move_on(self, failure("unreachable", "the node is draining"))
+  end
+  for _, subscription in pairs(self.node and self.subscriptions or {}) do
+    if (subscription.due_at or math.huge) <= now then subscribe_again(self, subscription) end
+  end
   if self.dial_at <= now then
     self.dial_at = math.huge
     link_of(self, "coordination")
@@ -183,7 +243,19 @@ function Client:poll(timeout_ms, fd)
   return readable
 end
 
+-- The API ------------------------------------------------------------------------------------------------------------
+
+-- Handle input and timers, waiting at most `timeout_ms`. Return whether the optional descriptor `fd` is readable.
+function Client:poll(timeout_ms, fd)
+  self.depth = self.depth + 1
+  local ok, result = pcall(poll_once, self, timeout_ms, fd)
+  self.depth = self.depth - 1
+  if not ok then error(result, 0) end
+  return result
+end
+
 local function await_node(self, deadline)
+  if self.depth == 0 then self:poll(0) end -- The node may have gone while the program was busy.
   while not self.node or self.draining do
     if self.failed then error(self.failed) end
     if zmq.now_ms() >= deadline then error(failure("unreachable", "no node answered in time")) end
@@ -193,11 +265,7 @@ end
 
 local function start(self, requests, envelope)
   await_node(self, envelope.deadline or zmq.now_ms() + CALL_TIMEOUT_MS)
-  self.last_id = self.last_id + 1
-  envelope.id = self.last_id
-  send(self, envelope)
-  self[requests][envelope.id] = envelope
-  return envelope
+  return open(self, requests, envelope)
 end
 
 -- Start a call, which ends with `on_done(error, result)`.
@@ -224,16 +292,34 @@ function Client:cancel(call, problem)
   finish(self, call, problem or failure("cancelled", "the caller cancelled " .. call.to))
 end
 
--- Publish an event at most once. Block while the connection lacks credit.
-function Client:publish(subject, body)
-  local event = { kind = "EVENT", channel = "events", to = subject, body = body }
-  await_node(self, zmq.now_ms() + CALL_TIMEOUT_MS)
-  send(self, event)
-  local link = self.links.events
-  while not event.sent do
-    if self.links.events ~= link then error(failure("unreachable", "the connection ended before the event was sent")) end
+local function post(self, envelope)
+  local deadline = zmq.now_ms() + CALL_TIMEOUT_MS
+  while true do
+    await_node(self, deadline)
+    local link = link_of(self, envelope.channel)
+    if #link.waiting >= QUEUE_MAX then error(failure("overloaded", QUEUE_MAX .. " messages wait for credit")) end
+    if self.depth > 0 or (link.identity and link:has_credit()) then
+      link:send(envelope)
+      link.posted = link.posted + 1
+      return
+    end
+    if zmq.now_ms() >= deadline then error(failure("overloaded", "the node gave no credit in time")) end
     self:poll()
   end
+end
+
+-- Both send at most once. They wait for credit, except inside a callback, and raise an error if they cannot send.
+function Client:publish(subject, body) post(self, { kind = "EVENT", channel = "events", to = subject, body = body }) end
+function Client:cast(to, body) post(self, { kind = "CAST", channel = "data", to = to, body = body }) end
+
+-- Wait until the node has all earlier casts and events. Raise an error if a message since the last flush may be lost.
+function Client:flush()
+  for _, ping in ipairs(confirm(self)) do
+    while not ping.over do self:poll() end
+  end
+  local loss = self.loss
+  self.loss = nil
+  if loss then error(loss) end
 end
 
 -- Call `handler(body, subject, missed)` for each event. `request` has the pattern `to`, and optionally `queue`.
@@ -253,12 +339,16 @@ function Client:serve(name, handler, on_done, options)
   })
 end
 
+-- Flush, and say BYE. Raise an error if the node does not confirm the remaining casts and events.
 function Client:close()
   if not self.context then return end
+  self.loss = nil -- An earlier loss is on standard error already.
+  local flushed, loss = pcall(self.flush, self)
   self.failed, self.dial_at = failure("cancelled", "the client is closed"), math.huge
   disconnect(self, self.failed, true)
   zmq.terminate(self.context)
   self.context = nil
+  if not flushed then error(loss, 0) end
 end
 
 -- Connect to the first of `options.endpoints` that answers, or raise an error. Further options are `cluster`, `name`,
@@ -275,6 +365,7 @@ function M.connect(options)
     options = options, context = zmq.context(), id = (options.name or "lua") .. "-" .. random_hex(8),
     targets = targets, target = 1, failures = 0, dial_at = 0, epoch = 0, last_id = tonumber(random_hex(3), 16),
     links = {}, calls = {}, subscriptions = {},
+    depth = 0, -- above 0 inside a callback
   }, Client)
   local connected, problem = pcall(await_node, self, math.huge)
   if connected then return self end

@@ -45,6 +45,7 @@ function Link.open(dealer, hello)
   local self = setmetatable({
     dealer = dealer, channel = hello.channel, epoch = hello.epoch, welcome_by = zmq.now_ms() + WELCOME_TIMEOUT_MS,
     waiting = {}, messages_sent = 0, bytes_sent = 0, dropped = 0,
+    posted = 0, confirmed = 0, -- totals of casts and events
   }, Link)
   self:write({ kind = "HELLO", encoded = mp.encode(hello) })
   return self

@@ -84,7 +84,7 @@ export class Client extends EventEmitter {
   /** Like a call that nobody answers. */
   cast(to: string, body?: Value, options?: { headers?: Record<string, string> }): Promise<void>;
   publish(subject: string, body?: Value, options?: { headers?: Record<string, string> }): Promise<void>;
-  /** Resolves when the node has received all events published before. */
+  /** Resolves when the node has all earlier casts and events. Rejects if a message since the last flush may be lost. */
   flush(): Promise<void>;
   /** `unaware`: names of the members that do not know of it yet. */
   subscribe(
@@ -100,6 +100,6 @@ export class Client extends EventEmitter {
   ): Promise<{ id: number }>;
   /** Ends a subscription or a service. */
   withdraw(id: number): Promise<void>;
-  /** Says goodbye. */
+  /** Flushes, and says BYE. Rejects if the node does not confirm the remaining casts and events. */
   close(reason?: string): Promise<void>;
 }

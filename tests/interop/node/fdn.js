@@ -8,10 +8,12 @@
 
 import { randomBytes, randomInt } from "node:crypto";
 import { EventEmitter } from "node:events";
+import { setTimeout as sleep } from "node:timers/promises";
 
 import { FdnError, cancelled, deadlineExceeded } from "./errors.js";
 import { Inflow, Outflow } from "./flow.js";
 import { Link } from "./link.js";
+import { Posts } from "./posts.js";
 import { Kind, Meta } from "./wire.js";
 
 export { FdnError };
@@ -22,6 +24,7 @@ const TIMER_MS_MAX = 2 ** 31 - 1;
 const WINDOW = [256, 1 << 20]; // items and bytes
 const UNLIMITED = [Infinity, Infinity];
 const REDIAL_MS = [50, 1000]; // first and longest pause between rounds
+const RESUBSCRIBE_MS = 1000;
 const Z85 = "0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-:+=^!/*?&<>()[]{}@%$#";
 
 /** Emits "connected" (the node's identity) and "lost" (the error). */
@@ -43,6 +46,8 @@ export class Client extends EventEmitter {
     this.lastId = randomInt(2 ** 47); // a late answer to an earlier life meets nobody
     this.session = null; // a promise; while it is pending, what is sent waits
     this.registrations = new Map(); // by id: subscriptions and services, made again at each new node
+    this.posts = new Posts(this);
+    this.lastReport = null;
     this.closed = false;
   }
 
@@ -77,18 +82,18 @@ export class Client extends EventEmitter {
   /** Like a call that nobody answers. Resolves once it is handed to ZeroMQ. */
   async cast(to, body = null, { headers, ...others } = {}) {
     refuse(others);
-    await this.send("data", { kind: Kind.CAST, to, meta: metaOf({ headers }), body });
+    await this.posts.send("data", { kind: Kind.CAST, to, meta: metaOf({ headers }), body });
   }
 
   /** At most once: resolves when the event is handed to ZeroMQ. The package fdn-client has `id` and `durable`. */
   async publish(subject, body = null, { headers, ...others } = {}) {
     refuse(others);
-    await this.send("events", { kind: Kind.EVENT, to: subject, meta: metaOf({ headers }), body });
+    await this.posts.send("events", { kind: Kind.EVENT, to: subject, meta: metaOf({ headers }), body });
   }
 
-  /** Resolves when the node has received all events published before. */
+  /** Resolves when the node has all earlier casts and events. Rejects if a message since the last flush may be lost. */
   async flush() {
-    await this.call("fdn.node.ping", null, { channel: "events" });
+    await this.posts.flush();
   }
 
   /**
@@ -121,14 +126,24 @@ export class Client extends EventEmitter {
     if (this.registrations.delete(id)) await this.send(registration.channel, { kind: Kind.UNSUBSCRIBE, id });
   }
 
-  /** Say goodbye, and close. */
+  /** Flushes, and says BYE. Rejects if the node does not confirm the remaining casts and events. */
   async close(reason = "done") {
-    this.closed = true;
-    const session = await this.session.catch(() => null);
-    await session?.goodbye(reason);
+    this.posts.loss = null; // an earlier loss is on standard error already
+    try {
+      await this.flush();
+    } finally {
+      this.closed = true;
+      const session = await this.session.catch(() => null);
+      await session?.goodbye(reason);
+    }
   }
 
   // --- inside ---------------------------------------------------------------------------------------------------
+
+  report(line) {
+    if (line !== this.lastReport) console.error(`fdn: ${line}`);
+    this.lastReport = line;
+  }
 
   newId() {
     return ++this.lastId;
@@ -159,18 +174,35 @@ export class Client extends EventEmitter {
 
   async register({ channel, to, body, ...rest }) {
     const id = this.newId();
-    this.registrations.set(id, { channel, to, body, ...rest });
+    const registration = { channel, to, body, ...rest };
+    this.registrations.set(id, registration);
     try {
-      return [id, await this.subscribeAgain(id)];
+      const answer = await this.sendSubscribe(id, 2 * CALL_MS);
+      registration.isAccepted = true;
+      return [id, answer];
     } catch (error) {
       this.registrations.delete(id);
       throw error;
     }
   }
 
-  async subscribeAgain(id) {
+  /** A node may refuse for a while: it lacks a quorum, or still holds this client's earlier registration. */
+  async subscribeAgain(id, session) {
+    while (!session.over && this.registrations.has(id)) {
+      const { to } = this.registrations.get(id);
+      try {
+        return await this.sendSubscribe(id, STREAM_MS);
+      } catch (error) {
+        if (error.code === "denied") return session.onError(id, error);
+        if (!session.over) this.report(`${to}: ${error.message}`);
+      }
+      await sleep(RESUBSCRIBE_MS, null, { ref: false });
+    }
+  }
+
+  async sendSubscribe(id, timeoutMs) {
     const { channel, to, body } = this.registrations.get(id);
-    const call = await this.begin(to, body, { channel, timeoutMs: 2 * CALL_MS }, Kind.SUBSCRIBE, id);
+    const call = await this.begin(to, body, { channel, timeoutMs }, Kind.SUBSCRIBE, id);
     try {
       return (await call.reply.next()).value;
     } finally {
@@ -208,9 +240,9 @@ export class Client extends EventEmitter {
     while (!this.closed) {
       try {
         const session = await this.dialAny();
-        for (const id of this.registrations.keys()) {
-          queueMicrotask(() => this.subscribeAgain(id).catch((error) => this.emit("withdrawn", { id, error })));
-        }
+        this.lastReport = null;
+        // A new registration still has its own SUBSCRIBE waiting for this session.
+        for (const [id, { isAccepted }] of this.registrations) if (isAccepted) this.subscribeAgain(id, session);
         return session;
       } catch {
         // Many clients lose a node at the same moment; they do not come back at the same moment.
@@ -281,7 +313,8 @@ class Session {
   }
 
   async goodbye(reason) {
-    for (const promise of this.links.values()) {
+    // Coordination is last, because its end fails a worker's open runs.
+    for (const promise of [...this.links.values()].reverse()) {
       const link = await promise.catch(() => null);
       await link?.goodbye(reason);
     }
@@ -292,6 +325,7 @@ class Session {
     if (this.over) return;
     this.over = true;
     for (const link of this.links.values()) link.then((it) => it.close(), () => {});
+    this.client.posts.onLost(error);
     for (const call of this.calls.values()) call.fail(error);
     for (const served of this.served.values()) served.stop();
     this.client.onLost(error);
@@ -316,7 +350,7 @@ class Session {
       case Kind.REPLY:
         return call?.onReply(body);
       case Kind.ERROR:
-        return call ? call.fail(new FdnError(body)) : this.onWithdrawn(id, new FdnError(body));
+        return call ? call.fail(new FdnError(body)) : this.onError(id, new FdnError(body));
       case Kind.EVENT: {
         const [origin, headers, missed] = [Meta.ORIGIN, Meta.HEADERS, Meta.MISSED].map((key) => meta?.get(key));
         const event = { subject: to, body, origin, headers: headers ?? {}, missed: missed ?? 0 };
@@ -326,9 +360,12 @@ class Session {
     }
   }
 
-  /** The node ended a subscription or a service. */
-  onWithdrawn(id, error) {
-    if (this.client.registrations.delete(id)) this.client.emit("withdrawn", { id, error });
+  /** The node has refused a cast or an event, or has ended a subscription or a service. */
+  onError(id, error) {
+    const { client } = this;
+    if (id === 0) return client.posts.reportLoss(error);
+    const { to } = client.registrations.get(id) ?? {};
+    if (client.registrations.delete(id) && !client.emit("withdrawn", { id, error })) client.report(`${to}: ${error.message}`);
   }
 
   onCall(link, envelope) {
@@ -441,6 +478,7 @@ class Served {
       if (result?.[Symbol.asyncIterator]) await this.stream(result);
       else this.answer(Kind.REPLY, await result);
     } catch (error) {
+      if (!this.wantsAnswer) this.session.client.report(`a cast to ${this.to} failed: ${error.message}`);
       this.answer(Kind.ERROR, FdnError.body(error));
     }
   }

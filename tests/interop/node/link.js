@@ -49,12 +49,16 @@ export class Link {
     this.exempt = [];
     this.waiting = []; // for credit
     this.dropped = 0;
+    this.posted = 0; // the total of casts and events that ZeroMQ has taken
+    this.confirmed = 0; // the part of that total that is confirmed, or reported as lost
     this.sending = false;
+    this.inFlight = null;
     this.closed = false;
     this.listening = Promise.resolve(); // a test takes its time by putting another promise here
     this.socket = new Dealer({
       reconnectInterval: 2 ** 31 - 1, // never; with -1, libzmq discards unread messages when the node closes
       linger: LINGER_MS, // for BYE; a node that is gone keeps nobody waiting longer
+      sendHighWaterMark: 0, // credit bounds this queue
       ...(channel === "coordination" && PINGS),
       ...curve,
     });
@@ -72,6 +76,7 @@ export class Link {
    * @param wanted asked as it goes out: whoever waits for credit may have been cancelled meanwhile
    */
   send(envelope, { deadlineAt = Infinity, wanted = () => true } = {}) {
+    if (this.closed) return Promise.resolve(false);
     return new Promise((resolve) => {
       (needsCredit(envelope.kind) ? this.waiting : this.exempt).push({ envelope, deadlineAt, wanted, resolve });
       this.pump();
@@ -91,6 +96,7 @@ export class Link {
     if (this.closed) return;
     this.closed = true;
     this.socket.close();
+    this.inFlight?.resolve(true); // its send may never settle, and it may have left
     for (const { resolve } of [...this.exempt.splice(0), ...this.waiting.splice(0)]) resolve(false);
   }
 
@@ -121,6 +127,8 @@ export class Link {
           this.sent[0] += 1;
           this.sent[1] += frames.reduce((sum, frame) => sum + frame.length, 0);
         }
+        if (envelope.kind === Kind.CAST || envelope.kind === Kind.EVENT) this.posted += 1;
+        this.inFlight = next;
         await this.socket.send(frames);
         next.resolve(true);
       }

@@ -4,6 +4,9 @@
 #   say $client->call( 'math.add', { a => 2, b => 3 } );
 #   $client->subscribe( 'orders.>', undef, sub ($event) { say $event->{to} } );
 #   $client->poll while 1;
+#
+# Only a program that serves or subscribes needs that loop. Every request first reads the connections, and replaces a
+# lost node. Handlers therefore run inside any request.
 package Fdn;
 use v5.36;
 use FFI::CheckLib         ();
@@ -21,9 +24,11 @@ use constant {
     PATIENCE_S => 5, REDIAL_S => 0.2, LARGE => 65536, FRAME_MAX => ( 16 << 20 ) + ( 128 << 10 ),
     BESIDE => "\x81\x06\x91\x00",    # meta: the first attachment is ours
     BODY   => "\xd5\x03\x00\x00",    # and is the body
+    RESUBSCRIBE_S => 1,
+    STALL_S       => 30,             # the longest wait for credit, or for a confirmation
+    QUEUE_MAX     => 65536,          # messages that wait for credit
+    READ_MAX      => 256,            # messages of one connection in one turn
 };
-my %NEEDS_CREDIT = map { $_ => 1 } CALL, CAST, EVENT;
-my %CHANNEL      = ( CALL, 'data', CAST, 'data', EVENT, 'events' );
 
 # --- libzmq ------------------------------------------------------------------------------------------------------------
 
@@ -70,8 +75,9 @@ sub receive ($socket) {    # the frames of one message; none when there is none
 # `keys`: a hash of public, secret (32 octets each) and nodes, an array of the public keys that the nodes may have.
 sub connect ( $class, $endpoints, %options ) {
     my $self = bless {
-        cluster => 'fdn', name => 'perl', endpoints => $endpoints, on_connected => sub { }, on_lost => sub { }, %options,
+        cluster => 'fdn', name => 'perl', endpoints => [@$endpoints], on_connected => sub { }, on_lost => sub { }, %options,
         context => zmq_ctx_new(), links => {}, calls => {}, services => {}, subscriptions => {}, redial_at => 0,
+        due_at  => {},                # by id: the time of an offer's next SUBSCRIBE
         last_id => int rand 2**47,    # a late answer to an earlier life meets nobody
         epoch   => int Time::HiRes::time() * 1000,
     }, $class;
@@ -82,12 +88,15 @@ sub connect ( $class, $endpoints, %options ) {
 
 sub dial_any ($self) {
     my $failure;
-    for my $endpoint ( @{ $self->{endpoints} } ) {
+    for ( 1 .. @{ $self->{endpoints} } ) {
+        my $endpoint = shift @{ $self->{endpoints} };
+        push @{ $self->{endpoints} }, $endpoint;    # after a loss, this node is the last to try
         for my $key ( $self->{keys} ? @{ $self->{keys}{nodes} } : undef ) {
             $self->{node_key} = $key;
             my $welcome = eval { $self->dial( 'coordination', $endpoint ) };
             if ($welcome) {
                 $self->{node} = $welcome->{identity};
+                delete $self->{last_report};
                 $self->{on_connected}->( $self->{node} );
                 return;
             }
@@ -101,7 +110,7 @@ sub dial_any ($self) {
 sub dial ( $self, $channel, $endpoint ) {
     my ( $socket, $watch ) = map { zmq_socket( $self->{context}, $_ ) } DEALER, PAIR;
     option( $socket, SNDHWM,            0 );    # so that sending fails for one reason only: the connection is gone
-    option( $socket, LINGER,            1000 );
+    option( $socket, LINGER,            0 );
     option( $socket, RECONNECT_IVL,     2**31 - 1 );
     if ( $channel eq 'coordination' ) {           # which tells for all of them that the node is silent
         option( $socket, RCVHWM,            0 );  # pings and a full queue would end this process
@@ -117,6 +126,7 @@ sub dial ( $self, $channel, $endpoint ) {
     zmq_socket_monitor( $socket, $monitor, OVER );
     zmq_connect( $watch, $monitor );
     my $link = { socket => $socket, watch => $watch, epoch => ++$self->{epoch}, sent => [ 0, 0 ], waiting => [] };
+    $link->{posted} = $link->{confirmed} = 0;    # totals of casts and events
     zmq_connect( $socket, $endpoint );
     transmit( $link, HELLO, '', 0, 0, {
         versions => [ 1, 1 ], cluster => $self->{cluster}, channel => $channel, epoch => $link->{epoch},
@@ -141,52 +151,135 @@ sub dial ( $self, $channel, $endpoint ) {
 }
 
 sub close_link ($link) {
+    $link->{is_closed} = 1;
     zmq_socket_monitor( $link->{socket}, undef, 0 );    # first: with nobody at the other end it would wait for ever
     zmq_close( $link->{$_} ) for qw(watch socket);
 }
 
 sub lost ( $self, $reason ) {
-    close_link($_) for values %{ $self->{links} };
+    for my $link ( $self->links ) {
+        close_link($link);
+        $self->report_unconfirmed( $link, $reason );
+    }
+    $self->{due_at}{$_} = 0 for keys %{ $self->{subscriptions} };
+    $self->{failure} = { code => 'unreachable', message => $reason };
     my @calls = values %{ $self->{calls} };
     $self->{$_} = {} for qw(links calls);
     $self->{on_lost}->($reason);
     $_->{on}->( ERROR, { code => 'unreachable', message => $reason } ) for @calls;
 }
 
+# Coordination is last: its end hides the other channels' last answers, and fails a worker's open runs.
+sub links ($self) { return map { $self->{links}{$_} // () } qw(events data gossip coordination) }
+
+# Dials coordination if it is lost, and then sends each SUBSCRIBE that is due (section 9.3).
+sub restore ($self) {
+    my ( $now, $due_at ) = ( Time::HiRes::time(), $self->{due_at} );
+    return if !$self->{links}{coordination} && $now < $self->{redial_at};
+    return if eval {
+        $self->dial_any unless $self->{links}{coordination};
+        $self->offer_again($_) for grep { $due_at->{$_} <= $now } keys %$due_at;
+        1;
+    };
+    $self->{failure}   = $@;
+    $self->{redial_at} = Time::HiRes::time() + REDIAL_S;
+}
+
+sub link_of ( $self, $channel ) {
+    die $self->{failure} unless $self->{links}{coordination};
+    return $self->{links}{$channel}
+      if $self->{links}{$channel} || eval { $self->dial( $channel, $self->{node}{endpoints}{$channel} ) };
+    my $failure = $@;
+    $self->lost( $failure->{message} );
+    die $failure;
+}
+
+# Returns a channel's connection. The node may have gone while the program was busy.
+sub ready ( $self, $channel ) {
+    $self->read_all unless $self->{is_in_handler};
+    $self->restore;
+    my $link = $self->link_of($channel);
+    die { code => 'overloaded', message => QUEUE_MAX . ' messages wait for credit' } if @{ $link->{waiting} } >= QUEUE_MAX;
+    return $link;
+}
+
+# Flushes, and says BYE. Dies if the node does not confirm the remaining casts and events.
 sub close ($self) {
-    for my $link ( values %{ $self->{links} } ) {
+    delete $self->{loss};    # an earlier loss is on standard error already
+    my $loss = eval { $self->flush; 1 } ? undef : $@;
+    for my $link ( $self->links ) {
+        option( $link->{socket}, LINGER, 1000 );
         transmit( $link, BYE, '', 0, 0, { reason => 'done' } );
         close_link($link);
     }
-    zmq_ctx_term( $self->{context} );    # which waits until that has left
-    $self->{links} = {};
+    zmq_ctx_term( delete $self->{context} ) if $self->{context};    # waits until BYE has left
+    $self->{links}     = {};
+    $self->{redial_at} = 'inf';
+    $self->{failure}   = { code => 'cancelled', message => 'the client is closed' };
+    die $loss if $loss;
+    return 1;
 }
 
 # --- sending -----------------------------------------------------------------------------------------------------------
 
-sub send ( $self, $channel, @envelope ) {    # kind, to, id, deadline, body
-    my $link = $self->{links}{$channel};
-    if ( !$link ) {
-        $self->dial( $channel, $self->{node}{endpoints}{$channel} );
-        $link = $self->{links}{$channel};
-    }
-    return transmit( $link, @envelope ) unless $NEEDS_CREDIT{ $envelope[0] };
-    push @{ $link->{waiting} }, \@envelope;
-    pump($link);
+sub ask ( $self, $link, $to, $body, $timeout_s, $on ) {
+    my $deadline = Time::HiRes::time() + $timeout_s;
+    my $id       = ++$self->{last_id};
+    $self->{calls}{$id} = { on => $on, link => $link, deadline => $deadline };
+    pump( $link, [ CALL, $to, $id, $deadline, $body ] );
+    return $id;
 }
 
-sub pump ($link) {
-    my ( $sent, $granted ) = @$link{qw(sent granted)};
-    while ( @{ $link->{waiting} } && $sent->[0] < $granted->[0] && $sent->[1] < $granted->[1] ) {
-        $sent->[1] += transmit( $link, @{ shift @{ $link->{waiting} } } );
-        $sent->[0]++;
+sub post ( $self, $channel, $kind, $to, $body ) {
+    my $deadline = Time::HiRes::time() + STALL_S;
+    my $link;
+    until ( has_credit( $link = $self->ready($channel) ) || $self->{is_in_handler} ) {
+        die { code => 'overloaded', message => 'the node gave no credit for ' . STALL_S . ' s' } if Time::HiRes::time() >= $deadline;
+        $self->poll;
+    }
+    pump( $link, [ $kind, $to, 0, 0, $body ] );
+    ++$link->{posted};
+}
+
+# The node answers a ping after it has taken the connection's earlier messages.
+sub confirm ( $self, $link ) {
+    my $posted = $link->{posted};
+    return if $link->{confirmed} == $posted;
+    $self->ask( $link, 'fdn.node.ping', undef, STALL_S, sub ( $kind, $body ) {
+        return $self->report_unconfirmed( $link, $body->{message} ) if $kind == ERROR;
+        $link->{confirmed} = List::Util::max( $link->{confirmed}, $posted );
+    } );
+    $self->poll while $link->{confirmed} < $posted;
+}
+
+sub report_unconfirmed ( $self, $link, $reason ) {
+    my $count = $link->{posted} - $link->{confirmed} or return;
+    $link->{confirmed} = $link->{posted};
+    $self->{loss} = { code => 'unreachable', message => "$count casts or events may not have arrived: $reason" };
+    $self->report( $self->{loss}{message} );
+}
+
+sub report ( $self, $line ) {
+    warn "fdn: $line\n" if $line ne ( $self->{last_report} // '' );
+    $self->{last_report} = $line;
+}
+
+sub has_credit ($link) { return $link->{sent}[0] < $link->{granted}[0] && $link->{sent}[1] < $link->{granted}[1] }
+
+# Queues envelopes that need credit, and sends as many as the credit allows.
+sub pump ( $link, @envelopes ) {
+    push @{ $link->{waiting} }, @envelopes;
+    while ( @{ $link->{waiting} } && has_credit($link) ) {
+        my $octets = transmit( $link, @{ shift @{ $link->{waiting} } } ) or next;    # an expired call uses no credit
+        $link->{sent}[0]++;
+        $link->{sent}[1] += $octets;
     }
 }
 
 # `deadline` is when nobody waits any more, 0 for never; what is left is written as the envelope leaves.
 sub transmit ( $link, $kind, $to, $id, $deadline, $body ) {
     my $left = $deadline && int( ( $deadline - Time::HiRes::time() ) * 1000 ) + 1;
-    return 0 if $left < 0;
+    return 0 if $link->{is_closed} || ( $deadline && $left <= 0 );
     my $packed = encode($body);
     my $beside = length $packed >= LARGE;
     my $frame  = "\x01\x91\x96" . join '', ( map { encode($_) } $kind, $to, 0 + $id, $left ),
@@ -200,12 +293,7 @@ sub transmit ( $link, $kind, $to, $id, $deadline, $body ) {
 
 # Ask, and go on: `on->(KIND, BODY)` hears ITEMs, and then one REPLY, END or ERROR. Returns the call's id.
 sub begin ( $self, $to, $body, $on, %options ) {
-    my $channel  = $options{channel} // 'data';
-    my $deadline = Time::HiRes::time() + ( $options{timeout_s} // 5 );
-    my $id       = ++$self->{last_id};
-    $self->{calls}{$id} = { on => $on, channel => $channel, deadline => $deadline };
-    $self->send( $channel, CALL, $to, $id, $deadline, $body );
-    return $id;
+    return $self->ask( $self->ready( $options{channel} // 'data' ), $to, $body, $options{timeout_s} // 5, $on );
 }
 
 # Ask, and wait for the answer. Dies with a hash of code and message.
@@ -219,54 +307,81 @@ sub call ( $self, $to, $body = undef, %options ) {
 
 sub cancel ( $self, $id, $code = 'cancelled' ) {
     my $call = delete $self->{calls}{$id} or return;
-    $self->send( $call->{channel}, CANCEL, '', $id, 0, undef );
+    transmit( $call->{link}, CANCEL, '', $id, 0, undef );
     $call->{on}->( ERROR, { code => $code, message => "the call was given up: $code" } );
 }
 
-sub publish ( $self, $subject, $body ) { $self->send( 'events', EVENT, $subject, 0, 0, $body ) }
+# Both send at most once. They wait for credit, except inside a handler, and die if they cannot send.
+sub publish ( $self, $subject, $body )  { $self->post( 'events', EVENT, $subject, $body ) }
+sub cast ( $self, $to, $body = undef ) { $self->post( 'data', CAST, $to, $body ) }
+
+# Waits until the node has all earlier casts and events. Dies if a message since the last flush may be lost.
+sub flush ($self) {
+    $self->confirm($_) for $self->links;
+    die delete $self->{loss} if $self->{loss};
+    return 1;
+}
 
 # `on->({ to, body, id })` hears events, `known->(KIND, BODY)` once that the node has answered.
 sub subscribe ( $self, $pattern, $queue, $on, $known = sub { } ) {
-    $self->offer( ++$self->{last_id}, { channel => 'events', to => $pattern, body => { queue => $queue // '' }, on => $on }, $known );
+    $self->offer( { channel => 'events', to => $pattern, body => { queue => $queue // '' }, on => $on }, $known );
 }
 
-# `handler->(BODY)` returns the answer, or dies.
-sub serve ( $self, $name, $handler, $known = sub { } ) {
+# `handler->(BODY)` returns the answer, or dies. `options` are those of sections 4.7 and 4.24.
+sub serve ( $self, $name, $handler, $known = sub { }, $options = undef ) {
     $self->{services}{$name} = $handler;
-    $self->offer( ++$self->{last_id}, { channel => 'data', to => $name, body => undef }, $known );
+    $self->offer( { channel => 'data', to => $name, body => $options }, $known );
 }
 
-sub offer ( $self, $id, $offer, $known ) {
-    $self->{subscriptions}{$id} = $offer;    # said again to the next node
-    $self->{calls}{$id} = { on => $known, channel => $offer->{channel}, deadline => 'inf' };
-    $self->send( $offer->{channel}, SUBSCRIBE, $offer->{to}, $id, 0, $offer->{body} );
+sub offer ( $self, $offer, $known ) {
+    my $link = $self->ready( $offer->{channel} );
+    my $id   = ++$self->{last_id};
+    $self->{subscriptions}{$id} = $offer;
+    $self->{calls}{$id} = { on => $known, link => $link, deadline => 'inf' };
+    transmit( $link, SUBSCRIBE, $offer->{to}, $id, 0, $offer->{body} );
+}
+
+# A node may refuse for a while: it lacks a quorum, or still holds this client's earlier offer.
+sub offer_again ( $self, $id ) {
+    my $offer = $self->{subscriptions}{$id};
+    my $link  = $self->link_of( $offer->{channel} );
+    my $on    = sub ( $kind, $body ) {
+        $self->{due_at}{$id} //= Time::HiRes::time() + RESUBSCRIBE_S if $kind == ERROR && $body->{code} ne 'denied';
+    };
+    delete $self->{due_at}{$id};
+    $self->{calls}{$id} = { on => $on, link => $link, deadline => 'inf' };
+    transmit( $link, SUBSCRIBE, $offer->{to}, $id, 0, $offer->{body} );
 }
 
 # --- what comes in -----------------------------------------------------------------------------------------------------
 
 # Wait until something comes, a deadline passes, or `fd` can be read; returns whether it can.
 sub poll ( $self, $fd = undef ) {
-    if ( !$self->{links}{coordination} && Time::HiRes::time() >= $self->{redial_at} ) {
-        if ( eval { $self->dial_any; 1 } ) {
-            $self->offer( $_, $self->{subscriptions}{$_}, sub { } ) for keys %{ $self->{subscriptions} };
-        }
-        $self->{redial_at} = Time::HiRes::time() + REDIAL_S;
-    }
+    $self->restore;
     my $next  = List::Util::min( map { $_->{deadline} } values %{ $self->{calls} } ) // 'inf';
     my $wait  = List::Util::max( 0, List::Util::min( REDIAL_S, $next - Time::HiRes::time() ) );
     my $ready = wait_for( [ map { @$_{qw(socket watch)} } values %{ $self->{links} } ], $wait, $fd );
-    for my $link ( values %{ $self->{links} } ) {
-        while ( my @frames = receive( $link->{socket} ) ) {
-            $self->on_envelope( $link, @$_ ) for envelopes(@frames);
+    $self->read_all;
+    return $ready;
+}
+
+sub read_link ( $self, $link ) {
+    for my $count ( 1 .. READ_MAX ) {
+        return if $link->{is_closed};
+        my @frames = receive( $link->{socket} );
+        if ( !@frames ) {
+            $self->lost('the connection was closed') if receive( $link->{watch} );
+            return;
         }
-        if ( receive( $link->{watch} ) ) {
-            $self->lost('the connection was closed');
-            last;
-        }
+        $link->{is_closed} or $self->on_envelope( $link, @$_ ) for envelopes(@frames);
     }
+}
+
+sub read_all ($self) {
+    local $self->{is_in_handler} = 1;
+    $self->read_link($_) for $self->links;
     my $now = Time::HiRes::time();
     $self->cancel( $_, 'deadline_exceeded' ) for grep { $self->{calls}{$_}{deadline} <= $now } keys %{ $self->{calls} };
-    return $ready;
 }
 
 sub wait_for ( $sockets, $seconds, $fd = undef ) {
@@ -305,7 +420,15 @@ sub fill ( $value, $parts ) {
     return $value;
 }
 
+sub on_error ( $self, $id, $body ) {
+    $self->report("$self->{subscriptions}{$id}{to}: $body->{message}") if $self->{subscriptions}{$id};
+    return if $id;
+    $self->{loss} = $body;
+    $self->report("the node refused a cast or an event: $body->{message}");
+}
+
 sub on_envelope ( $self, $link, $kind, $to = '', $id = 0, $deadline = 0, $meta = undef, $body = undef, @ ) {
+    $self->on_error( $id, $body ) if $kind == ERROR;
     if ( $kind == REPLY || $kind == LAST || $kind == ERROR ) {
         my $call = delete $self->{calls}{$id} or return;
         $call->{on}->( $kind == LAST && $body ? ERROR : $kind, $body );
@@ -317,7 +440,8 @@ sub on_envelope ( $self, $link, $kind, $to = '', $id = 0, $deadline = 0, $meta =
     elsif ( $kind == CALL || $kind == CAST ) {
         my $answer = eval { [ REPLY, $self->{services}{$to}->($body) ] }
           // [ ERROR, ref $@ ? $@ : { code => 'error', message => "$@" } ];
-        $self->send( 'data', $answer->[0], '', $id, 0, $answer->[1] ) if $kind == CALL;
+        transmit( $link, $answer->[0], '', $id, 0, $answer->[1] ) if $kind == CALL;
+        $self->report("a cast to $to failed: $answer->[1]{message}") if $kind == CAST && $answer->[0] == ERROR;
     }
     elsif ( $kind == CREDIT && $to eq '' && $body->[0] == $link->{epoch} ) {
         $link->{granted}[$_] = List::Util::max( $link->{granted}[$_], $body->[ $_ + 1 ] ) for 0, 1;

@@ -49,7 +49,9 @@ my %commands = (
         my $heard = sub ($event) { say_that( re => $id, event => $event->{body}, to => $event->{to} ) };
         $client->subscribe( $told->{to}, $told->{queue}, $heard, answer($id) );
     },
-    serve   => sub ( $id, $told ) { $client->serve( $told->{to}, sub ($body) { $body }, answer($id) ) },
+    serve => sub ( $id, $told ) {
+        $client->serve( $told->{to}, sub ($body) { $body }, answer($id), $told->{pattern} && { pattern => $told->{pattern} } );
+    },
     nothing => sub ( $id, $told ) { say_that( re => $id, ok => undef ) },
     bye     => sub ( $id, $told ) {
         $client->close;

@@ -5,6 +5,9 @@
 //   echo $client->call('math.add', ['a' => 2, 'b' => 3]);
 //   $client->subscribe('orders.>', fn($subject, $body) => print("$subject\n"));
 //   while (true) $client->poll();
+//
+// Only a program that serves or subscribes needs that loop. Every request first reads the connections, and replaces a
+// lost node. Handlers therefore run inside any request.
 declare(strict_types=1);
 
 namespace Fdn;
@@ -24,22 +27,31 @@ final class Failure extends \Exception
 final class Client
 {
     private const REDIAL_S = 0.2;
+    private const RESUBSCRIBE_S = 1;
+    private const STALL_S = 30; // the longest wait for credit, or for a confirmation
+    private const QUEUE_MAX = 65536; // messages that wait for credit
+    private const READ_MAX = 256; // messages of one connection in one turn
 
     public array $node = [];
     private readonly string $id;
-    private readonly \FFI\CData $context;
+    private ?\FFI\CData $context;
     private int $lastId;
     private int $epoch;
     private ?string $nodeKey = null;
     private float $redialAt = 0;
     /** @var array<string, Link> by channel */
     private array $links = [];
-    private array $calls = []; // by id: [channel, deadline, heard]
+    private array $calls = []; // by id: [link, deadline, heard]
     private array $offers = []; // by id: [channel, to, body, handler], said again to the next node
+    private array $dueAt = []; // by id: the time of an offer's next SUBSCRIBE
+    private int $depth = 0; // above 0 inside a handler
+    private ?Failure $failure = null; // why no node is connected
+    private ?Failure $loss = null; // of casts or events, since the last flush
+    private string $lastReport = '';
 
     /** `$keys`: public and secret, 32 octets each, and nodes, a list of the public keys that the nodes may have. */
     public function __construct(
-        private readonly array $endpoints,
+        private array $endpoints,
         private readonly string $cluster = 'fdn',
         private readonly string $name = 'php',
         private readonly ?array $keys = null,
@@ -56,10 +68,7 @@ final class Client
     /** Ask, and go on: `$heard(KIND, BODY)` hears ITEMs, and then one REPLY, END or ERROR. Returns the call's id. */
     public function begin(string $to, mixed $body, \Closure $heard, string $channel = 'data', float $timeout = 5): int
     {
-        $deadline = microtime(true) + $timeout;
-        $this->calls[++$this->lastId] = [$channel, $deadline, $heard];
-        $this->send($channel, Kind::CALL, $to, $this->lastId, $deadline, $body);
-        return $this->lastId;
+        return $this->ask($this->ready($channel), $to, $body, $timeout, $heard);
     }
 
     /** Ask, and wait for the answer. */
@@ -75,66 +84,183 @@ final class Client
 
     public function cancel(int $id, string $code = 'cancelled'): void
     {
-        [$channel, , $heard] = $this->calls[$id] ?? [null, null, null];
+        [$link, , $heard] = $this->calls[$id] ?? [null, null, null];
         if ($heard !== null) {
             unset($this->calls[$id]);
-            $this->send($channel, Kind::CANCEL, '', $id, null, null);
+            $link->send(Kind::CANCEL, '', $id, null, null);
             $heard(Kind::ERROR, ['code' => $code, 'message' => "the call was given up: $code"]);
         }
     }
 
+    /** Sends an event at most once. Waits for credit, except inside a handler, and throws if it cannot send. */
     public function publish(string $subject, mixed $body): void
     {
-        $this->send('events', Kind::EVENT, $subject, 0, null, $body);
+        $this->post('events', Kind::EVENT, $subject, $body);
+    }
+
+    /** Sends a call without an answer, with the guarantees of `publish`. */
+    public function cast(string $to, mixed $body = null): void
+    {
+        $this->post('data', Kind::CAST, $to, $body);
+    }
+
+    /** Waits until the node has all earlier casts and events. Throws if a message since the last flush may be lost. */
+    public function flush(): void
+    {
+        array_map($this->confirm(...), $this->links);
+        if ($loss = $this->loss) {
+            $this->loss = null;
+            throw $loss;
+        }
     }
 
     /** `$handler(SUBJECT, BODY)` hears events, `$known(KIND, BODY)` once that the node has answered. */
     public function subscribe(string $pattern, \Closure $handler, string $queue = '', ?\Closure $known = null): void
     {
-        $this->offer(++$this->lastId, ['events', $pattern, ['queue' => $queue], $handler], $known);
+        $this->offer(['events', $pattern, ['queue' => $queue], $handler], $known);
     }
 
-    /** `$handler(BODY)` returns the answer, or throws. */
-    public function serve(string $name, \Closure $handler, ?\Closure $known = null): void
+    /** `$handler(BODY)` returns the answer, or throws. `$options` are those of sections 4.7 and 4.24. */
+    public function serve(string $name, \Closure $handler, ?\Closure $known = null, ?array $options = null): void
     {
-        $this->offer(++$this->lastId, ['data', $name, null, $handler], $known);
+        $this->offer(['data', $name, $options ?: null, $handler], $known);
     }
 
     /** Wait until something comes, a deadline passes, or `$fd` can be read; returns whether it can. */
     public function poll(?int $fd = null): bool
     {
-        if (!$this->links && microtime(true) >= $this->redialAt) {
-            $this->redial();
-        }
+        $this->restore();
         $next = min([INF, ...array_column($this->calls, 1)]) - microtime(true);
         $sockets = array_merge(...array_map(fn($link) => [$link->socket, $link->watch], array_values($this->links)));
         $ready = Zmq::wait($sockets, max(0, min(self::REDIAL_S, $next)), $fd);
-        foreach ($this->links as $link) {
-            while (($envelopes = $link->receive()) !== null) {
-                foreach ($envelopes as $envelope) {
-                    $this->onEnvelope($link, ...$envelope);
-                }
-            }
-            if (Zmq::receive($link->watch) !== null) {
-                $this->lost('the connection was closed');
-                break;
-            }
-        }
-        foreach ($this->calls as $id => [, $deadline]) {
-            if ($deadline <= microtime(true)) {
-                $this->cancel($id, 'deadline_exceeded');
-            }
-        }
+        $this->readAll();
         return $ready;
     }
 
+    /** Flushes, and says BYE. Throws if the node does not confirm the remaining casts and events. */
     public function close(): void
     {
-        foreach ($this->links as $link) {
-            $link->send(Kind::BYE, '', 0, null, ['reason' => 'done']);
-            $link->close();
+        $this->loss = null; // an earlier loss is in the error log already
+        try {
+            $this->flush();
+        } finally {
+            // Coordination is last, because its end fails a worker's open runs.
+            array_map(fn($link) => $link->leave(), array_reverse($this->links));
+            $this->links = [];
+            $this->redialAt = INF;
+            $this->failure = new Failure(['code' => 'cancelled', 'message' => 'the client is closed']);
+            if ($this->context !== null) {
+                Zmq::library()->zmq_ctx_term($this->context); // waits until BYE has left
+            }
+            $this->context = null;
         }
-        Zmq::library()->zmq_ctx_term($this->context); // which waits until that has left
+    }
+
+    /** Returns a channel's connection. The node may have gone while the program was busy. */
+    private function ready(string $channel): Link
+    {
+        if ($this->depth === 0) {
+            $this->readAll();
+        }
+        $this->restore();
+        $link = $this->linkOf($channel);
+        if ($link->backlog() >= self::QUEUE_MAX) {
+            throw new Failure(['code' => 'overloaded', 'message' => self::QUEUE_MAX . ' messages wait for credit']);
+        }
+        return $link;
+    }
+
+    private function linkOf(string $channel): Link
+    {
+        if (!$this->links) {
+            throw $this->failure;
+        }
+        try {
+            return $this->links[$channel] ?? $this->dial($channel, $this->node['endpoints'][$channel]);
+        } catch (Failure $failure) {
+            $this->lost($failure->getMessage());
+            throw $failure;
+        }
+    }
+
+    private function ask(Link $link, string $to, mixed $body, float $timeout, \Closure $heard): int
+    {
+        $deadline = microtime(true) + $timeout;
+        $this->calls[++$this->lastId] = [$link, $deadline, $heard];
+        $link->send(Kind::CALL, $to, $this->lastId, $deadline, $body);
+        return $this->lastId;
+    }
+
+    private function post(string $channel, int $kind, string $to, mixed $body): void
+    {
+        $deadline = microtime(true) + self::STALL_S;
+        while (!($link = $this->ready($channel))->hasCredit() && $this->depth === 0) {
+            if (microtime(true) >= $deadline) {
+                throw new Failure(['code' => 'overloaded', 'message' => 'the node gave no credit for ' . self::STALL_S . ' s']);
+            }
+            $this->poll();
+        }
+        $link->send($kind, $to, 0, null, $body);
+        $link->posted++;
+    }
+
+    /** The node answers a ping after it has taken the connection's earlier messages. */
+    private function confirm(Link $link): void
+    {
+        $posted = $link->posted;
+        if ($link->confirmed < $posted) {
+            $this->ask($link, 'fdn.node.ping', null, self::STALL_S, fn($kind, $body) => $kind === Kind::ERROR
+                ? $this->reportUnconfirmed($link, $body['message'])
+                : $link->confirmed = max($link->confirmed, $posted));
+        }
+        while ($link->confirmed < $posted) {
+            $this->poll();
+        }
+    }
+
+    private function reportUnconfirmed(Link $link, string $reason): void
+    {
+        if ($count = $link->posted - $link->confirmed) {
+            $link->confirmed = $link->posted;
+            $this->report($message = "$count casts or events may not have arrived: $reason");
+            $this->loss = new Failure(['code' => 'unreachable', 'message' => $message]);
+        }
+    }
+
+    private function report(string $line): void
+    {
+        if ($line !== $this->lastReport) {
+            error_log("fdn: $line");
+        }
+        $this->lastReport = $line;
+    }
+
+    private function readAll(): void
+    {
+        $this->depth++;
+        try {
+            array_map($this->read(...), array_reverse($this->links)); // the last answers count before coordination ends
+            foreach ($this->calls as $id => [, $deadline]) {
+                if ($deadline <= microtime(true)) {
+                    $this->cancel($id, 'deadline_exceeded');
+                }
+            }
+        } finally {
+            $this->depth--;
+        }
+    }
+
+    private function read(Link $link): void
+    {
+        for ($count = 0; $count < self::READ_MAX && !$link->isClosed; $count++) {
+            if (($envelopes = $link->receive()) === null) {
+                Zmq::receive($link->watch) !== null && $this->lost('the connection was closed');
+                return;
+            }
+            foreach ($envelopes as $envelope) {
+                $link->isClosed || $this->onEnvelope($link, ...$envelope);
+            }
+        }
     }
 
     /** Which node listens at an address is not known beforehand, so neither is its key. */
@@ -142,9 +268,11 @@ final class Client
     {
         $failure = null;
         foreach ($this->endpoints as $endpoint) {
+            $this->endpoints[] = array_shift($this->endpoints); // after a loss, this node is the last to try
             foreach ($this->keys['nodes'] ?? [null] as $this->nodeKey) {
                 try {
                     $this->node = $this->dial('coordination', $endpoint)->welcome['identity'];
+                    $this->lastReport = '';
                     $this->onConnected?->__invoke($this->node);
                     return;
                 } catch (Failure $failure) {
@@ -154,14 +282,19 @@ final class Client
         throw $failure;
     }
 
-    private function redial(): void
+    /** Dials coordination if it is lost, and then sends each SUBSCRIBE that is due (section 9.3). */
+    private function restore(): void
     {
+        if (!$this->links && microtime(true) < $this->redialAt) {
+            return;
+        }
         try {
-            $this->dialAny();
-            foreach ($this->offers as $id => $offer) {
-                $this->offer($id, $offer, null);
+            $this->links || $this->dialAny();
+            foreach ($this->dueAt as $id => $dueAt) {
+                $dueAt <= microtime(true) && $this->offerAgain($id);
             }
-        } catch (Failure) {
+        } catch (Failure $failure) {
+            $this->failure = $failure;
             $this->redialAt = microtime(true) + self::REDIAL_S;
         }
     }
@@ -182,7 +315,12 @@ final class Client
 
     private function lost(string $reason): void
     {
-        array_map(fn($link) => $link->close(), $this->links);
+        foreach ($this->links as $link) {
+            $link->close();
+            $this->reportUnconfirmed($link, $reason);
+        }
+        $this->dueAt = array_fill_keys(array_keys($this->offers), 0);
+        $this->failure = new Failure(['code' => 'unreachable', 'message' => $reason]);
         [$calls, $this->calls, $this->links] = [$this->calls, [], []];
         $this->onLost?->__invoke($reason);
         foreach ($calls as [, , $heard]) {
@@ -190,16 +328,37 @@ final class Client
         }
     }
 
-    private function send(string $channel, mixed ...$envelope): void
+    private function offer(array $offer, ?\Closure $known): void
     {
-        ($this->links[$channel] ?? $this->dial($channel, $this->node['endpoints'][$channel]))->send(...$envelope);
+        [$channel, $to, $body] = $offer;
+        $link = $this->ready($channel);
+        $this->offers[++$this->lastId] = $offer;
+        $this->calls[$this->lastId] = [$link, INF, $known ?? fn() => null];
+        $link->send(Kind::SUBSCRIBE, $to, $this->lastId, null, $body);
     }
 
-    private function offer(int $id, array $offer, ?\Closure $known): void
+    /** A node may refuse for a while: it lacks a quorum, or still holds this client's earlier offer. */
+    private function offerAgain(int $id): void
     {
-        [$channel, $to, $body] = $this->offers[$id] = $offer;
-        $this->calls[$id] = [$channel, INF, $known ?? fn() => null];
-        $this->send($channel, Kind::SUBSCRIBE, $to, $id, null, $body);
+        [$channel, $to, $body] = $this->offers[$id];
+        $link = $this->linkOf($channel);
+        unset($this->dueAt[$id]);
+        $this->calls[$id] = [$link, INF, function (int $kind, mixed $answer) use ($id) {
+            if ($kind === Kind::ERROR && $answer['code'] !== 'denied') {
+                $this->dueAt[$id] ??= microtime(true) + self::RESUBSCRIBE_S;
+            }
+        }];
+        $link->send(Kind::SUBSCRIBE, $to, $id, null, $body);
+    }
+
+    private function onError(int $id, array $body): void
+    {
+        if ($id === 0) {
+            $this->loss = new Failure($body);
+            $this->report("the node refused a cast or an event: {$body['message']}");
+        } elseif (isset($this->offers[$id])) {
+            $this->report("{$this->offers[$id][1]}: {$body['message']}");
+        }
     }
 
     private function onEnvelope(
@@ -209,6 +368,7 @@ final class Client
             case Kind::REPLY:
             case Kind::END:
             case Kind::ERROR:
+                $kind === Kind::ERROR && $this->onError($id, $body);
                 $heard = $this->calls[$id][2] ?? fn() => null;
                 unset($this->calls[$id]);
                 $heard($kind === Kind::END && $body !== null ? Kind::ERROR : $kind, $body);
@@ -223,6 +383,7 @@ final class Client
             case Kind::CAST:
                 [$answer, $result] = $this->served($to, $body);
                 $kind === Kind::CALL && $link->send($answer, '', $id, null, $result);
+                $kind === Kind::CAST && $answer === Kind::ERROR && $this->report("a cast to $to failed: {$result['message']}");
                 break;
             case Kind::CREDIT:
                 $to === '' && $link->grant(...$body);

@@ -93,6 +93,9 @@ final class Link
     public readonly \FFI\CData $socket;
     public readonly \FFI\CData $watch;
     public readonly array $welcome;
+    public bool $isClosed = false;
+    public int $posted = 0; // the total of casts and events
+    public int $confirmed = 0; // the part of that total that is confirmed, or reported as lost
     private readonly int $epoch;
     private array $granted = [0, 0];
     private array $sent = [0, 0];
@@ -107,7 +110,7 @@ final class Link
         $this->watch = $zmq->zmq_socket($context, Zmq::PAIR);
         $options = [
             Zmq::SNDHWM => 0, // so that sending fails for one reason only: the connection is gone
-            Zmq::LINGER => 1000,
+            Zmq::LINGER => 0,
             Zmq::RECONNECT_IVL => 2 ** 31 - 1,
         ];
         if ($hello['channel'] === 'coordination') { // which tells for all of them that the node is silent
@@ -141,8 +144,26 @@ final class Link
             : ['code' => 'unreachable', 'message' => "$endpoint does not answer, or does not admit our key"]);
     }
 
+    public function hasCredit(): bool
+    {
+        return $this->sent[0] < $this->granted[0] && $this->sent[1] < $this->granted[1];
+    }
+
+    public function backlog(): int
+    {
+        return count($this->waiting);
+    }
+
+    public function leave(): void
+    {
+        Zmq::option($this->socket, Zmq::LINGER, 1000);
+        $this->transmit(Kind::BYE, '', 0, null, ['reason' => 'done']);
+        $this->close();
+    }
+
     public function close(): void
     {
+        $this->isClosed = true;
         Zmq::library()->zmq_socket_monitor($this->socket, null, 0); // first: with nobody at its end it would wait for ever
         Zmq::library()->zmq_close($this->watch);
         Zmq::library()->zmq_close($this->socket);
@@ -185,9 +206,10 @@ final class Link
 
     private function pump(): void
     {
-        while ($this->waiting && $this->sent[0] < $this->granted[0] && $this->sent[1] < $this->granted[1]) {
-            $this->sent[1] += $this->transmit(...array_shift($this->waiting));
-            $this->sent[0]++;
+        while ($this->waiting && $this->hasCredit()) {
+            $octets = $this->transmit(...array_shift($this->waiting));
+            $this->sent[0] += $octets > 0 ? 1 : 0; // the node returns no credit for an expired call
+            $this->sent[1] += $octets;
         }
     }
 
@@ -195,7 +217,7 @@ final class Link
     private function transmit(int $kind, string $to, int $id, ?float $deadline, mixed $body): int
     {
         $left = $deadline === null ? 0 : (int) ceil(($deadline - microtime(true)) * 1000);
-        if ($left < 0) {
+        if ($this->isClosed || ($deadline !== null && $left <= 0)) {
             return 0;
         }
         $packed = MessagePack::encode($body);

@@ -61,7 +61,7 @@ function obey(?Client &$client, int $id, array $told): void
             $client->subscribe($told['to'], $heard, $told['queue'] ?? '', answer($id));
             return;
         case 'serve':
-            $client->serve($told['to'], fn($body) => $body, answer($id));
+            $client->serve($told['to'], fn($body) => $body, answer($id), array_intersect_key($told, ['pattern' => true]));
             return;
         case 'cancel':
             $client->cancel($calls[$told['of']]);

@@ -4,6 +4,9 @@
 #   puts client.call("math.add", { a: 2, b: 3 })
 #   client.subscribe("orders.>") { |event| puts event[:to] }
 #   loop { client.poll }
+#
+# Only a program that serves or subscribes needs that loop. Every request first reads the connections, and replaces a
+# lost node. Handlers therefore run inside any request.
 require "fiddle/import"
 require "securerandom"
 require_relative "msgpack"
@@ -94,7 +97,8 @@ module Fdn
       attr_accessor :monitors
     end
 
-    attr_reader :socket, :watch, :epoch, :welcome
+    attr_reader :socket, :watch, :epoch, :welcome, :waiting
+    attr_accessor :posted, :confirmed # totals of casts and events
 
     # `curve` holds three keys of 32 octets, or is empty.
     def initialize(context, endpoint, hello, curve)
@@ -103,8 +107,9 @@ module Fdn
       @sent = [0, 0]
       @granted = [0, 0]
       @waiting = []
+      @posted = @confirmed = 0
       # Without a limit, sending fails for one reason only: the connection is gone.
-      options = { sndhwm: 0, linger: 1000, reconnect_ivl: 2**31 - 1, **curve }
+      options = { sndhwm: 0, linger: 0, reconnect_ivl: 2**31 - 1, **curve }
       # That one tells for all that the node is silent. Pings and a full queue would end this process.
       options.merge!(rcvhwm: 0, heartbeat_ivl: 1000, heartbeat_timeout: 5000) if hello[:channel] == "coordination"
       options.each { |name, value| Zmq.option(@socket, name, value) }
@@ -131,14 +136,24 @@ module Fdn
     end
 
     def close
+      @closed = true
       Zmq.zmq_socket_monitor(@socket, nil, 0) # first: with nobody at the other end it would wait for ever
       [@watch, @socket].each { |socket| Zmq.zmq_close(socket) }
     end
 
-    def over? = !Zmq.receive(@watch).nil?
+    def leave
+      Zmq.option(@socket, :linger, 1000)
+      transmit(BYE, "", 0, nil, { reason: "done" })
+      close
+    end
+
+    def closed? = @closed
+    def over? = !@closed && !Zmq.receive(@watch).nil?
+    def credit? = @sent[0] < @granted[0] && @sent[1] < @granted[1]
 
     # The envelopes of one message; nil when there is none. What cannot be read is dropped, and nothing is answered.
     def receive
+      return if @closed
       batch, *beside = Zmq.receive(@socket)
       return if batch.nil?
       return [] unless batch.start_with?("\x01".b)
@@ -166,16 +181,16 @@ module Fdn
     private
 
     def pump
-      while !@waiting.empty? && @sent[0] < @granted[0] && @sent[1] < @granted[1]
-        @sent[1] += transmit(*@waiting.shift)
-        @sent[0] += 1
+      while !@waiting.empty? && credit?
+        octets = transmit(*@waiting.shift)
+        @sent = [@sent[0] + 1, @sent[1] + octets] if octets.positive? # the node returns no credit for an expired call
       end
     end
 
     # `deadline` is when nobody waits any more; what is left is written as the envelope leaves.
     def transmit(kind, to, id, deadline, body)
       left = deadline ? ((deadline - Fdn.now) * 1000).ceil : 0
-      return 0 if left.negative?
+      return 0 if @closed || (deadline && left <= 0)
       packed = MessagePack.encode(body)
       beside = packed.bytesize >= LARGE
       fields = [kind, to, id, left].map { |field| MessagePack.encode(field) }
@@ -212,13 +227,17 @@ module Fdn
   # See above. `keys`: { public:, secret:, nodes: }, 32 octets each; `nodes` are the public keys that the nodes may have.
   class Client
     REDIAL_S = 0.2
-    Call = Struct.new(:channel, :deadline, :heard)
-    Offer = Struct.new(:channel, :to, :body, :handler)
+    RESUBSCRIBE_S = 1
+    STALL_S = 30 # the longest wait for credit, or for a confirmation
+    QUEUE_MAX = 65_536 # messages that wait for credit
+    READ_MAX = 256 # messages of one connection in one turn
+    Call = Struct.new(:link, :deadline, :heard)
+    Offer = Struct.new(:channel, :to, :body, :handler, :due_at)
 
     attr_reader :node
 
     def initialize(endpoints, cluster: "fdn", name: "ruby", keys: nil, on_connected: nil, on_lost: nil)
-      @endpoints, @cluster, @name, @keys = endpoints, cluster, name, keys
+      @endpoints, @cluster, @name, @keys = endpoints.dup, cluster, name, keys
       @on_connected, @on_lost = on_connected, on_lost
       @id = "#{name}-#{SecureRandom.hex(8)}"
       @last_id = SecureRandom.random_number(1 << 47) # a late answer to an earlier life meets nobody
@@ -226,15 +245,13 @@ module Fdn
       @context = Zmq.zmq_ctx_new
       @links, @calls, @offers = {}, {}, {}
       @redial_at = 0
+      @depth = 0 # above 0 inside a handler
       dial_any
     end
 
     # Ask, and go on: the block hears ITEMs, and then one REPLY, LAST or ERROR, each with its body. Returns the call's id.
     def begin(to, body, channel: "data", timeout: 5, &heard)
-      id = @last_id += 1
-      @calls[id] = Call.new(channel, Fdn.now + timeout, heard)
-      send(channel, CALL, to, id, @calls[id].deadline, body)
-      id
+      ask(ready(channel), to, body, timeout, heard)
     end
 
     # Ask, and wait for the answer.
@@ -247,44 +264,126 @@ module Fdn
 
     def cancel(id, code = "cancelled")
       call = @calls.delete(id) or return
-      send(call.channel, CANCEL, "", id, nil, nil)
+      call.link.send(CANCEL, "", id, nil, nil)
       call.heard.call(ERROR, { "code" => code, "message" => "the call was given up: #{code}" })
     end
 
-    def publish(subject, body) = send("events", EVENT, subject, 0, nil, body)
+    # Both send at most once. They wait for credit, except inside a handler, and raise if they cannot send.
+    def publish(subject, body) = post("events", EVENT, subject, body)
+    def cast(to, body = nil) = post("data", CAST, to, body)
 
-    # The block hears events; `known` hears once that the node has answered.
-    def subscribe(pattern, queue: "", known: proc {}, &handler)
-      offer(@last_id += 1, Offer.new("events", pattern, { queue: queue }, handler), known)
+    # Waits until the node has all earlier casts and events. Raises if a message since the last flush may be lost.
+    def flush
+      @links.values.each { |link| confirm(link) }
+      raise @loss if @loss
+    ensure
+      @loss = nil
     end
 
-    # The block returns the answer to a body, or raises.
-    def serve(name, known: proc {}, &handler) = offer(@last_id += 1, Offer.new("data", name, nil, handler), known)
+    # The block hears events; `known` hears once that the node has answered.
+    def subscribe(pattern, queue: "", known: nil, &handler)
+      offer(Offer.new("events", pattern, { queue: queue }, handler), known)
+    end
+
+    # The block returns the answer to a body, or raises. `options` are those of sections 4.7 and 4.24.
+    def serve(name, known: nil, options: nil, &handler) = offer(Offer.new("data", name, options, handler), known)
 
     # Wait until something comes, a deadline passes, or `fd` can be read; returns whether it can.
     def poll(fd = nil)
-      redial if @links.empty? && Fdn.now >= @redial_at
+      restore
       wait = [REDIAL_S, *@calls.each_value.map { |call| call.deadline - Fdn.now }].min.clamp(0, REDIAL_S)
-      ready = Zmq.wait(@links.values.flat_map { |link| [link.socket, link.watch] }, wait, fd)
-      @links.values.each do |link|
-        while (envelopes = link.receive)
-          envelopes.each { |envelope| on_envelope(link, *envelope) }
-        end
-        break lost("the connection was closed") if link.over?
-      end
-      @calls.select { |_, call| call.deadline <= Fdn.now }.each_key { |id| cancel(id, "deadline_exceeded") }
-      ready
+      readable = Zmq.wait(@links.values.flat_map { |link| [link.socket, link.watch] }, wait, fd)
+      read_all
+      readable
     end
 
+    # Flushes, and says BYE. Raises if the node does not confirm the remaining casts and events.
     def close
-      @links.each_value do |link|
-        link.send(BYE, "", 0, nil, { reason: "done" })
-        link.close
-      end
-      Zmq.zmq_ctx_term(@context) # which waits until that has left
+      @loss = nil # an earlier loss is on standard error already
+      flush
+    ensure
+      @links.values.reverse_each(&:leave) # coordination is last, because its end fails a worker's open runs
+      @links = {}
+      @redial_at = Float::INFINITY
+      @failure = Failure.of("cancelled", "the client is closed")
+      Zmq.zmq_ctx_term(@context) if @context # waits until BYE has left
+      @context = nil
     end
 
     private
+
+    # Returns a channel's connection. The node may have gone while the program was busy.
+    def ready(channel)
+      read_all if @depth.zero?
+      restore
+      link = link_of(channel)
+      raise Failure.of("overloaded", "#{QUEUE_MAX} messages wait for credit") if link.waiting.size >= QUEUE_MAX
+      link
+    end
+
+    def link_of(channel)
+      raise @failure if @links.empty?
+      @links[channel] || dial(channel, @node["endpoints"][channel])
+    rescue Failure => error
+      lost(error.message) unless @links.empty?
+      raise
+    end
+
+    def ask(link, to, body, timeout, heard)
+      id = @last_id += 1
+      @calls[id] = Call.new(link, Fdn.now + timeout, heard)
+      link.send(CALL, to, id, @calls[id].deadline, body)
+      id
+    end
+
+    def post(channel, kind, to, body)
+      deadline = Fdn.now + STALL_S
+      until (link = ready(channel)).credit? || @depth.positive?
+        raise Failure.of("overloaded", "the node gave no credit for #{STALL_S} s") if Fdn.now >= deadline
+        poll
+      end
+      link.send(kind, to, 0, nil, body)
+      link.posted += 1
+    end
+
+    # The node answers a ping after it has taken the connection's earlier messages.
+    def confirm(link)
+      posted = link.posted
+      return if link.confirmed == posted
+      heard = proc do |kind, body|
+        kind == ERROR ? report_unconfirmed(link, body["message"]) : link.confirmed = [link.confirmed, posted].max
+      end
+      ask(link, "fdn.node.ping", nil, STALL_S, heard)
+      poll while link.confirmed < posted
+    end
+
+    def report_unconfirmed(link, reason)
+      return if link.confirmed == link.posted
+      @loss = Failure.of("unreachable", "#{link.posted - link.confirmed} casts or events may not have arrived: #{reason}")
+      link.confirmed = link.posted
+      report(@loss.message)
+    end
+
+    def report(line)
+      warn "fdn: #{line}" unless line == @last_report
+      @last_report = line
+    end
+
+    def read_all
+      @depth += 1
+      @links.values.reverse_each { |link| read(link) } # the last answers count before the end of coordination
+      @calls.select { |_, call| call.deadline <= Fdn.now }.each_key { |id| cancel(id, "deadline_exceeded") }
+    ensure
+      @depth -= 1
+    end
+
+    def read(link)
+      READ_MAX.times do
+        envelopes = link.receive
+        return link.over? && lost("the connection was closed") unless envelopes
+        envelopes.each { |envelope| on_envelope(link, *envelope) unless link.closed? }
+      end
+    end
 
     # Which node listens at an address is not known beforehand, so neither is its key.
     def dial_any
@@ -292,6 +391,8 @@ module Fdn
       @endpoints.product(@keys ? @keys[:nodes] : [nil]).each do |endpoint, key|
         @curve = key ? { curve_serverkey: key, curve_publickey: @keys[:public], curve_secretkey: @keys[:secret] } : {}
         @node = dial("coordination", endpoint).welcome["identity"]
+        @endpoints.rotate!(@endpoints.index(endpoint) + 1) # after a loss, this node is the last to try
+        @last_report = nil
         return @on_connected&.call(@node)
       rescue Failure => error
         failure = error
@@ -299,10 +400,13 @@ module Fdn
       raise failure
     end
 
-    def redial
-      dial_any
-      @offers.each { |id, held| offer(id, held, proc {}) }
-    rescue Failure
+    # Dials coordination if it is lost, and then sends each SUBSCRIBE that is due (section 9.3).
+    def restore
+      return if @links.empty? && Fdn.now < @redial_at
+      dial_any if @links.empty?
+      @offers.select { |_, offer| offer.due_at && offer.due_at <= Fdn.now }.each { |id, offer| offer_again(id, offer) }
+    rescue Failure => error
+      @failure = error
       @redial_at = Fdn.now + REDIAL_S
     end
 
@@ -315,23 +419,41 @@ module Fdn
 
     def lost(reason)
       @links.each_value(&:close)
+      @links.each_value { |link| report_unconfirmed(link, reason) }
+      @offers.each_value { |offer| offer.due_at = 0 }
+      @failure = Failure.of("unreachable", reason)
       @links = {}
       calls, @calls = @calls, {}
       @on_lost&.call(reason)
       calls.each_value { |call| call.heard.call(ERROR, { "code" => "unreachable", "message" => reason }) }
     end
 
-    def send(channel, *envelope)
-      (@links[channel] || dial(channel, @node["endpoints"][channel])).send(*envelope)
+    def offer(offer, known)
+      link = ready(offer.channel)
+      id = @last_id += 1
+      @offers[id] = offer
+      @calls[id] = Call.new(link, Float::INFINITY, known) if known
+      link.send(SUBSCRIBE, offer.to, id, nil, offer.body)
     end
 
-    def offer(id, offer, known)
-      @offers[id] = offer # said again to the next node
-      @calls[id] = Call.new(offer.channel, Float::INFINITY, known)
-      send(offer.channel, SUBSCRIBE, offer.to, id, nil, offer.body)
+    # A node may refuse for a while: it lacks a quorum, or still holds this client's earlier offer.
+    def offer_again(id, offer)
+      link = link_of(offer.channel)
+      offer.due_at = nil
+      heard = proc { |kind, body| offer.due_at ||= Fdn.now + RESUBSCRIBE_S if kind == ERROR && body["code"] != "denied" }
+      @calls[id] = Call.new(link, Float::INFINITY, heard)
+      link.send(SUBSCRIBE, offer.to, id, nil, offer.body)
+    end
+
+    def on_error(id, body)
+      report("#{@offers[id].to}: #{body['message']}") if @offers[id]
+      return unless id.zero?
+      @loss = Failure.new(body)
+      report("the node refused a cast or an event: #{body['message']}")
     end
 
     def on_envelope(link, kind, to = "", id = 0, _deadline = 0, _meta = nil, body = nil, *)
+      on_error(id, body) if kind == ERROR
       case kind
       when REPLY, LAST, ERROR then @calls.delete(id)&.heard&.call(kind == LAST && body ? ERROR : kind, body)
       when ITEM then @calls[id]&.heard&.call(ITEM, body)
@@ -346,9 +468,10 @@ module Fdn
       service = @offers.each_value.find { |offer| offer.channel == "data" && offer.to == to }
       answer = [REPLY, service.handler.call(body)]
     rescue StandardError => error
+      report("a cast to #{to} failed: #{error.message}") if kind == CAST
       answer = [ERROR, error.is_a?(Failure) ? error.body : { code: "error", message: error.message }]
     ensure
-      link.send(answer[0], "", id, nil, answer[1]) if kind == CALL
+      link.send(answer[0], "", id, nil, answer[1]) if answer && kind == CALL
     end
   end
 end

@@ -35,7 +35,7 @@ obey = lambda do |id, told|
     calls[id] = client.begin(told["to"], told["body"], **options, &answer(id))
   when "subscribe"
     client.subscribe(told["to"], queue: told["queue"] || "", known: answer(id)) { |event| say(re: id, event: event[:body], to: event[:to]) }
-  when "serve" then client.serve(told["to"], known: answer(id)) { |body| body }
+  when "serve" then client.serve(told["to"], known: answer(id), options: told.slice("pattern")) { |body| body }
   else
     case told["do"]
     when "cancel" then client.cancel(calls[told["of"]])

@@ -235,6 +235,12 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     await this.#connection.insist({ ...request, kind: Kind.EVENT }, options);
   }
 
+  /** Resolves when the node has all earlier casts and events. Rejects if a lost connection may have dropped some. */
+  async flush(limits: Limits = {}): Promise<void> {
+    checkOptions(limits, LIMITS);
+    await this.#connection.posts.flush(deadlineOf(limits.timeout ?? "30s"), limits.signal);
+  }
+
   /** Subscribes to a pattern, in which `*` stands for one word and `>` for the rest. */
   async subscribe<Pattern extends string>(
     pattern: Pattern,
@@ -309,6 +315,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
   /**
    * Takes no further work, waits up to `grace` for the running handlers, frees the locks and disconnects.
    * Unfinished tasks and events go to other workers, and count neither as errors nor as crashes.
+   * Casts and events that the node does not confirm within `grace` cause a `warning`.
    */
   close({ grace = "10s" }: { grace?: Duration } = {}): Promise<void> {
     this.#closing ??= this.#close(deadlineOf(grace));
@@ -322,6 +329,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
   async #close(deadline: number): Promise<void> {
     const stopped = Promise.all([...new Set([...this.#served, ...this.#connection.offers])].map((it) => it.stop()));
     await within("closing", stopped, deadline).catch(() => {});
+    await this.#connection.posts.confirm(Math.max(deadline, deadlineOf("1s"))).catch(() => {});
     await Promise.all([...this.#locks].map((it) => it.release()));
     await this.#connection.close();
   }
@@ -348,8 +356,12 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
   async #post(kind: number, channel: Channel, name: string, input: unknown, options: SendOptions): Promise<void> {
     const { to, body, meta, deadline, signal } = this.#request(channel, name, input, options);
     while (true) {
-      const link = (this.#connection.session ?? (await this.#connection.ready(deadline, signal))).link(channel);
-      if (!link.isClosed && link.backlog < BACKLOG_MAX) return link.send({ kind, to, meta, body });
+      const session = this.#connection.session ?? (await this.#connection.ready(deadline, signal));
+      const link = session.link(channel);
+      if (!link.isClosed && link.backlog < BACKLOG_MAX) {
+        this.#connection.posts.count(session, channel);
+        return link.send({ kind, to, meta, body });
+      }
       await within(
         to,
         link.changes.until(() => link.backlog < BACKLOG_MAX),

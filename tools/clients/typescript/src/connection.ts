@@ -5,6 +5,7 @@ import { FdnError, isTransient } from "./errors.js";
 import { curvesOf, type Keys } from "./keys.js";
 import type { NodeIdentity } from "./link.js";
 import type { Offer } from "./offer.js";
+import { Posts } from "./posts.js";
 import { type Call, type Request, Session } from "./session.js";
 import { Changes, deadlineOf, type Limits, sleep, within } from "./time.js";
 import { encode } from "./values.js";
@@ -37,6 +38,7 @@ export class Connection {
   readonly events: ConnectionEvents;
   /** What is subscribed again at each new node. */
   readonly offers = new Set<Offer>();
+  readonly posts: Posts;
   session: Session | undefined;
   readonly #settings: ConnectionSettings;
   readonly #changes = new Changes();
@@ -50,6 +52,7 @@ export class Connection {
     this.id = `${settings.keys()?.name ?? settings.name}-${randomBytes(8).toString("hex")}`;
     this.timeoutMs = settings.timeoutMs;
     this.events = events;
+    this.posts = new Posts(events.onWarning);
     this.#settings = settings;
   }
 
@@ -246,6 +249,8 @@ export class Connection {
 
   async #replace(former: Session | undefined, next: Session): Promise<void> {
     if (this.isClosed || this.session !== former) return next.leave(new FdnError("cancelled", "it is not needed"));
+    // `retire` waits for these pings. The end of a connection reports its unconfirmed posts.
+    this.posts.confirm(deadlineOf(OUTAGE_MS)).catch(() => {});
     const retired = former?.retire();
     this.#adopt(next);
     if (former) {

@@ -1,0 +1,89 @@
+"""Installs the C library as its page says, and uses it from C++ under the address sanitizer."""
+
+import os
+import re
+import signal
+import subprocess
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+import fdn
+from fdn.hosting.processes.launcher import launch
+from fdn.testing import NodeProcess, eventually
+from tests.docs.snippets import blocks
+from tests.interop.peers import C_FLAGS, HERE, PATIENCE_S, ROOT
+from tests.interop.program import Program
+from tools.testing import components
+
+pytestmark = pytest.mark.slow
+
+INSTALL, CMAKE_LISTS, PKG_CONFIG, SOURCE = (block.text for block in blocks(ROOT / "docs/reference/c-library.md"))
+SANITIZE: Final = " ".join(C_FLAGS)
+STRICT: Final = f"{SANITIZE} -std=c++11 -Wall -Wextra -Wpedantic -Werror"
+BUILDS: Final = {
+    "find_package": "cmake . -DCMAKE_PREFIX_PATH=$HOME/.local && cmake --build .",
+    "pkg-config": PKG_CONFIG.replace("c++ ", f"c++ {STRICT} "),
+}
+
+
+def shell(script: str, cwd: Path, home: Path) -> str:
+    variables = os.environ | {"HOME": str(home), "CFLAGS": SANITIZE, "CXXFLAGS": STRICT, "CMAKE_BUILD_TYPE": "Debug"}
+    done = subprocess.run(
+        ["bash", "-ec", script], cwd=cwd, env=variables, capture_output=True, text=True, timeout=200, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A home folder with the installed library, and without its build."""
+    if reason := components.missing_c_library(ROOT):
+        pytest.skip(reason)
+    folder = tmp_path_factory.mktemp("home")
+    shell(INSTALL.replace("build/c", "~/build") + "rm -r ~/build", ROOT, folder)
+    if not (folder / ".local/lib").exists():
+        (folder / ".local/lib").symlink_to("lib64")
+    return folder
+
+
+@pytest.mark.parametrize("way", BUILDS)
+def test_the_pages_cpp_service_runs(way: str, home: Path, town: list[NodeProcess], tmp_path: Path) -> None:
+    source = SOURCE.replace("tcp://127.0.0.1:7400", town[0].endpoint).replace('"fdn"', '"test"')
+    (tmp_path / "shop.cpp").write_text(source)
+    (tmp_path / "CMakeLists.txt").write_text(CMAKE_LISTS)
+    shell(BUILDS[way], tmp_path, home)
+    heard: list[str] = []
+    variables = os.environ | ({"LD_LIBRARY_PATH": str(home / ".local/lib")} if way == "pkg-config" else {})
+    with (
+        town[0].client() as script,
+        script.subscribe("text.measured", lambda event: heard.append(event.payload)),
+        launch([tmp_path / "shop"], env=variables, log=tmp_path / "log") as shop,
+    ):
+        assert eventually("the program serves", lambda: script.call("text.length", "Zoë")) == 3
+        with pytest.raises(fdn.BadRequest, match="expected a text"):
+            script.call("text.length", 7)
+        assert script.call("text.length", "x" * 300_000) == 300_000
+        shop.send_signal(signal.SIGINT)
+        assert (shop.wait(PATIENCE_S), (tmp_path / "log").read_text()) == (0, "")
+        eventually("both events arrive", lambda: heard == ["Zoë", "x" * 300_000])
+
+
+def test_the_library_has_fdns_version_and_exports_exactly_its_headers_functions(home: Path) -> None:
+    headers = "".join(path.read_text() for path in home.glob(".local/include/fdn/*.h"))
+    exported = shell("nm -D --defined-only .local/lib/libfdn.so", home, home)
+    assert set(re.findall(r" T ([a-z]\w+)", exported)) == set(re.findall(r"^\w+ \*?(\w+)\(", headers, re.MULTILINE))
+    assert shell("pkg-config --modversion .local/lib/pkgconfig/fdn.pc", home, home).strip() == fdn.__version__
+
+
+def test_a_plain_copy_builds_and_bounds_its_queue(home: Path, tmp_path: Path) -> None:
+    shell(f"cp -r '{HERE}/c' copy && rm copy/{{peer,handlers,say}}.c", tmp_path, home)
+    shell(f"cc $CFLAGS -DFDN_QUEUE_BYTES_MAX=1 -Icopy copy/*.c '{HERE}/programs/program.c' -lzmq", tmp_path, home)
+    program = Program([tmp_path / "a.out", f"ipc://{tmp_path}/no-node"], tmp_path / "errors")
+    try:
+        program.run("publish", "readings", 100)
+        assert program.errors == "fdn: casts or events are dropped: their queue exceeds FDN_QUEUE_BYTES_MAX\n"
+    finally:
+        program.end()

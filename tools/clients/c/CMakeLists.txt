@@ -1,0 +1,54 @@
+# Builds and installs libfdn. docs/reference/c-library.md describes its use.
+#
+# The sources are symbolic links into tests/interop/c, because a plain copy of that folder must build too.
+cmake_minimum_required(VERSION 3.18)
+project(fdn VERSION 0.4.0 DESCRIPTION "The C client of fdn clusters" LANGUAGES C)
+
+include(CMakePackageConfigHelpers)
+include(GNUInstallDirs)
+
+if(NOT EXISTS "${PROJECT_SOURCE_DIR}/src/fdn.c")
+    message(FATAL_ERROR "The links in src/ lead nowhere. Build inside the checkout, or copy this folder with `cp -rL`.")
+endif()
+if(NOT CMAKE_BUILD_TYPE AND CMAKE_SOURCE_DIR STREQUAL PROJECT_SOURCE_DIR)
+    set(CMAKE_BUILD_TYPE RelWithDebInfo)
+endif()
+
+find_path(ZMQ_INCLUDE_DIR zmq.h)
+find_library(ZMQ_LIBRARY zmq)
+if(NOT ZMQ_INCLUDE_DIR OR NOT ZMQ_LIBRARY)
+    message(FATAL_ERROR "libzmq or zmq.h is missing. Install it (Debian: libzmq3-dev), or set CMAKE_PREFIX_PATH.")
+endif()
+
+# Only a shared library can hide the internal names, such as `dial` and `release`.
+file(GLOB sources CONFIGURE_DEPENDS src/*.c)
+add_library(fdn SHARED ${sources})
+add_library(fdn::fdn ALIAS fdn)
+set_target_properties(fdn PROPERTIES
+    C_STANDARD 11
+    C_VISIBILITY_PRESET hidden
+    INSTALL_RPATH_USE_LINK_PATH ON
+    VERSION ${PROJECT_VERSION}
+    SOVERSION ${PROJECT_VERSION_MAJOR})
+target_compile_definitions(fdn PRIVATE _GNU_SOURCE)
+target_include_directories(fdn
+    PRIVATE include/fdn "${ZMQ_INCLUDE_DIR}"
+    INTERFACE "$<BUILD_INTERFACE:${PROJECT_SOURCE_DIR}/include>" "$<INSTALL_INTERFACE:${CMAKE_INSTALL_INCLUDEDIR}>")
+target_link_libraries(fdn PRIVATE "${ZMQ_LIBRARY}")
+
+install(TARGETS fdn EXPORT fdn)
+install(FILES include/fdn.h TYPE INCLUDE)
+foreach(name fdn.h msgpack.h)
+    get_filename_component(header "include/fdn/${name}" REALPATH)  # `install` would copy the link itself
+    install(FILES "${header}" DESTINATION "${CMAKE_INSTALL_INCLUDEDIR}/fdn")
+endforeach()
+
+write_basic_package_version_file(fdnConfigVersion.cmake COMPATIBILITY SameMajorVersion)
+install(EXPORT fdn NAMESPACE fdn:: FILE fdnConfig.cmake DESTINATION "${CMAKE_INSTALL_LIBDIR}/cmake/fdn")
+install(FILES "${PROJECT_BINARY_DIR}/fdnConfigVersion.cmake" DESTINATION "${CMAKE_INSTALL_LIBDIR}/cmake/fdn")
+
+# Relative paths stay right under `cmake --install --prefix`.
+file(RELATIVE_PATH PREFIX_FROM_PKGCONFIG "${CMAKE_INSTALL_FULL_LIBDIR}/pkgconfig" "${CMAKE_INSTALL_PREFIX}")
+file(RELATIVE_PATH INCLUDE_FROM_PREFIX "${CMAKE_INSTALL_PREFIX}" "${CMAKE_INSTALL_FULL_INCLUDEDIR}")
+configure_file(fdn.pc.in fdn.pc @ONLY)
+install(FILES "${PROJECT_BINARY_DIR}/fdn.pc" DESTINATION "${CMAKE_INSTALL_LIBDIR}/pkgconfig")
