@@ -15,6 +15,7 @@ from fdn.bridge.sockets import STOPPING, BridgeSocket
 from fdn.client.client import Client
 from fdn.errors import DeadlineExceeded, Error
 from fdn.messages.subjects import Patterns
+from fdn.repetition import repeat
 
 __all__ = ("feed_pulls", "feed_subs", "forward", "submit")
 
@@ -23,7 +24,6 @@ _log = logging.getLogger(__name__)
 _ONE_FRAME: Final = "zmq-word"
 _STORE_S: Final = 60.0
 _SUBMISSIONS: Final = 64  # at once; events are stored one at a time by default, which keeps their order
-_RETRY_S: Final = 0.2
 _CONFIRM_S: Final = 1.0
 _SUB_PAUSES_S: Final = (0.001, 0.003, 0.01, 0.03, 0.05)  # a full SUB may delay the other SUBs by their sum
 _SUBSCRIBE: Final = b"\1"
@@ -75,20 +75,17 @@ async def submit(client: Client, name: str, payload: Any, spreads: bool, id: str
 async def _store(socket: BridgeSocket, client: Client, name: str, payload: Any, headers: dict[str, str] | None) -> None:
     """Store an event or task, also through an outage. The id makes each repetition harmless."""
     id = uuid.uuid4().hex
-    gives_up_at = socket.loop.time() + (socket.options.timeout or _STORE_S)
+
+    async def attempt() -> None:
+        if socket.options.durable:
+            await client.publish(name, payload, headers=headers, id=id)
+        else:
+            await submit(client, name, payload, socket.options.spread, id)
+
     try:
-        while True:
-            try:
-                if socket.options.durable:
-                    await client.publish(name, payload, headers=headers, id=id)
-                else:
-                    await submit(client, name, payload, socket.options.spread, id)
-                return
-            except Error as error:
-                if not (error.transient or isinstance(error, DeadlineExceeded)) or socket.loop.time() >= gives_up_at:
-                    socket.drop(error)
-                    return
-            await asyncio.sleep(_RETRY_S)
+        await repeat(attempt, limit_s=socket.options.timeout or _STORE_S)
+    except Error as error:
+        socket.drop(error)
     except asyncio.CancelledError:
         socket.drop(STOPPING)
         raise
@@ -179,6 +176,8 @@ async def _feed_pattern(socket: BridgeSocket, client: Client, ages: Patterns[flo
                     await _send_to_full_sub(socket, frames)
         finally:
             ages.discard(pattern, begun_at)
+            if socket.is_stopping:
+                socket.drop(STOPPING, events.pending)
 
 
 async def _send_to_full_sub(socket: BridgeSocket, frames: MessageParts) -> None:

@@ -75,11 +75,14 @@ class BridgeOptions:
 
 def read_sockets(path: Path) -> list[BridgeOptions]:
     """Read a file with one socket on each line. Its paths of key files are relative to its folder."""
-    return [
+    sockets = [
         parse_socket(line, f"{path}:{number}", path.parent)
         for number, line in enumerate(read_text(path).split("\n"), 1)
         if _words(line)
     ]
+    if not sockets:
+        raise ConfigError(f"{path} describes no socket", hint="write lines such as: req bind=5555 call=greet")
+    return sockets
 
 
 def parse_socket(line: str, place: str, folder: Path = Path()) -> BridgeOptions:

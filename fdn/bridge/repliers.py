@@ -13,6 +13,7 @@ import logging
 import random
 from typing import Any, Final, NamedTuple
 
+from fdn.background import start_task
 from fdn.bridge.bodies import MessageParts
 from fdn.bridge.sockets import STOPPING, BridgeSocket
 from fdn.client.client import Client, ClientService
@@ -30,7 +31,7 @@ _RETRIES: Final = 3  # of a task; a program's death is a failed run
 async def serve_repliers(socket: BridgeSocket, client: Client) -> None:
     """Offer the socket's name until the bridge stops."""
     repliers = _Repliers(socket, client)
-    reading = asyncio.create_task(repliers.read())
+    reading = start_task(repliers.read())
     try:
         await socket.persist(repliers.offer)
     finally:

@@ -15,6 +15,7 @@ from typing import Any, Final, cast
 import zmq
 from zmq.utils import z85
 
+from fdn.background import TaskSet, cancel_all, start_task
 from fdn.bridge.bodies import BODIES, MessageParts
 from fdn.bridge.curve import ProgramKeys
 from fdn.bridge.options import BridgeOptions
@@ -86,7 +87,7 @@ class BridgeSocket:
         self.drops: DropLog = DropLog(_log.warning, lambda seconds: self.loop.call_later(seconds, self.drops.flush))
         self.is_writable = self.is_stopping = self._is_readable = self._is_stale = False
         self._changed = asyncio.Event()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         self._last_frame = zmq.Frame()
 
         context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()  # of its own, because a context has one list of keys
@@ -233,13 +234,12 @@ class BridgeSocket:
 
     async def during(self, work: Coroutine[Any, Any, None], holds: Callable[[], object]) -> None:
         """Run `work`, and cancel it when a condition on this socket's state ends, or the bridge stops."""
-        task = self.loop.create_task(work)
+        task = start_task(work, self.loop)
         task.add_done_callback(lambda _: self._changed.set())
         try:
             await self.until(lambda: task.done() or not holds())
         finally:
-            task.cancel()
-            await asyncio.wait([task])
+            await cancel_all(task)
         if not task.cancelled():
             task.result()
 
@@ -257,10 +257,7 @@ class BridgeSocket:
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         """Start a task that `stop` waits for."""
-        task = self.loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+        return self._tasks.keep(start_task(work, self.loop))
 
     async def stop(self, grace_s: float) -> None:
         """End this socket's waits, and let the spawned tasks finish. Cancel the tasks that outlast `grace_s`."""
@@ -269,9 +266,7 @@ class BridgeSocket:
         ends_at = self.loop.time() + grace_s
         while self._tasks and self.loop.time() < ends_at:
             await asyncio.wait(self._tasks, timeout=ends_at - self.loop.time())
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
 
     def _refresh(self) -> None:
         self._is_stale = False

@@ -9,6 +9,7 @@ it. The lock then expires, as after the bridge's death.
 import asyncio
 import contextlib
 import dataclasses
+import logging
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
@@ -23,6 +24,7 @@ from fdn.values.text import split_list
 
 __all__ = ("REQUESTS", "ProgramConnection", "StateRequests")
 
+_log = logging.getLogger(__name__)
 REQUESTS: Final = {
     "fdn.kv.get": "KEY",
     "fdn.kv.put": "KEY VALUE",
@@ -171,6 +173,7 @@ class StateRequests:
 
     def _abandon(self, key: tuple[str, int]) -> None:
         if not self._socket.is_stopping:
+            _log.warning("%s releases lock %r, whose program is gone or silent", self._socket, key[0])
             self._socket.spawn(_release(self._forget(key)))
 
 

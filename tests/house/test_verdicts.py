@@ -103,6 +103,11 @@ RUNS = {
         | ones("committed_with_django committed_with_sqlalchemy rolled_back"),
         {"lost": 1, "phantom": 1, "repeated": 1, "committed_with_django": 0, "rolled_back": 0},
     ),
+    "soaks.bridge.command": (
+        zeros("lost wrong_answers two_holders hung")
+        | {"acknowledged": {"kv": 1}, "successes": {"call": {"c": 6}}, "kills": ones("node program bridge")},
+        ones("lost wrong_answers two_holders hung") | zeros("acknowledged.kv successes.call.c kills.bridge"),
+    ),
     "soaks.polyglot": (
         ones("results_compared interrupted")
         | zeros("lost two_results failed_unbegun limits_exceeded")
@@ -181,6 +186,10 @@ RUNS = {
         ones("observer_ns interceptor_ns idle_import_ms idle_rss_mb")
         | {"released": ones("interceptor_ns idle_import_ms idle_rss_mb")},
         {"released": {}},
+    ),
+    "benches.bridge": (
+        {"rates": {"pub": {"ratio": 0.5}}, "dropped": 1, "growth_mb": 0},
+        {"rates.pub.ratio": 0.4, "dropped": 0, "growth_mb": 11},
     ),
     "benches.polyglot": (
         {"tasks_per_s": {"fdn": {"loaded": 9}}, "to_bullmq": {"fdn": {"loaded": 1}}},

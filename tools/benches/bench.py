@@ -23,6 +23,7 @@ __all__ = ("BENCHES", "bench", "table", "verdict")
 
 # The benchmarks with options of their own, and their modules in this package.
 BENCHES: Final = {
+    "bridge": "bridge",
     "foundation": "foundation_overhead",
     "model": "model_bench",
     "parts": "part_costs",

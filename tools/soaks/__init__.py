@@ -10,6 +10,7 @@ __all__ = ("SOAKS",)
 # The name of each soak, and its module in this package. `nodes` runs when the command names no soak.
 SOAKS: Final = {
     "actors": "actors",
+    "bridge": "bridge.command",
     "capacity": "capacity",
     "cluster": "cluster",
     "code": "code",

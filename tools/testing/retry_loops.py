@@ -52,6 +52,7 @@ STAYING: Final = {
         "services/upgrade/commands/rolling/driver:_until",
     ),
     "Reconcilers derive each step from the present state, and go on after a success too.": (
+        "bridge/sockets:persist",
         "coordination/leaderless/registers:_hand_over",
         "coordination/leaderless/rollback:_catch_up",
         "coordination/raft_group/departure:give_up_vote",
@@ -67,6 +68,7 @@ STAYING: Final = {
         "services/tasks/worker/runner:_pull_all",
     ),
     "Periodic rounds and heartbeats skip a failed round.": (
+        "bridge/one_way:_confirm",
         "calls/client_workers:_probe",
         "coordination/key_value/keys_copy:_keep",
         "coordination/key_value/resting:_poll",

@@ -338,6 +338,25 @@ def test_pulls_share_a_group_that_a_dead_pull_leaves(link, logged):
         assert second.recv() == b"c"
 
 
+@pytest.mark.parametrize(("sender", "receiver"), [("pub", "sub"), ("push publish=t", "pull subscribe=t queue=q")])
+def test_programs_that_bind_may_restart(link, context, tmp_path, sender, receiver):
+    kinds = [it.split()[0].upper() for it in (sender, receiver)]
+    link(f"{sender} connect=ipc://{tmp_path}/in")
+    link(f"{receiver} connect=ipc://{tmp_path}/out")
+    for frames in ([b"t", b"first"], [b"t", b"second"]):
+        with context.socket(zmq.SocketType[kinds[0]]) as source, context.socket(zmq.SocketType[kinds[1]]) as sink:
+            source.bind(f"ipc://{tmp_path}/in")
+            sink.bind(f"ipc://{tmp_path}/out")
+            if receiver == "sub":
+                sink.subscribe(b"t")
+
+            def arrives(frames=frames, source=source, sink=sink):
+                source.send_multipart(frames)
+                return sink.poll(100) and sink.recv_multipart() == frames
+
+            eventually("a message arrives", arrives, PATIENCE_S)
+
+
 def test_stored_events_wait_for_a_pull(link):
     assert ask(link("req").program(), "fdn.stream.publish stored.a 1") == "ok"
     link("pub durable").program("XPUB").send(b"stored.a 2")
