@@ -175,7 +175,7 @@ class BridgeSocket:
         """Return the descriptor of the last message's connection, or None if ZeroMQ does not tell it."""
         self._monitor.catch_up()  # an earlier connection may have had this descriptor
         try:
-            return cast(int, self._last_frame.get(zmq.SRCFD))
+            return self._last_frame.get(zmq.SRCFD)
         except zmq.ZMQError:  # the messages of ZMTP 2.0 have no metadata
             return next(iter(self.connections)) if len(self.connections) == 1 else None
 
