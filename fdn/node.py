@@ -18,7 +18,7 @@ from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
 from fdn.assembly import TransportFactory
-from fdn.background import done_within, start_task
+from fdn.background import TaskSet, done_within, start_task
 from fdn.coordination.founding.joiners import joiners_of, shows_joiners
 from fdn.declarations import AppContents, DeclaredSubscription, streams_of, with_streams
 from fdn.errors import ConfigError, Error, Overloaded
@@ -137,7 +137,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         self._apps = apps
         self._added: dict[tuple[int, int], object] = {}  # declarations, by their app's place and their identity
         self._lifespans = Lifespans(apps, self, self._begin_stop)
-        self._endings: set[asyncio.Task[None]] = set()  # of services that were not accepted
+        self._endings = TaskSet()  # of services that were not accepted
         self._stopped: asyncio.Event | None = None
         self._starting: asyncio.Task[Any] | None = None
         self._conflict: Error | None = None  # another process has this node's identity
@@ -336,9 +336,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             self._announcer.service_changed(name)
         except Overloaded:
             self._own_services.end(name)
-            ending = start_task(self._dispatcher.remove(name), self._loop)  # it is not served from now on
-            self._endings.add(ending)
-            ending.add_done_callback(self._endings.discard)
+            self._endings.keep(start_task(self._dispatcher.remove(name), self._loop))  # it is not served from now on
             raise
         self._compare_version(name, version)
 

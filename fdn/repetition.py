@@ -21,6 +21,7 @@ from fdn.values.backoff import Backoff
 __all__ = ("Clock", "any_error", "repeat")
 
 _T = TypeVar("_T")
+_Pause = Backoff | float | Callable[[Error], float]
 _BACKOFF: Final = Backoff(0.1, 1.0)
 
 
@@ -64,7 +65,7 @@ def any_error(error: Error) -> bool:
 
 async def repeat(
     attempt: Callable[[], Awaitable[_T]],
-    pause: Backoff | float = _BACKOFF,
+    pause: _Pause = _BACKOFF,
     *,
     when: Callable[[Error], object] = is_outage,
     limit_s: float = math.inf,
@@ -77,7 +78,7 @@ async def repeat(
 
     Args:
         attempt: It must be harmless to run twice.
-        pause: The seconds between two attempts, growing or fixed.
+        pause: The seconds between two attempts, growing or fixed. A function chooses them for each accepted error.
         when: Returns whether an error deserves another attempt.
         limit_s: No attempt begins later than this. The limit does not interrupt an attempt.
         tries_max: The maximum number of attempts.
@@ -93,8 +94,10 @@ async def repeat(
             return await attempt()
         except Error as error:
             failures += 1
-            pause_s = pause.pause_s(failures) if isinstance(pause, Backoff) else pause
-            goes_on = when(error) and failures < tries_max and clock.steady() + 2 * pause_s < ends_at
+            goes_on = when(error) and failures < tries_max
+            if goes_on:
+                pause_s = _pause_s(pause, failures, error)
+                goes_on = clock.steady() + 2 * pause_s < ends_at
             if goes_on:
                 if on_retry is not None:
                     on_retry(error)
@@ -104,6 +107,12 @@ async def repeat(
                     may_have_run(error)
                 raise
             was_begun = was_begun or not _did_nothing(error)
+
+
+def _pause_s(pause: _Pause, failures: int, error: Error) -> float:
+    if isinstance(pause, Backoff):
+        return pause.pause_s(failures)
+    return pause(error) if callable(pause) else pause
 
 
 def _did_nothing(error: Error) -> bool:

@@ -16,7 +16,16 @@ if TYPE_CHECKING:
     from fdn.port import A, Request
     from fdn.sync import Client
 
-__all__ = ("ask", "connected", "find_member", "member_client", "members_of", "node_client", "versioned_members")
+__all__ = (
+    "ask",
+    "ask_each",
+    "connected",
+    "find_member",
+    "member_client",
+    "members_of",
+    "node_client",
+    "versioned_members",
+)
 
 _ASKED_MAX: Final = 16  # members that are dialled when the answering node lists no versions
 _OBSTACLE_S: Final = 2.0
@@ -94,6 +103,18 @@ def ask(client: "Client", target: "str | Request", payload: Any = None, *, timeo
     if isinstance(target, str):
         return client.call(target, payload, channel="coordination")
     return target.read_answer(client.call(target.NAME, target.to_payload(), channel="coordination", timeout=timeout))
+
+
+def ask_each(client: "Client", target: str) -> tuple[list[tuple[str, Any]], list[str]]:
+    """Ask each living member directly. Return each answer with its member's name, and a line for each silent member."""
+    answers, silent = [], []
+    for member in (it for it in members_of(client) if it["status"] in ("alive", "suspect")):
+        try:
+            with member_client(client, member) as other:
+                answers.append((member["name"], ask(other, target)))
+        except Error as error:
+            silent.append(f"{member['name']}: {error.message}")
+    return answers, silent
 
 
 def members_of(client: "Client") -> list[dict[str, Any]]:

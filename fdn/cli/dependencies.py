@@ -8,18 +8,17 @@ from typing import Any, Final
 import click
 
 from fdn.cli.completing import complete_services
-from fdn.cli.connection import ask, connected, member_client, members_of
+from fdn.cli.connection import ask, ask_each, connected
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, note
-from fdn.errors import Error, NotFound
+from fdn.errors import NotFound
 from fdn.services.dependencies.graph import Dependencies, service_of
 from fdn.services.dependencies.service import CALLED
 
 __all__ = ("deps",)
 
-_LIVING: Final = ("alive", "suspect")
 _COLUMNS: Final = (
     Column("service"),
     Column("nodes", show=lambda nodes: str(nodes or "-")),
@@ -71,17 +70,9 @@ def deps(invocation: Invocation, /, name: str | None, impact: str | None, dot: b
 def _learn(client: Any) -> tuple[Dependencies, Sequence[str]]:
     offered = collections.Counter(row["service"] for row in ask(client, "fdn.node.services"))
     edges: list[tuple[str, str]] = []
-    silent = []
-    for member in members_of(client):
-        if member["status"] not in _LIVING:
-            continue
-        try:
-            with member_client(client, member) as other:
-                called = ask(other, CALLED)
-        except Error as error:
-            silent.append(f"{member['name']}: {error.message}")
-            continue
-        callers = {**called["services"], f"@{member['name']}": called["others"]}
+    answers, silent = ask_each(client, CALLED)
+    for name, called in answers:
+        callers = {**called["services"], f"@{name}": called["others"]}
         edges += [(caller, service_of(target, offered)) for caller, targets in callers.items() for target in targets]
     return Dependencies(edges, offered), silent
 

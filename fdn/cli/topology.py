@@ -6,16 +6,14 @@ from typing import Any, Final
 import click
 
 from fdn.cli.completing import node_option
-from fdn.cli.connection import ask, connected, member_client, members_of, node_client
+from fdn.cli.connection import ask, ask_each, connected, node_client
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, note
-from fdn.errors import Error
 
 __all__ = ("command",)
 
-_LIVING: Final = ("alive", "suspect")
 _SWITCH_S: Final = 60.0  # a switch gives up by itself long before
 _NAMES: Final = ("full-mesh", "hyparview", "client-server", "static")
 _LINKS: Final = (
@@ -159,18 +157,10 @@ def history(invocation: Invocation, /, node: str | None) -> None:
 def graph(invocation: Invocation, /, dot: bool) -> int:
     """List the links between neighbours, as each member reports them."""
     edges: list[dict[str, Any]] = []
-    silent = []
     with connected(invocation) as client:
-        for member in members_of(client):
-            if member["status"] not in _LIVING:
-                continue
-            try:
-                with member_client(client, member) as other:
-                    links = ask(other, "fdn.topology.show")["links"]
-            except Error as error:
-                silent.append(f"{member['name']}: {error.message}")
-                continue
-            edges += [{"from": member["name"], "to": link["name"], "open": link["open"]} for link in _kept(links)]
+        answers, silent = ask_each(client, "fdn.topology.show")
+    for name, shown in answers:
+        edges += [{"from": name, "to": link["name"], "open": link["open"]} for link in _kept(shown["links"])]
     if dot:
         click.echo("digraph cluster {")
         for edge in edges:

@@ -41,7 +41,6 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
         self._transport: asyncio.DatagramTransport | None = None
         self._sender: asyncio.DatagramTransport | None = None
         self._next: asyncio.TimerHandle | None = None
-        self._next_asks = False
         self._key = b""
         self._heard: dict[str, float] = {}  # endpoint -> when last
         self._told: frozenset[str] | None = None  # what the last look has said

@@ -128,7 +128,6 @@ class ConsensusMember:
         self._is_wanted = False
         self._said: tuple[Any, ...] = ()
         self._told_leader: NodeId | None = None
-        self._pinned: frozenset[NodeId] = frozenset()
         self._opening: asyncio.Task[None] | None = None
         self._founding_timer: asyncio.TimerHandle | None = None
         self._thread: StorageThread[Write, Opened] | None = None

@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
+from fdn.background import cancel
 from fdn.services.partitions.tenant import Table
 
 __all__ = ("RETRY_S", "DueRows", "actor_of", "due_row")
@@ -78,8 +79,7 @@ class DueRows:
     def close(self) -> None:
         """End the looks."""
         self._is_closed = True
-        if self._timer is not None:
-            self._timer.cancel()
+        cancel(self._timer)
 
     def add(self, row: str, at: float) -> None:
         """Note a new row, which is due at the wall time `at`."""

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from fdn.background import start_task
+from fdn.background import cancel, start_task
 from fdn.errors import (
     BadRequest,
     DeadlineExceeded,
@@ -299,8 +299,7 @@ class ActorHost:
         self._is_closed = True
         self.commits.close()
         if tasks := [each.task for each in self.active.values()]:
-            for task in tasks:
-                task.cancel()
+            cancel(*tasks)
             await asyncio.wait(tasks)
 
     async def _act(self, key: str, request: DirectActor) -> _Answer:

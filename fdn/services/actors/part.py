@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.background import start_task
+from fdn.background import start_task, stop_task
 from fdn.declarations import Declared
 from fdn.errors import BadRequest, Denied, Error, NotFound, Unreachable
 from fdn.messages.payloads import decoder_of
@@ -196,9 +196,7 @@ class ActorsPart(Part):
 
     async def close(self) -> None:
         await asyncio.gather(*(host.close() for host in self.hosts.values()))
-        if self._balancing is not None:
-            self._balancing.cancel()
-            await asyncio.wait([self._balancing])
+        await stop_task(self._balancing)
 
     def stats(self) -> ActorStats:
         summary, mailbox = (

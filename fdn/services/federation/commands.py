@@ -6,16 +6,14 @@ from typing import Any, Final
 import click
 
 from fdn.cli.completing import complete_members
-from fdn.cli.connection import ask, connected, member_client, members_of, node_client
+from fdn.cli.connection import ask, ask_each, connected, node_client
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, note
-from fdn.errors import Error
 
 __all__ = ("command",)
 
-_LIVING: Final = ("alive", "suspect")
 _COLUMNS: Final = (
     Column("link"),
     Column("cluster"),
@@ -55,18 +53,11 @@ def command() -> None:
 @click.pass_obj
 def ls(invocation: Invocation, /) -> int:
     """List the links of all gateways. Exit status 9 when one is cut, or a node did not answer."""
-    rows: list[dict[str, Any]] = []
-    silent = False
     with connected(invocation) as client:
-        for member in members_of(client):
-            if member["status"] not in _LIVING:
-                continue
-            try:
-                with member_client(client, member) as other:
-                    rows += [{"node": member["name"], **row} for row in ask(other, "fdn.federation.ls")]
-            except Error as error:
-                silent = True
-                note(f"not asked: {member['name']}: {error.message}")
+        answers, silent = ask_each(client, "fdn.federation.ls")
+    for line in silent:
+        note(f"not asked: {line}")
+    rows = [{"node": name, **row} for name, links in answers for row in links]
     rows.sort(key=lambda row: (row["link"], row["node"]))
     invocation.emit(rows, *_COLUMNS)
     return ExitCode.DEGRADED if silent or any(row["state"] == "cut" for row in rows) else ExitCode.OK

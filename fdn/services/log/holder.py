@@ -12,7 +12,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
-from fdn.background import done_within
+from fdn.background import cancel, done_within
 from fdn.consensus.storage.mark import Trust
 from fdn.errors import Error
 from fdn.repetition import any_error, repeat
@@ -123,8 +123,7 @@ class CopyHolder(Generic[Led]):
 
     def close(self) -> None:
         """End all leaderships."""
-        if self._timer is not None:
-            self._timer.cancel()
+        cancel(self._timer)
         self.has_current_rows = False  # a copy that is dropped now has not caught up
         for name in list(self.copies):
             self._drop(name)

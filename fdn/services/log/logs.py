@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic
 
 import msgspec
 
-from fdn.background import TaskSet
+from fdn.background import TaskSet, cancel
 from fdn.coordination.key_value.desired import DesiredRows
 from fdn.errors import BadRequest, Corrupt, DeadlineExceeded, Denied, Error, Unreachable, to_wire
 from fdn.messages.payloads import decode
@@ -250,13 +250,11 @@ class LogsPart(Part, Generic[Led]):
         self._is_closed = True
         self._requests.close(self._stopped)
         self.watch.close()
-        for timer in filter(None, (self._repair_timer, self._slow_timer)):
-            timer.cancel()
+        cancel(self._repair_timer, self._slow_timer)
         if self._holder is not None:
             self._holder.close()
             self._holder = None
-        for task in self._tasks:
-            task.cancel()
+        cancel(*self._tasks)
         if self._disk is not None:
             await self._disk.close()
         await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Callable, Container
 from typing import Final
 
+from fdn.background import cancel
 from fdn.services.log.messages import LeaderRequest
 from fdn.services.log.records import StreamRow, node_of
 from fdn.transports.wire.envelope import NIL
@@ -81,8 +82,7 @@ class ProgressWatch:
 
     def close(self) -> None:
         """Stop the pings."""
-        if self._timer is not None:
-            self._timer.cancel()
+        cancel(self._timer)
 
     def _forget(self, node: str) -> None:
         self._waited_s.pop(node, None)

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import as_future
+from fdn.background import as_future, cancel
 from fdn.errors import BadRequest, Error, NotLeader, Overloaded, to_wire
 from fdn.services.log.orders import OrderAnswers
 from fdn.services.log.settings import StreamingSettings
@@ -261,8 +261,7 @@ class TenantHost:
         del self.hosted[hosted.led.number]
         hosted.courier.close()
         unfinished: list[asyncio.Future[Any]] = [*hosted.opening.values(), *hosted.running.values()]
-        for work in unfinished:
-            work.cancel()
+        cancel(*unfinished)
         for tenant in hosted.tenants.values():
             with _logged("a tenant has failed at its end"):
                 tenant.close()

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.background import cancel
 from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, from_wire
 from fdn.repetition import any_error, repeat
 from fdn.services.partitions.led import LedPartition
@@ -65,8 +66,7 @@ class OutboxCourier:
 
     def close(self) -> None:
         """Stop all deliveries."""
-        for task in self._tasks.values():
-            task.cancel()
+        cancel(*self._tasks.values())
 
     def _wake(self, partition: int, tenant: str) -> None:
         if (partition, tenant) not in self._tasks and not self._led.ended:

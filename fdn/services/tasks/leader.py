@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 
+from fdn.background import cancel
 from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, NotLeader, Overloaded, Unreachable
 from fdn.services.log.standing import STANDING_S
 from fdn.services.partitions.tenant import OutboxEntry, partition_of
@@ -174,9 +175,7 @@ class TaskLeader:
     def close(self) -> None:
         """End the leadership. The askers repeat their open requests at the next leader."""
         self._is_closed = True
-        for handle in (self._turn, self._timer, *(timer for timer, _, _ in self._waits.values())):
-            if handle is not None:
-                handle.cancel()
+        cancel(self._turn, self._timer, *(timer for timer, _, _ in self._waits.values()))
         for reply in [*self._waits, *(reply for reply, _ in self._replies + self._lasting)]:
             reply.cancel()
 

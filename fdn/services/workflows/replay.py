@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import start_task
+from fdn.background import cancel, start_task
 from fdn.errors import DeadlineExceeded, Error, to_wire
 from fdn.services.tasks import messages
 from fdn.services.tasks.decisions.misfits import parking
@@ -231,8 +231,7 @@ class Replay(Pass):
 
     async def unload(self) -> None:
         """Cancel the code of a loaded workflow."""
-        if self._limit is not None:
-            self._limit.cancel()
+        cancel(self._limit)
         if self._body is not None:
             await self._unload(self._body)
 

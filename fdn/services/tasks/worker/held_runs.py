@@ -7,6 +7,7 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Mapping
 
+from fdn.background import cancel
 from fdn.errors import (
     Conflict,
     Error,
@@ -92,8 +93,7 @@ class HeldRun:
     def stop(self) -> None:
         self.is_ending = True
         self.flag()
-        if self.task is not None:
-            self.task.cancel()
+        cancel(self.task)
 
 
 class RunInterrupted(Exception):

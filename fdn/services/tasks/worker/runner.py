@@ -4,6 +4,7 @@ import asyncio
 import collections
 import contextlib
 import functools
+import itertools
 import logging
 import math
 from collections.abc import Awaitable, Callable, Coroutine
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.background import TaskSet, done_within
+from fdn.background import TaskSet, cancel, done_within
 from fdn.errors import (
     TRACEBACK_BYTES_MAX,
     BadRequest,
@@ -27,6 +28,7 @@ from fdn.exits import ends_task
 from fdn.failures import drop_own_frames, log_failure, release_frames, traceback_text
 from fdn.messages.interceptors import FunctionRun, RunKind
 from fdn.messages.meters import Meter
+from fdn.repetition import repeat
 from fdn.runner.lending import holding_var
 from fdn.runner.place import Place
 from fdn.runner.slots import Holding, Slots
@@ -42,6 +44,7 @@ from fdn.services.tasks.worker.execution import function_of, limits_of, reporter
 from fdn.services.tasks.worker.held_runs import HeldRun, RunInterrupted, RunnerHost, unconfirmed
 from fdn.services.tasks.worker.running import mark_running
 from fdn.transports.offload import offload
+from fdn.values.backoff import Backoff
 from fdn.values.numbering import number_at
 
 if TYPE_CHECKING:
@@ -51,7 +54,8 @@ __all__ = ("HeldRun", "RunInterrupted", "RunnerHost", "TaskRunner")
 
 _log = logging.getLogger("fdn.services.tasks.runner")
 _ASK_S: Final = 10.0
-_PAUSES_S: Final = (0.05, 0.1, 0.25, 0.5)
+_BACKOFF: Final = Backoff(0.05, 0.5)
+_QUIET_FAILURES: Final = 4  # in a row, before the next one is a problem
 _DENIED_PAUSE_S: Final = 5.0
 _PROGRESS_S: Final = 0.25
 _RESERVED_S: Final = 0.25  # for which a slot of the node waits for the grant of the name whose turn it is
@@ -173,8 +177,7 @@ class TaskRunner:
             run.flag()
         tasks: list[asyncio.Task[Any]] = [*self._background]
         for _ in range(2):  # the second cancellation ends the wait for a blocked thread
-            for task in tasks:
-                task.cancel()
+            cancel(*tasks)
             if tasks:
                 await asyncio.wait(tasks, timeout=0.5)
         await self._place.close()
@@ -245,7 +248,7 @@ class TaskRunner:
                     raise unconfirmed(f"an option of task {self._name}")
                 answer = _decode_pull(await self._host.ask(pull, PULL_WAIT_S + _ASK_S))
             except Error as error:
-                await self._pause(error, failures)
+                await asyncio.sleep(self._pause_s(error, failures))
                 failures += 1
                 continue
             failures, self.refusal = 0, None
@@ -255,28 +258,26 @@ class TaskRunner:
                 if grant.token not in self._held and grant.token not in answer.revoked:
                     self._begin(grant, min(asked_at + answer.waited_s, self._host.clock()))
             if answer.grants and pull.room == 0:  # a leader of version 0.2.0 does not read `room`
-                await asyncio.sleep(_PAUSES_S[-1])
+                await asyncio.sleep(_BACKOFF.max_s)
         with contextlib.suppress(Error):  # tell the leader that this node takes no more
             await self._host.ask(self._next_pull(), _ASK_S)
 
-    async def _pause(self, error: Error, failures: int) -> None:
+    def _pause_s(self, error: Error, failures: int) -> float:
+        """Note a failure, and return the pause after it. `failures` counts the earlier ones."""
         is_refusal = isinstance(error, Denied | BadRequest | ConfigError)
         if is_refusal and self.refusal is None:
             _log.warning("this node cannot run task %s: %s", self._name, error, extra={"task": self._name})
-        self.refusal = error if is_refusal or failures >= len(_PAUSES_S) else self.refusal
-        await asyncio.sleep(_DENIED_PAUSE_S if is_refusal else _PAUSES_S[min(failures, len(_PAUSES_S) - 1)])
+        self.refusal = error if is_refusal or failures >= _QUIET_FAILURES else self.refusal
+        return _DENIED_PAUSE_S if is_refusal else _BACKOFF.pause_s(failures + 1)
 
     async def _insist(self, message: messages.ToTaskLeader, *final: type[Error]) -> Any:
         """Repeat a message until the leader answers, or raises one of the `final` errors."""
-        failures = 0
-        while True:
-            try:
-                return _decode(await self._host.ask(message, _ASK_S))
-            except Error as error:
-                if isinstance(error, final):
-                    raise
-                await self._pause(error, failures)
-                failures += 1
+        failures = itertools.count()
+        ask = functools.partial(self._host.ask, message, _ASK_S)
+        answer = await repeat(
+            ask, lambda it: self._pause_s(it, next(failures)), when=lambda it: not isinstance(it, final)
+        )
+        return _decode(answer)
 
     def _report(self, report: RunReport) -> None:
         if not self._reports:
