@@ -279,9 +279,8 @@ UNANSWERED: Final = (Unreachable, DeadlineExceeded, NoQuorum)
 """The outages in which a node or a majority is silent. A caller that has a fallback catches these."""
 
 # Only this module has defined subclasses so far. A `RemoteError` needs further arguments.
-_BY_WIRE_CODE: Final[Mapping[str, type[Error]]] = {
-    cls.wire_code: cls for cls in (Error, *Error.__subclasses__(), WorkerTimeout) if cls is not RemoteError
-}
+_OWN_CLASSES: Final[list[type[Error]]] = [Error, *Error.__subclasses__(), WorkerTimeout]
+_BY_WIRE_CODE: Final = {cls.wire_code: cls for cls in _OWN_CLASSES if cls is not RemoteError}
 
 
 def is_outage(error: BaseException | None) -> bool:

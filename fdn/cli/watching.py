@@ -43,8 +43,10 @@ def persist(read: Callable[[], _T], *also: type[Error]) -> _T:
     def tell(error: Error) -> None:
         note(printable(f"note: {error.message}; trying again"))
 
-    passing = (*UNANSWERED, *also)
-    return at_once(repeat(attempt, 1.0, when=lambda it: isinstance(it, passing), on_retry=tell, clock=_ThreadClock()))
+    passing: tuple[type[Error], ...] = (*UNANSWERED, *also)
+    work = repeat(attempt, 1.0, when=lambda it: isinstance(it, passing), on_retry=tell, clock=_ThreadClock())
+    answer: _T = at_once(work)
+    return answer
 
 
 def watch_rows(

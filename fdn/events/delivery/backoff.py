@@ -2,12 +2,12 @@
 
 import random
 
-from fdn.values import backoff
+from fdn.values.backoff import Backoff
 
-__all__ = ("Backoff",)
+__all__ = ("RetransmitPauses",)
 
 
-class Backoff:
+class RetransmitPauses:
     """Exponential, with equal jitter: a fixed half and a random half.
 
     The certain half gives an acknowledgement that is under way its time; the other keeps senders that lost one receiver
@@ -32,4 +32,4 @@ class Backoff:
         Args:
             usual_s: How long an answer takes; where that is long, the first pause is, too.
         """
-        return backoff.Backoff(max(self._least_s, usual_s), self._most_s, 0.5).pause_s(sends, self._random())
+        return Backoff(max(self._least_s, usual_s), self._most_s, 0.5).pause_s(sends, self._random())

@@ -13,7 +13,7 @@ from typing import Any, Final
 from fdn._dataclass import dataclass
 from fdn.background import cancel, done_within
 from fdn.errors import BadRequest, DeadlineExceeded, NotFound, Overloaded, Unreachable
-from fdn.events.delivery.backoff import Backoff
+from fdn.events.delivery.backoff import RetransmitPauses
 from fdn.events.delivery.causal import CausalPast
 from fdn.events.delivery.classes import Promise
 from fdn.events.delivery.frames import (
@@ -115,7 +115,7 @@ class Courier:
         self._body_bytes_max = settings.data.body_bytes_max
         self._sends_per_pass_max = min(settings.data.sends_per_pass_max, bounds.buffer_max)
         self._sends = 0  # since the loop last had its turn
-        self._backoff = Backoff(bounds.retransmit_min_s, bounds.retransmit_max_s, rng)
+        self._backoff = RetransmitPauses(bounds.retransmit_min_s, bounds.retransmit_max_s, rng)
         self._sender = Sender(
             copies_max=bounds.buffer_max,
             bytes_max=bounds.buffer_bytes_max,

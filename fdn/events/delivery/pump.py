@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from fdn.background import cancel, start_task
 from fdn.errors import Unreachable
-from fdn.events.delivery.backoff import Backoff
+from fdn.events.delivery.backoff import RetransmitPauses
 from fdn.events.delivery.consignment import CHANNELS
 from fdn.events.delivery.sender import Sender, Transmission, Way
 from fdn.runtime.data.data_links import DataLinks
@@ -32,7 +32,7 @@ class DeliveryPump:
         self,
         sender: Sender,
         links: DataLinks,
-        backoff: Backoff,
+        backoff: RetransmitPauses,
         blocked_s: float,
         loop: asyncio.AbstractEventLoop,
     ) -> None:

@@ -13,7 +13,7 @@ from typing import Final
 
 from fdn._dataclass import dataclass
 from fdn.background import cancel
-from fdn.events.delivery.backoff import Backoff
+from fdn.events.delivery.backoff import RetransmitPauses
 from fdn.events.delivery.consignment import CHANNELS, Consignment, Message, Way, way_to
 from fdn.events.delivery.frames import DeliveryAck, pack_query, read_message_id
 from fdn.events.delivery.pump import DeliveryPump
@@ -66,7 +66,7 @@ class Redelivery:
         node: str,
         sender: Sender,
         pump: DeliveryPump,
-        backoff: Backoff,
+        backoff: RetransmitPauses,
         settings: DeliverySettings,
         loop: asyncio.AbstractEventLoop,
         *,

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from fdn._dataclass import dataclass
-from fdn.events.delivery.backoff import Backoff
+from fdn.events.delivery.backoff import RetransmitPauses
 from fdn.events.delivery.consignment import CHANNELS, Consignment, Message, Way
 from fdn.events.delivery.frames import DeliveryAck, Tag
 
@@ -132,7 +132,7 @@ class Sender:
     """
 
     def __init__(
-        self, *, copies_max: int, bytes_max: int, window_max: int, backoff: Backoff, rng: random.Random
+        self, *, copies_max: int, bytes_max: int, window_max: int, backoff: RetransmitPauses, rng: random.Random
     ) -> None:
         self._copies_max = copies_max
         self._bytes_max = bytes_max

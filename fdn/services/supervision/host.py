@@ -6,7 +6,7 @@ import contextvars
 import itertools
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -115,7 +115,7 @@ class ChildHost:
     async def _exchange(self, report: HostReport, timeout_s: float) -> dict[int, ChildRun] | None:
         """Return the leader's answer, or None as soon as this node has more to report."""
         asking = as_future(self._ask(msgspec.msgpack.encode(report), timeout_s))
-        news = as_future(self._news.wait())
+        news: asyncio.Future[Any] = as_future(self._news.wait())
         try:
             await asyncio.wait([asking, news], return_when=asyncio.FIRST_COMPLETED)
         finally:

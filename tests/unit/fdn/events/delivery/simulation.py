@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from fdn.events.delivery.backoff import Backoff
+from fdn.events.delivery.backoff import RetransmitPauses
 from fdn.events.delivery.causal import CausalPast
 from fdn.events.delivery.frames import Dependency, MessageId
 from fdn.events.delivery.receiver import Arrival, Outcome, Receiver
@@ -136,7 +136,7 @@ class Party:
             copies_max=10_000,
             bytes_max=10**9,
             window_max=bounds["window_max"],
-            backoff=Backoff(least, max(least, 1.0), rng),
+            backoff=RetransmitPauses(least, max(least, 1.0), rng),
             rng=rng,
         )
         dedup = DedupWindow(1000, 16) if remembers else _Forgetful(1, 1)

@@ -3,7 +3,7 @@
 import random
 from typing import Any
 
-from fdn.events.delivery.backoff import Backoff
+from fdn.events.delivery.backoff import RetransmitPauses
 from fdn.events.delivery.frames import DeliveryAck, Tag
 from fdn.events.delivery.sender import Consignment, GaveUp, Message, MessageSettled, Reroute, Sender
 
@@ -14,7 +14,7 @@ class There:
     def __init__(self, **bounds: Any) -> None:
         usual: dict[str, Any] = {"copies_max": 8, "bytes_max": 10_000, "window_max": 4}
         rng = random.Random(1)
-        self.sender = Sender(backoff=Backoff(1.0, 8.0, rng), rng=rng, **(usual | bounds))
+        self.sender = Sender(backoff=RetransmitPauses(1.0, 8.0, rng), rng=rng, **(usual | bounds))
 
     def put(self, *copies: Any, key: str = "", deadline_at: float = 0.0, body: bytes = b"") -> list[Consignment]:
         """Submit one message to ways, or to (way, group)."""
