@@ -24,7 +24,9 @@ from fdn.testing.clock import STARTS_AT, VirtualLoop
 from fdn.testing.nemesis import PlannedFault, draw_faults
 from fdn.testing.trials import repeatable
 from tools.sim.cluster import workloads
-from tools.sim.cluster.shapes import ShapeNemesis, SimCluster, draw_shape
+from tools.sim.cluster.log_watch import watching_logs
+from tools.sim.cluster.shapes import MESSAGE_KINDS, ShapeNemesis, SimCluster, draw_shape
+from tools.sim.cluster.workloads._drills import Drills
 from tools.sim.cluster.world import FINISH_S, PASSING, Process, Workload, World
 
 __all__ = ("RARE", "WORKLOADS", "Played", "Recipe", "play")
@@ -91,13 +93,14 @@ class Recipe:
         return _FAULTLESS_S if self.is_faultless else random.Random(f"{self.seed} duration").choice(_FAULTS_S)
 
     def faults(self) -> list[PlannedFault]:
-        kinds = [it for it in self.kinds if it != "late_answers" or not self.is_plain]
+        kinds = [it for it in self.kinds if it not in MESSAGE_KINDS or not self.is_plain]
         drawn = () if self.is_faultless else draw_faults(self.seed, kinds, self.duration_s)
         return [it for it in drawn if self.only is None or it.number in self.only]
 
     def workloads(self) -> list[str]:
         rng = random.Random(f"{self.seed} features")
-        drawn = rng.sample(self.features, min(len(self.features), rng.choice((2, 2, 3, 3, 4))))
+        features = [it for it in self.features if not (self.is_plain and issubclass(WORKLOADS[it], Drills))]
+        drawn = rng.sample(features, min(len(features), rng.choice((2, 2, 3, 3, 4))))
         return sorted(it for it in {*self.features} if it in drawn or (self.is_faultless and it in _MESSAGES))
 
 
@@ -159,7 +162,8 @@ def play(recipe: Recipe, *, keeps_trace: bool = False) -> Played:
         loop = VirtualLoop(_BUSY_S_MAX)
         run = _Run(recipe, Path(folder), loop)
         try:
-            loop.run_until_complete(run.play())
+            with watching_logs(run.world):
+                loop.run_until_complete(run.play())
         except Exception as error:
             run.world.report("liveness: the run did not end", error)
         finally:

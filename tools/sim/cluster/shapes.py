@@ -7,16 +7,20 @@ import logging
 import random
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal
+from unittest import mock
 
 import fdn
+from fdn.services.partitions.hosting import TenantHost
+from fdn.services.partitions.messages import TenantAsk
 from fdn.settings import ConsensusSettings
 from fdn.testing.cluster import Cluster, Which
 from fdn.testing.nemesis import Blow, Nemesis, PlannedFault, Skipped
 from tools.sim.cluster.world import Process, Workload, World
 
-__all__ = ("SHAPE_KINDS", "Shape", "ShapeNemesis", "SimCluster", "draw_shape")
+__all__ = ("MESSAGE_KINDS", "SHAPE_KINDS", "Shape", "ShapeNemesis", "SimCluster", "draw_shape")
 
-SHAPE_KINDS: Final = ("grow", "retire", "client_crash", "late_answers")
+MESSAGE_KINDS: Final = ("late_answers", "late_requests", "lost_answers")
+SHAPE_KINDS: Final = ("grow", "retire", "client_crash", *MESSAGE_KINDS)
 _log = logging.getLogger("fdn.sim")
 _NODES_MAX: Final = 7
 _GROWTH_MAX: Final = 2
@@ -26,6 +30,8 @@ _GOODBYE_S: Final = 1.0  # in which a goodbye arrives, or is lost
 _RETIRE_S: Final = 15.0
 _HOLDER_WAIT_S: Final = 1.0
 _USUAL_TTL_S: Final = 2.0
+_LATE_S_MAX: Final = 1.5
+_LOST_SHARE: Final = 0.25
 # Shares of a lease's `ttl`. Their sum stays below the timeout of a renewal, which is a third.
 _DEAF_SHARE: Final = 0.24
 _STALE_SHARE: Final = 0.08
@@ -205,7 +211,7 @@ class SimCluster(Cluster):
 
 
 class ShapeNemesis(Nemesis):
-    """Also adds and retires nodes, crashes clients, and delays the answers to the holder of a lease."""
+    """Also adds and retires nodes, crashes clients, and delays or loses chosen messages."""
 
     cluster: SimCluster
 
@@ -317,6 +323,39 @@ class ShapeNemesis(Nemesis):
             cluster.network.heal(one, other)  # no frame passes before the next line
             cluster.cut(one, other, one_way=True)
         await blow.wait(ttl_s)
+
+    async def late_requests(self, blow: Blow) -> None:
+        """Let each request reach its partition's leader again, after later ones. A repetition may take a detour."""
+        on_ask = TenantHost.on_ask
+
+        def ask_again(host: TenantHost, sender: str, ask: TenantAsk) -> None:
+            if ask.partition in host.hosted:
+                on_ask(host, sender, ask)
+
+        def ask_twice(host: TenantHost, sender: str, ask: TenantAsk) -> None:
+            self._loop.call_later(blow.rng.uniform(0, _LATE_S_MAX), ask_again, host, sender, ask)
+            on_ask(host, sender, ask)
+
+        await self._change_leaders(blow, on_ask=ask_twice)
+
+    async def lost_answers(self, blow: Blow) -> None:
+        """Let some requests that a partition's leader has carried out end in a timeout, while all nodes stay alive."""
+        reply = TenantHost._reply
+
+        def lose_some(host: TenantHost, key: tuple[str, int], result: bytes | BaseException) -> None:
+            if blow.rng.random() < _LOST_SHARE:
+                result = fdn.DeadlineExceeded("the leader's answer was lost", maybe_carried_out=True)
+            reply(host, key, result)
+
+        await self._change_leaders(blow, _reply=lose_some)
+
+    async def _change_leaders(self, blow: Blow, **methods: Any) -> None:
+        """Replace methods of the partitions' leaders. A link keeps its order, so it cannot cause these faults."""
+        if self._is_recent(blow.plan.kind, 0):
+            raise Skipped
+        self._note(blow, *self._stores())
+        with mock.patch.multiple(TenantHost, **methods):
+            await blow.wait()
 
     async def _has_consensus(self, name: str) -> bool:
         has_consensus = await super()._has_consensus(name)

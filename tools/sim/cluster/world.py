@@ -136,6 +136,7 @@ class World:
         loop: asyncio.AbstractEventLoop,
         wall: Callable[[asyncio.AbstractEventLoop], float],
     ) -> None:
+        self.seed = seed
         self.rng = random.Random(f"{seed} workloads")
         self.folder = folder
         self.state_nodes = state_nodes

@@ -136,9 +136,11 @@ class Workflows(Workload):
             async def branch(name: str, outcome: Awaitable[Any]) -> None:
                 order.append((name, await outcome))
 
+            # A very short step ends after the child, but before the workflow hears of the child's end.
+            short_s = 0.4 if self.world.is_plain or position % 2 == 0 else 0.2
             await asyncio.gather(
                 branch("child", flow.child(_CHILD, f"{place}/child", 0.1, False)),
-                branch("short", flow.step(act, f"{place}/short", 0.4, False)),
+                branch("short", flow.step(act, f"{place}/short", short_s, False)),
                 branch("long", flow.step(act, f"{place}/long", 0.8, False)),
             )
             return order

@@ -1,0 +1,95 @@
+"""Checks each commit of a stream or a partition against the disks, in every seed.
+
+A commit on too few disks loses data only if the right nodes crash at once, which few seeds draw. So this oracle alone
+looks inside the product. It changes no timing. It asks what a disk has ever held, so no damage of a disk misleads it.
+"""
+
+import collections
+import contextlib
+from collections.abc import Iterator
+from typing import Any, ClassVar
+from unittest import mock
+
+from fdn.services.log import holder
+from fdn.services.log.messages import CopyMessage, Replicate
+from fdn.services.log.records import StreamRow
+from fdn.services.log.replication import StreamCopy
+from tools.sim.cluster.world import World
+
+__all__ = ("watching_logs",)
+
+
+class _WatchedCopy(StreamCopy):
+    """A copy that reports to the run.
+
+    Attributes:
+        stored: The highest index that has been on a disk, by log, copy and epoch.
+        leaders: The object that has led, by log, epoch and boot.
+        switch: This leader's last proposal of other copies. It may succeed unseen.
+    """
+
+    world: ClassVar[World]
+    stored: ClassVar[collections.Counter[tuple[str, str, int]]]
+    leaders: ClassVar[dict[tuple[str, int, int], StreamCopy]]
+    switch: StreamRow | None = None
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._note_disk(self.synced)
+
+    def on_synced(self) -> None:
+        self._note_disk(self._unsynced[0])
+        super().on_synced()
+
+    def on_row(self, row: StreamRow) -> None:
+        super().on_row(row)
+        if self.leads:
+            first = self.leaders.setdefault((row.uid, row.epoch, row.boot), self)
+            self.world.require(first is self, "logs: two processes led one epoch", row)
+
+    def on_message(self, message: CopyMessage, now: float) -> None:
+        writes = len(self._unsynced)
+        super().on_message(message, now)
+        if isinstance(message, Replicate) and message.epoch < self.row.epoch:
+            self.world.require(len(self._unsynced) == writes, "logs: a sealed copy obeyed a former leader", self.row)
+
+    def check_commit(self) -> None:
+        row = self.row
+        if self.commit <= row.sealed:
+            return  # the leader of an earlier epoch has made this commit
+        may_have_switched = self.switch is not None and self.switch.version > row.version
+        for copies in (row.copies, row.moving_to) if may_have_switched else (row.copies,):
+            holders = [it for it in copies if self.stored[row.uid, it, row.epoch] >= self.commit]
+            if 2 * len(holders) <= len(copies):
+                evidence = f"batch {self.commit} of {row.name} is on {holders} of {copies}"
+                self.world.require(False, "logs: a commit is on no majority of the disks", evidence)
+
+    def _advance(self) -> None:
+        before = self.commit
+        super()._advance()
+        if self.commit > before:
+            self.check_commit()
+
+    def _note_disk(self, index: int) -> None:
+        key = self.row.uid, self.me, self._place(index)[0]
+        self.stored[key] = max(self.stored[key], index)
+
+
+@contextlib.contextmanager
+def watching_logs(world: World) -> Iterator[None]:
+    """Watch every copy that a node opens within the block."""
+    propose = holder.CopyHolder.propose
+
+    def watched_propose(host: holder.CopyHolder[Any], row: StreamRow) -> None:
+        copy = host.copies.get(row.name)
+        if isinstance(copy, _WatchedCopy) and copy.leads and {*row.copies} == {*copy.row.moving_to}:
+            copy.switch = row
+            copy.check_commit()
+        propose(host, row)
+
+    with (
+        mock.patch.multiple(_WatchedCopy, create=True, world=world, stored=collections.Counter(), leaders={}),
+        mock.patch.object(holder, "StreamCopy", _WatchedCopy),
+        mock.patch.object(holder.CopyHolder, "propose", watched_propose),
+    ):
+        yield
