@@ -11,13 +11,13 @@ import json
 import os
 import select
 import shutil
-import signal
 import subprocess
 import tempfile
 import time
 from typing import Any, Final, Self
 
 from fdn.errors import DeadlineExceeded, Error, NotFound
+from fdn.hosting.processes.launcher import launch
 
 __all__ = ("Browser", "find_chromium")
 
@@ -72,8 +72,7 @@ class Browser:
             profile = stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-", ignore_cleanup_errors=True))
             flags = [*_FLAGS, f"--user-data-dir={profile}", *(["--no-sandbox"] if os.geteuid() == 0 else [])]
             command, pipe = ["sh", "-c", _PIPES, "sh", program, *flags, "about:blank"], subprocess.PIPE
-            self._process = stack.enter_context(subprocess.Popen(command, stdin=pipe, stdout=pipe, process_group=0))
-            stack.callback(os.killpg, self._process.pid, signal.SIGKILL)
+            self._process = stack.enter_context(launch(command, stdin=pipe, stdout=pipe))
             tab = self.send("Target.createTarget", url="about:blank")
             self._session = self.send("Target.attachToTarget", flatten=True, **tab)
             for domain in ("Page", "Runtime", "Log", "Network"):

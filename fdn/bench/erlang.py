@@ -18,6 +18,8 @@ from typing import Final
 
 from fdn.bench.worker import BenchProcess
 from fdn.errors import Error
+from fdn.hosting.processes.launcher import launch
+from fdn.hosting.processes.ports import free_port
 
 __all__ = ("SCRIPT", "missing", "pair")
 
@@ -99,18 +101,12 @@ def _register(epmd: int, name: str, port: int) -> Iterator[None]:
 @contextlib.contextmanager
 def _name_server() -> Iterator[int]:
     """An epmd; its port."""
-    with socket.socket() as free:
-        free.bind((_HOST, 0))
-        port = free.getsockname()[1]
+    port = free_port()
     command = ["epmd", "-port", str(port), "-address", _HOST]
     # It remarks on our looking whether it listens.
-    process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    try:
+    with launch(command, stderr=subprocess.DEVNULL) as process:
         _wait_listening(process, port)
         yield port
-    finally:
-        process.kill()
-        process.wait()
 
 
 def _wait_listening(process: "subprocess.Popen[bytes]", port: int) -> None:

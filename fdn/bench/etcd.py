@@ -8,7 +8,6 @@ import contextlib
 import shutil
 import socket
 import struct
-import subprocess
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -17,6 +16,8 @@ from typing import Any, Final
 from fdn.bench.figures import latency
 from fdn.bench.worker import orders
 from fdn.errors import Error
+from fdn.hosting.processes.launcher import launch
+from fdn.hosting.processes.ports import free_port
 
 __all__ = ("GrpcConnection", "cluster", "fields_of", "missing", "put_request", "varint", "writer")
 
@@ -43,7 +44,7 @@ def cluster(folder: Path, members: int) -> Iterator[int]:
         Error: It does not start; with the end of its log.
     """
     with contextlib.ExitStack() as stack:
-        ports = _free_ports(2 * members)
+        ports = [free_port() for _ in range(2 * members)]
         peers = {f"m{number}": f"http://{_HOST}:{ports[2 * number]}" for number in range(members)}
         everybody = ",".join(f"{name}={url}" for name, url in peers.items())
         for number, (name, url) in enumerate(peers.items()):
@@ -51,8 +52,7 @@ def cluster(folder: Path, members: int) -> Iterator[int]:
             command = ["etcd", "--name", name, "--data-dir", str(folder / name), "--initial-cluster", everybody]
             command += ["--listen-peer-urls", url, "--initial-advertise-peer-urls", url]
             command += ["--listen-client-urls", client, "--advertise-client-urls", client]
-            log = stack.enter_context((folder / f"{name}.log").open("wb"))
-            stack.enter_context(_ended(subprocess.Popen(command, stdout=log, stderr=log, process_group=0)))
+            stack.enter_context(launch(command, log=folder / f"{name}.log"))
         give_up_at = time.monotonic() + _START_S
         while True:
             for number in range(members):
@@ -231,20 +231,3 @@ def fields_of(message: bytes) -> dict[int, Any]:
         else:
             found[tag >> 3] = number()
     return found
-
-
-def _free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for each in sockets:
-            each.bind((_HOST, 0))
-        return [each.getsockname()[1] for each in sockets]
-
-
-@contextlib.contextmanager
-def _ended(process: "subprocess.Popen[bytes]") -> Iterator[None]:
-    try:
-        yield
-    finally:
-        process.kill()
-        process.wait()

@@ -9,7 +9,6 @@ import dataclasses
 import os
 import random
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -21,6 +20,7 @@ from fdn.bench.figures import percentile
 from fdn.bench.plan import ANSWER_S
 from fdn.bench.worker import BenchProcess
 from fdn.errors import Error
+from fdn.hosting.processes.launcher import launch
 
 __all__ = ("FAULTS", "FailoverPlan", "measure_failover")
 
@@ -149,13 +149,10 @@ class _Cluster:
         """How often the leader changed while every processor had more to do than it can."""
         self._writer.ask("settle", ANSWER_S)
         since = time.monotonic()
-        spinning = [subprocess.Popen([sys.executable, "-c", _SPIN]) for _ in range(os.cpu_count() or 1)]
-        try:
+        with contextlib.ExitStack() as spinning:
+            for _ in range(os.cpu_count() or 1):
+                spinning.enter_context(launch([sys.executable, "-c", _SPIN]))
             time.sleep(seconds)
-        finally:
-            for each in spinning:
-                each.kill()
-                each.wait()
         terms = {
             term
             for voter in self._voters.values()

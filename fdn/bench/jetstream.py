@@ -9,7 +9,6 @@ import importlib
 import json
 import os
 import shutil
-import socket
 import statistics
 import subprocess
 import sys
@@ -17,6 +16,9 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
+
+from fdn.hosting.processes.launcher import launch
+from fdn.hosting.processes.ports import free_port
 
 __all__ = ("MISSING", "find", "servers", "timed_publishing")
 
@@ -38,8 +40,7 @@ def find() -> tuple[str, str] | None:
 @contextlib.contextmanager
 def servers(program: str, folder: Path) -> Iterator[dict[str, str]]:
     """Run a cluster of three servers, and yield their URLs by name."""
-    with contextlib.ExitStack() as stack:
-        ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(6)]
+    ports = [free_port() for _ in range(6)]
     routes = [f"nats://127.0.0.1:{port}" for port in ports[3:]]
     with contextlib.ExitStack() as stack:
         for number in range(3):
@@ -51,7 +52,7 @@ def servers(program: str, folder: Path) -> Iterator[dict[str, str]]:
             }
             (path := folder / f"s{number}.conf").write_text(json.dumps(config, indent=1), encoding="utf-8")
             command = [program, "--config", str(path), "--log", str(path.with_suffix(".log"))]
-            stack.callback(stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL)).kill)
+            stack.enter_context(launch(command, stdout=subprocess.DEVNULL))
         yield {f"s{number}": f"nats://127.0.0.1:{ports[number]}" for number in range(3)}
 
 

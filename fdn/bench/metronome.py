@@ -19,6 +19,8 @@ import sys
 import time
 from typing import Final
 
+from fdn.hosting.processes.launcher import launch
+
 __all__ = ("RATE_MAX", "Metronome", "command", "main")
 
 RATE_MAX: Final = 10_000.0  # above, one process cannot keep its times
@@ -46,7 +48,7 @@ class Metronome:
 
     def __init__(self, rate: float, seconds: float) -> None:
         self._rest = b""
-        self._process = subprocess.Popen(command(rate, seconds), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+        self._process = launch(command(rate, seconds), stdout=subprocess.PIPE)
         beginning = os.read(self.fileno(), _TICK.size)  # written as one, so read as one
         self.begins_at = _TICK.unpack(beginning)[0] / 1e9
 
@@ -73,10 +75,7 @@ class Metronome:
 
     def close(self) -> None:
         """End it. Idempotent."""
-        assert self._process.stdout is not None
-        self._process.kill()
-        self._process.wait()
-        self._process.stdout.close()
+        self._process.close()
 
 
 def main() -> None:

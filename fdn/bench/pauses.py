@@ -22,6 +22,8 @@ import time
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from fdn.hosting.processes.launcher import launch
+
 __all__ = ("Pause", "Pauses", "main", "merged", "within")
 
 Pause = tuple[float, float]  # from and until, as times of `time.monotonic`
@@ -46,14 +48,8 @@ class Pauses:
 
     def __enter__(self) -> "Pauses":
         processors = os.sched_getaffinity(0) if sys.platform == "linux" else ()
-        self._witnesses = [
-            subprocess.Popen(
-                [sys.executable, "-m", "fdn.bench.pauses", str(processor)],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-            )
-            for processor in processors
-        ]
+        commands = ([sys.executable, "-m", "fdn.bench.pauses", str(processor)] for processor in processors)
+        self._witnesses = [launch(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) for command in commands]
         said = [witness.stdout.readline() for witness in self._witnesses if witness.stdout is not None]
         self.watched = bool(said) and all(said)  # one that may not watch says nothing
         return self
@@ -61,8 +57,7 @@ class Pauses:
     def __exit__(self, *exception: object) -> None:
         with contextlib.ExitStack() as ending:
             for witness in self._witnesses:
-                ending.enter_context(witness)  # closes its streams, and waits for its end
-                ending.callback(witness.kill)
+                ending.enter_context(witness)
             said = [witness.communicate()[0] for witness in self._witnesses]
         if self.watched:
             self.found = merged((began, ended) for each in said for began, ended in json.loads(each))

@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.errors import Error
+from fdn.hosting.processes.launcher import launch
 
 __all__ = ("ROLES", "BenchProcess", "exchange", "main", "orders", "orders_on_loop", "until")
 
@@ -81,12 +82,8 @@ class BenchProcess:
 
     def __init__(self, role: str, program: Sequence[str] = (), **arguments: Any) -> None:
         self.role = role
-        self._process = subprocess.Popen(
-            [*(program or (sys.executable, "-m", "fdn.bench.worker")), role, json.dumps(arguments)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            process_group=0,  # Ctrl-C is for the measuring side, which then ends this process
-        )
+        command = [*(program or (sys.executable, "-m", "fdn.bench.worker")), role, json.dumps(arguments)]
+        self._process = launch(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         try:
             self.ready = self._answer(_READY_S)
         except BaseException:
@@ -133,23 +130,11 @@ class BenchProcess:
 
     def close(self, at_once: bool = False) -> None:
         """End it. Idempotent."""
-        if at_once:
-            self._process.kill()
         assert self._process.stdin is not None
-        assert self._process.stdout is not None
-        with contextlib.suppress(BrokenPipeError):
-            self._process.stdin.close()
-        try:
-            self._process.wait(_END_S)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
-        except KeyboardInterrupt:  # it still must not be left behind
-            self._process.kill()
-            self._process.wait()
-            raise
-        finally:
-            self._process.stdout.close()
+        with self._process, contextlib.suppress(BrokenPipeError, subprocess.TimeoutExpired):
+            if not at_once:
+                self._process.stdin.close()
+                self._process.wait(_END_S)
 
     def _answer(self, timeout_s: float) -> dict[str, Any]:
         assert self._process.stdout is not None

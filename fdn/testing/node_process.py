@@ -16,6 +16,7 @@ from fdn._dataclass import dataclass
 from fdn.errors import Error
 from fdn.hosting.processes import leash
 from fdn.hosting.processes.cluster import describe_end
+from fdn.hosting.processes.launcher import launch
 from fdn.sync import Client
 from fdn.values.durations import Duration, to_seconds
 
@@ -208,8 +209,8 @@ class NodeProcess:
         joins = [part for seed in seeds for part in ("--join", seed)] or ["--alone"]
         self.ready = {}
         self._log_begins_at = self.log_file.stat().st_size if self.log_file.exists() else 0
-        with self.log_file.open("ab") as log, audible_interrupts():
-            self._process = subprocess.Popen(
+        with audible_interrupts():
+            self._process = launch(
                 leash.command(
                     *("fdn.cli", "node", "run", "--json", "--name", self.name, "--cluster", plan.cluster),
                     *("--bind", plan.bind, "--data-dir", str(plan.folder / f"{self.name}.data")),
@@ -221,8 +222,7 @@ class NodeProcess:
                 cwd=plan.folder,
                 env=plan.environment,
                 stdin=subprocess.PIPE,  # the other end of the leash
-                stdout=log,
-                stderr=log,
+                log=self.log_file,
                 start_new_session=True,
             )
 

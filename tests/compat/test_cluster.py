@@ -1,6 +1,5 @@
 """The 2.0 names, between this process and a second one that also uses `fdn.foundation`."""
 
-import subprocess
 import sys
 
 import pytest
@@ -25,6 +24,7 @@ from fdn.foundation import (
     current_pid,
     receive,
 )
+from fdn.hosting.processes.launcher import launch
 
 WAIT_MS = 60_000
 BATCH = ["capture", "processing", "batch_size"]
@@ -61,7 +61,7 @@ def peer():
     node = Foundation.node()
     node.kv.put("founded", "", timeout=60)
     Channels.subscribe("coordination")
-    with subprocess.Popen([sys.executable, "-c", PEER, node.endpoint]) as process:
+    with launch([sys.executable, "-c", PEER, node.endpoint]):
         try:
             assert receive(WAIT_MS) == ("channel_message", "coordination", "ready")
             while not node.registry.instances("inbox"):
@@ -69,7 +69,6 @@ def peer():
             yield lambda name, *arguments, **options: node.call("peer", [name, arguments, options], timeout=60)
         finally:
             Foundation.shutdown()
-            process.kill()
 
 
 @pytest.fixture(autouse=True)

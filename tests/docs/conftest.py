@@ -13,9 +13,10 @@ from typing import IO
 
 import pytest
 
+from fdn.hosting.processes.launcher import launch
+from fdn.hosting.processes.ports import free_port
 from tests.docs.snippets import ROOT
 from tests.docs.strictness import Strictness
-from tests.integration.ports import free_base
 
 PORTS = 32  # the documents count from 7400
 
@@ -73,7 +74,7 @@ class Stage:
 
     def popen(self, command: str) -> subprocess.Popen[str]:
         """Start a command; it is ended with the stage."""
-        process = subprocess.Popen(
+        process = launch(
             self._command(command),
             cwd=self.folder,
             env=self._environment(command),
@@ -139,6 +140,6 @@ def _drain(stream: IO[str]) -> None:
 
 @pytest.fixture
 def stage(tmp_path: Path) -> Iterator[Stage]:
-    made = Stage(tmp_path, free_base(groups=PORTS // 4))
+    made = Stage(tmp_path, free_port(PORTS))
     yield made
     made.end()

@@ -9,7 +9,6 @@ import re
 import shlex
 import shutil
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -18,8 +17,9 @@ from typing import TextIO
 from unittest import mock
 
 from fdn.cli.root import run
+from fdn.hosting.processes.launcher import launch
+from fdn.hosting.processes.ports import free_port
 from tests.docs.snippets import ROOT, blocks, commands
-from tests.integration.ports import free_base
 
 __all__ = ("Shell", "Site", "eventually", "shows")
 
@@ -65,7 +65,7 @@ class Shell:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.base_port = free_base(groups=10)
+        self.base_port = free_port(40)
         self.names: dict[str, str] = {}  # what to type in place of a page's example values
         self._groups: list[int] = []
         self._count = 0
@@ -110,21 +110,13 @@ class Shell:
             return run(shlex.split(typed)[1:])
 
     def _spawn(self, typed: str, output: TextIO) -> int:
-        process = subprocess.Popen(
-            ["sh", "-c", typed],
-            cwd=self.folder,
-            env=self.env,
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=output,
-            start_new_session=True,
-        )
+        command = ["sh", "-c", typed]
+        process = launch(command, cwd=self.folder, env=self.env, stdout=output, stderr=output, start_new_session=True)
         try:
             return process.wait(timeout=400)
         finally:
             if process.returncode is None:
-                os.killpg(process.pid, signal.SIGKILL)
-                process.wait()
+                process.close()
             elif typed.endswith("&"):
                 self._groups.append(process.pid)
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from fdn.hosting.processes.ports import free_port
 from tests.docs.conftest import Stage
 from tests.docs.snippets import DOCUMENTS, blocks, commands, matches, name_of
-from tests.integration.ports import free_base
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(480)]
 
@@ -70,7 +70,7 @@ main()
 
 
 def test_a_page_runs_under_strict_and_fails_for_a_warning_in_any_log(tmp_path: Path):
-    stage = Stage(tmp_path, free_base())
+    stage = Stage(tmp_path, free_port(8))
     settings = json.loads(stage.run("fdn config show --json"))
     assert [it["value"] for it in settings if it["key"] == "strict"] == [True]
     stage.end()

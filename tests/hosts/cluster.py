@@ -7,6 +7,7 @@ import time
 import types
 from pathlib import Path
 
+from fdn.hosting.processes.launcher import launch
 from tests.hosts.host import NAMES, ORDERED
 
 _PATIENCE_S = 90.0
@@ -42,14 +43,13 @@ class Hosts:
         }
         command = self.network.on(name, sys.executable, Path(__file__).with_name("host.py"), json.dumps(settings))
         with open(self._folder / f"{name}.jsonl", "a") as out, open(self._folder / f"{name}.log", "a") as log:
-            process = subprocess.Popen(
+            process = launch(
                 command, cwd=self._folder, stdin=subprocess.PIPE, stdout=out, stderr=log, start_new_session=True
             )
         self._processes[name] = process
 
     def kill(self, name):
-        with self._processes.pop(name) as process:
-            process.kill()
+        self._processes.pop(name).close()
 
     def close(self):
         for name in list(self._processes):

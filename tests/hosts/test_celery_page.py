@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from fdn.hosting.processes.launcher import launch
 from fdn.testing import eventually
 from tests.docs.snippets import ROOT, blocks, commands
 from tools.testing.hosts import Network, missing
@@ -42,8 +43,7 @@ def test_tasks_a_chain_and_a_chord_run_on_three_hosts_and_after_the_loss_of_one(
         nodes = {}
         for host, (command, _) in zip(HOSTS, starts, strict=True):
             log = running.enter_context((tmp_path / host / "log").open("w"))
-            nodes[host] = running.enter_context(subprocess.Popen(**terminal(host, command), stdout=log, stderr=log))
-            running.callback(nodes[host].kill)
+            nodes[host] = running.enter_context(launch(**terminal(host, command), stdout=log, stderr=log))
         logs = [tmp_path / host / "log" for host in HOSTS]
         eventually("the nodes run", lambda: all(" runs at " in log.read_text() for log in logs), 100)
         submit_on("n3")

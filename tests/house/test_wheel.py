@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
+from fdn.hosting.processes.ports import free_port
 from tests.docs.conftest import PORTS, Stage
 from tests.docs.readme import survive_kill
-from tests.integration.ports import free_base
 from tools import release
 from tools.progress import StepFailedError
 
@@ -163,7 +163,7 @@ def test_installed_libraries_agree(installed: Environment):
 
 
 def run_readme(environment: Environment, folder: Path) -> None:
-    stage = Stage(folder, free_base(groups=PORTS // 4), installed=environment.bin)
+    stage = Stage(folder, free_port(PORTS), installed=environment.bin)
     try:
         where = stage.run("python -c 'import fdn; print(fdn.__file__)'")
         assert Path(where.strip()).is_relative_to(environment.folder)

@@ -4,8 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
-import subprocess
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
@@ -13,10 +12,11 @@ from typing import Any
 import aiohttp
 import pytest
 
-from tests.integration.ports import free_base
+from fdn.hosting.processes.launcher import launch
+from fdn.hosting.processes.ports import free_port
 from tools.testing import components
 
-__all__ = ("kmock", "process", "prometheus", "traefik", "until", "vmagent")
+__all__ = ("kmock", "prometheus", "traefik", "until", "vmagent")
 
 ROOT = Path(__file__).parents[2]
 _KMOCK = """
@@ -30,18 +30,6 @@ async def main():
 
 asyncio.run(main())
 """
-
-
-@contextlib.contextmanager
-def process(command: Sequence[str], log: Path, env: Mapping[str, str] | None = None) -> Iterator[None]:
-    """Run a program until the block ends; what it says goes to `log`."""
-    with log.open("wb") as stream:
-        running = subprocess.Popen(command, stdout=stream, stderr=stream, env=env, process_group=0)
-        try:
-            yield
-        finally:
-            running.kill()
-            running.wait()
 
 
 async def until(ask: Callable[[], Any], wanted: Callable[[Any], bool]) -> Any:
@@ -90,11 +78,11 @@ async def _scraping(
     missing = components.missing_program(name, ROOT)
     if missing:
         pytest.skip(missing)
-    port = free_base(groups=1)
+    port = free_port()
     config = folder / f"{name}.yml"  # JSON is YAML, too
     config.write_text(json.dumps({"scrape_configs": [{"job_name": "fdn", "scrape_interval": "1h", **discovery}]}))
     arguments = [flag.format(config=config, folder=folder, port=port) for flag in flags]
-    with process([components.program(name, ROOT), *arguments], folder / f"{name}.log"):
+    with launch([components.program(name, ROOT), *arguments], log=folder / f"{name}.log"):
         async with aiohttp.ClientSession() as session:
 
             async def targets() -> dict[str, dict[str, str]]:
@@ -111,7 +99,7 @@ async def traefik(folder: Path, catalog: str) -> AsyncIterator[Callable[[str], A
     missing = components.missing_program("traefik", ROOT)
     if missing:
         pytest.skip(missing)
-    port = free_base(groups=1)
+    port = free_port()
     command = [
         components.program("traefik", ROOT),
         f"--entrypoints.web.address=127.0.0.1:{port}",
@@ -123,7 +111,7 @@ async def traefik(folder: Path, catalog: str) -> AsyncIterator[Callable[[str], A
         "--global.sendanonymoususage=false",
         "--log.level=DEBUG",
     ]
-    with process(command, folder / "traefik.log"):
+    with launch(command, log=folder / "traefik.log"):
         async with aiohttp.ClientSession() as session:
 
             async def page(host: str) -> str:
@@ -140,9 +128,8 @@ async def kmock(folder: Path) -> AsyncIterator[str]:
     if missing:
         pytest.skip(missing)
     log = folder / "kmock.log"
-    with process(
-        [str(ROOT / ".venv/bin/python"), "-c", _KMOCK], log, os.environ | {"PYTHONPATH": str(ROOT / components.KMOCK)}
-    ):
+    environment = os.environ | {"PYTHONPATH": str(ROOT / components.KMOCK)}
+    with launch([ROOT / ".venv/bin/python", "-c", _KMOCK], log=log, env=environment):
         while not log.read_text().startswith("http"):
             assert "Error" not in log.read_text(), log.read_text()
             await asyncio.sleep(0.05)

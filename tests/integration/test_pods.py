@@ -20,6 +20,7 @@ import pytest
 import yaml
 
 from fdn.deployment import kubernetes
+from fdn.hosting.processes.launcher import launch
 from tests.integration.discovery.dnsmasq import NameServer
 from tests.integration.interfaces import own_interfaces
 
@@ -107,8 +108,7 @@ class Pods:
         program, *arguments = node["command"]
         assert program == "fdn"
         command = ["ip", "netns", "exec", space, sys.executable, "-m", "fdn.cli", *arguments]
-        with (folder / "log").open("ab") as log:
-            self._running[pod] = subprocess.Popen(command, env=os.environ | given, stdout=log, stderr=log)
+        self._running[pod] = launch(command, env=os.environ | given, log=folder / "log")
         self._addresses[pod] = address
         return address
 

@@ -1,14 +1,14 @@
 """Programs and stored data of the released versions work with this one. A missing file fails."""
 
-import contextlib
 import os
 import shutil
-import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+from fdn.hosting.processes.launcher import launch
 
 pytestmark = pytest.mark.slow
 
@@ -22,12 +22,8 @@ FIFTH = HERE / "ac953b2b"
 def assert_passes(*script):
     command = [sys.executable, *script]
     where = {"cwd": HERE.parents[1], "env": os.environ | {"PYTHONPATH": str(HERE.parents[1])}}
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, process_group=0, **where) as process:
-        try:
-            output, _ = process.communicate(timeout=200)
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
+    with launch(command, stdout=subprocess.PIPE, text=True, **where) as process:
+        output, _ = process.communicate(timeout=200)
     assert process.returncode == 0, output
     assert output.splitlines()[-1].startswith("ok: ")
 

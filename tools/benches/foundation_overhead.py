@@ -15,6 +15,7 @@ from typing import Any, Final
 from fdn.foundation import Channels, Config, Coordination, Events, Foundation
 from fdn.foundation.section import live_section
 from fdn.foundation.session import current
+from fdn.hosting.processes.launcher import launch
 from tools.runs import SOME, Misses, RunParser, Targets, report, table
 
 __all__ = ("run", "verdict")
@@ -47,8 +48,7 @@ def run(arguments: Sequence[str]) -> int:
         Foundation.initialize(name="n1").unwrap()
         for name in ("n2", "n3"):
             command = [sys.executable, "-c", _PEER, name, Foundation.node().endpoint]
-            peer = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
-            stack.callback(peer.kill)
+            peer = stack.enter_context(launch(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
             if not (peer.stdout and peer.stdout.readline()):
                 raise SystemExit(f"tools: {name} did not start")
         stack.callback(Foundation.shutdown)

@@ -21,6 +21,7 @@ import psutil
 
 from fdn.bench.figures import percentile
 from fdn.errors import Error
+from fdn.hosting.processes.launcher import launch
 from fdn.sync import Client
 from fdn.testing import ProcessCluster
 from fdn.testing.node_process import NodeProcess
@@ -209,7 +210,7 @@ class _Run:
 def _attacker(plan: Plan, said: Callable[[Mapping[str, int]], object]) -> Iterator[Callable[[], bool]]:
     """The hostile peer, in a process of its own; gives whether it is still at it."""
     command = [sys.executable, "-m", "tools.fuzzing.hostile", msgspec.json.encode(plan).decode()]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+    with launch(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         output = process.stdout
 

@@ -26,6 +26,7 @@ from typing import Any, Final
 import fdn
 import fdn.sync
 from fdn.cli.root import run
+from fdn.hosting.processes.launcher import launch
 from fdn.testing import eventually
 from tools.clients.typescript_build import PACKAGE, TSC, build
 from tools.sim import values_oracle as oracle
@@ -95,7 +96,7 @@ def _play_share(folder: Path, program: Path | None, seeds: range) -> tuple[list[
     reached: collections.Counter[str] = collections.Counter()
     relay = None
     if program is not None:
-        relay = subprocess.Popen(["node", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        relay = launch(["node", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     with relay or contextlib.nullcontext():
         for at in range(0, len(seeds), _BATCH):
             cases = [ValueCase(seed) for seed in seeds[at : at + _BATCH]]

@@ -5,21 +5,20 @@ Each start must end in one consensus group: one founder, one cluster id, and a w
 
 import contextlib
 import random
-import socket
 import statistics
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from fdn.errors import Error
+from fdn.hosting.processes.ports import free_port
 from fdn.testing import NodeProcess, ProcessCluster
 from fdn.testing.node_process import LaunchPlan
 from tools.runs import NONE, RunParser, Targets, equal, report, say
 
 __all__ = ("run", "start_together", "verdict")
 
-_PORTS: Final = range(27400, 27800, 4)  # below the ports that Linux gives to outgoing connections
 _FOUNDED: Final = "begins here"
 _WAIT_S: Final = 90.0
 
@@ -56,7 +55,7 @@ def run(arguments: Sequence[str]) -> int:
 def start_together(count: int, expect: int, listed: int, rng: random.Random) -> dict[str, Any]:
     """Start `count` nodes with one `expect`, and a `join` that lists `listed` of them. Returns what they founded."""
     row: dict[str, Any] = {"nodes": count, "expect": expect, "listed": listed, "error": ""}
-    addresses = [f"tcp://127.0.0.1:{port}" for port, _ in zip(_free_ports(), range(count), strict=False)]
+    addresses = [f"tcp://127.0.0.1:{free_port(4)}" for _ in range(count)]
     join = rng.sample(addresses, listed)
     with ProcessCluster() as cluster, contextlib.ExitStack() as stack:
         settings = Path(cluster.folder, "shared.toml")
@@ -85,12 +84,3 @@ def start_together(count: int, expect: int, listed: int, rng: random.Random) -> 
         except (Error, AssertionError) as error:
             row |= {"error": str(error)[-500:], "seconds": _WAIT_S}
         return row | {"founders": sum(_FOUNDED in node.log for node in nodes), "cluster_ids": len(ids - {""})}
-
-
-def _free_ports() -> Iterator[int]:
-    """Yield base ports whose four channels are free."""
-    for base in _PORTS:
-        with contextlib.suppress(OSError):
-            for port in range(base, base + 4):
-                socket.create_server(("127.0.0.1", port)).close()
-            yield base

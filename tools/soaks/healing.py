@@ -23,7 +23,6 @@ import shutil
 import signal
 import sqlite3
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -34,6 +33,7 @@ from typing import Any, Final
 import psutil
 
 import fdn
+from fdn.hosting.processes.launcher import launch
 from fdn.services.alerts.requests import NEWS
 from fdn.services.healing.requests import HealingAction, ReadHealingHistory
 from fdn.testing.fault_proxy import FaultProxy
@@ -410,7 +410,7 @@ async def _without_healer(kinds: Sequence[str], options: argparse.Namespace) -> 
 def _saturated() -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for _ in range(cores()):
-            stack.callback(stack.enter_context(subprocess.Popen([sys.executable, "-c", _BURN, str(os.getpid())])).kill)
+            stack.enter_context(launch([sys.executable, "-c", _BURN, str(os.getpid())]))
         yield
 
 

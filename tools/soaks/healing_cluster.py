@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import fdn
 from fdn.hosting.processes import leash
+from fdn.hosting.processes.launcher import launch
 from fdn.testing.fault_proxy import FaultProxy
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
@@ -136,10 +137,8 @@ class SupervisedCluster:
             *("--bind", str(self._bind(name)), "--advertise", advertise, "--data-dir", f"{name}.data"),
             *([f"--join={it}" for it in seeds] or ["--alone"]),
         )
-        with (self.folder / f"{name}.log").open("ab") as log:
-            self._parents[name] = subprocess.Popen(
-                command, cwd=self.folder, env=environment, stdout=log, stderr=log, start_new_session=True
-            )
+        log = self.folder / f"{name}.log"
+        self._parents[name] = launch(command, cwd=self.folder, env=environment, log=log, start_new_session=True)
 
     def kill(self, name: str) -> None:
         """Kill a node together with its supervisor, as the loss of its machine does."""

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import fdn
+from fdn.hosting.processes.launcher import launch
 from fdn.testing import ProcessCluster, eventually
 from fdn.values.units import parse_duration
 from tools.runs import MEASURED, NONE, SOME, Misses, RunParser, Targets, at_most, report, say
@@ -440,8 +441,8 @@ def _run_lanes(lanes: list[list[str]]) -> list[dict[str, Any]]:
         for lane in lanes:
             only = [f"--only={name}" for name in (*idle, *lane)]
             command = [sys.executable, "-m", "tools.soaks.incidents", "--clusters=1", "--json", *only]
-            processes.append(stack.enter_context(subprocess.Popen(command, cwd=_ROOT, stdout=subprocess.PIPE)))
-            stack.callback(processes[-1].terminate)
+            processes.append(launch(command, cwd=_ROOT, stdout=subprocess.PIPE))
+            stack.callback(processes[-1].stop)
         outputs = [process.communicate()[0] for process in processes]
     if not all(outputs):
         raise SystemExit("soak: a cluster has failed; its error is above")

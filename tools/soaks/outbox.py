@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 import fdn
+from fdn.hosting.processes.launcher import launch
 from fdn.testing import ProcessCluster, eventually
 from tools.runs import NONE, SOME, RunParser, Targets, report
 from tools.testing.postgres import Postgres, missing_postgres
@@ -109,7 +110,7 @@ class _OutboxSoak:
 
     def _start_webs(self) -> None:
         commands = ([sys.executable, "-m", _APP, it] for it in _FRAMEWORKS)
-        self._webs = [subprocess.Popen(it, env=self._cluster.environment) for it in commands]
+        self._webs = [launch(it, env=self._cluster.environment) for it in commands]
 
     def _kill_webs(self) -> None:
         for process in self._webs:

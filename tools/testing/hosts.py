@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from fdn.hosting.processes.launcher import launch
 from tools.testing import components
 
 __all__ = ("ROOT", "Network", "missing")
@@ -44,8 +45,7 @@ class Network:
             for name in (_SWITCH, *names):
                 command = ["unshare", "--net", "sh", "-c", "echo made; exec cat"]
                 pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-                holder = holders.enter_context(subprocess.Popen(command, text=True, **pipes))
-                holders.callback(holder.kill)
+                holder = holders.enter_context(launch(command, text=True, **pipes))
                 assert holder.stdout is not None
                 if (said := holder.stdout.readline().strip()) != "made":
                     raise OSError(said)

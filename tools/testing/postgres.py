@@ -4,7 +4,6 @@ import contextlib
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 from pathlib import Path
@@ -13,6 +12,8 @@ from typing import Any, Final, Self
 import psutil
 import psycopg
 
+from fdn.hosting.processes.launcher import launch
+from fdn.hosting.processes.ports import free_port
 from fdn.testing import eventually
 from tools.testing import components
 
@@ -39,8 +40,7 @@ class Postgres:
         self._programs = Path(components.program("postgres", _ROOT)).resolve().parent
         self._how: dict[str, Any] = {"cwd": self._folder, "stdin": subprocess.DEVNULL}
         self._process: subprocess.Popen[Any] | None = None
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            self.port: int = probe.getsockname()[1]
+        self.port = free_port()
         self.url = f"postgresql://test@127.0.0.1:{self.port}/postgres"
 
     def __enter__(self) -> Self:
@@ -63,8 +63,7 @@ class Postgres:
         settings = ["listen_addresses=127.0.0.1", "unix_socket_directories=", "fsync=off", "jit=off"]
         settings += ["shared_buffers=16MB", "dynamic_shared_memory_type=mmap"]
         command = [f"{self._programs}/postgres", "-D", "data", "-p", str(self.port), *(f"--{it}" for it in settings)]
-        with (self._folder / "log").open("ab") as log:
-            self._process = subprocess.Popen(command, stdout=log, stderr=log, **self._how)
+        self._process = launch(command, log=self._folder / "log", **self._how)
         eventually("PostgreSQL answers", self._answers, 60)
 
     def kill(self, *, is_crash: bool = False) -> None:

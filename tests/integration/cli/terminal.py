@@ -6,13 +6,14 @@ import pty
 import re
 import select
 import signal
-import subprocess
 import sys
 import termios
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
+
+from fdn.hosting.processes.launcher import launch
 
 __all__ = ("FDN", "Terminal", "plain")
 
@@ -37,7 +38,7 @@ class Terminal:
         self._here, there = pty.openpty()
         self.seen = ""
         self._read = 0
-        self._process = subprocess.Popen(
+        self._process = launch(
             command,
             cwd=folder,
             env={**environment, "TERM": "xterm", "COLUMNS": "200"},

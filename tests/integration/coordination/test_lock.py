@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from fdn.hosting.processes.launcher import launch
 from fdn.sync import Client
 from fdn.testing import ProcessCluster, eventually
 
@@ -19,7 +20,7 @@ _ROOT = Path(__file__).parents[3]
 def count_up(endpoint: str, how: str, *more: str) -> "subprocess.Popen[str]":
     command = [sys.executable, str(Path(__file__).with_name("counting.py")), endpoint, how, *more]
     environment = {**os.environ, "PYTHONPATH": str(_ROOT)}
-    return subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment)
+    return launch(command, stdout=subprocess.PIPE, text=True, env=environment)
 
 
 def counted(endpoint: str) -> int:

@@ -8,6 +8,7 @@ import threading
 import pytest
 
 import fdn.sync
+from fdn.hosting.processes.launcher import launch
 
 
 @pytest.fixture(scope="module")
@@ -50,16 +51,13 @@ def test_queue_run_follows_the_queue_and_finishes_its_item_after_sigterm(node):
         node.queue("shell").put(value)
     script = 'echo "$FDN_ITEM"; read line'
     command = [sys.executable, "-m", "fdn", "queue", "run", "shell", "--follow", "--join", node.endpoint]
-    with subprocess.Popen([*command, "--", "sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as run:
-        try:
-            for value in (b"a\n", b"b\n"):
-                assert run.stdout.readline() == value
-                if value == b"b\n":
-                    run.send_signal(signal.SIGTERM)
-                run.stdin.write(b"\n")
-                run.stdin.flush()
-            assert run.wait(30) == 0
-        finally:
-            run.kill()
+    with launch([*command, "--", "sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as run:
+        for value in (b"a\n", b"b\n"):
+            assert run.stdout.readline() == value
+            if value == b"b\n":
+                run.send_signal(signal.SIGTERM)
+            run.stdin.write(b"\n")
+            run.stdin.flush()
+        assert run.wait(30) == 0
     item = node.queue("shell").try_acquire()
     assert (item.value, item.attempt, item.release()) == (b"c", 1, True)

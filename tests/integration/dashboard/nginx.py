@@ -1,12 +1,12 @@
 """Real nginx on a loopback port, with its defaults but for the places of its files."""
 
 import contextlib
-import socket
-import subprocess
 import tempfile
 from pathlib import Path
 from types import SimpleNamespace
 
+from fdn.hosting.processes.launcher import launch
+from fdn.hosting.processes.ports import free_port
 from fdn.testing import eventually
 from tools.testing import components
 
@@ -17,17 +17,13 @@ NGINX = components.program("nginx", Path(__file__).parents[3])
 def nginx(locations, server=""):
     """Serve each location with its directives. Yields `url`, at a name that only the test browser knows, and `log`."""
     with tempfile.TemporaryDirectory(prefix="fdn-nginx-") as folder:
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
+        port = free_port()
         paths = "".join(f"{kind}_temp_path {kind}; " for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
         places = "".join(f"location {path} {{ {directives} }} " for path, directives in locations.items())
         Path(folder, "nginx.conf").write_text(
             "daemon off; master_process off; pid pid; events {} "
             f"http {{ {paths} access_log access.log; server {{ listen 127.0.0.1:{port}; {server} {places} }} }}"
         )
-        with subprocess.Popen([NGINX, "-p", folder, "-c", "nginx.conf", "-e", "stderr"]) as process:
-            try:
-                eventually("nginx listens", Path(folder, "pid").exists)
-                yield SimpleNamespace(url=f"http://proxy.test:{port}", log=Path(folder, "access.log"))
-            finally:
-                process.kill()
+        with launch([NGINX, "-p", folder, "-c", "nginx.conf", "-e", "stderr"]):
+            eventually("nginx listens", Path(folder, "pid").exists)
+            yield SimpleNamespace(url=f"http://proxy.test:{port}", log=Path(folder, "access.log"))

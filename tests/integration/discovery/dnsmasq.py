@@ -2,7 +2,6 @@
 
 import getpass
 import signal
-import socket
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
@@ -10,6 +9,8 @@ from typing import Self
 
 import pytest
 
+from fdn.hosting.processes.launcher import LaunchedProcess, launch
+from fdn.hosting.processes.ports import free_port
 from tools.testing import components
 
 __all__ = ("NameServer",)
@@ -54,7 +55,7 @@ class NameServer:
             *(f"--srv-host={service}" for service in services),
             *options,
         ]
-        self._process: subprocess.Popen[str] | None = None
+        self._process: LaunchedProcess | None = None
 
     @property
     def resolver(self) -> str:
@@ -64,8 +65,8 @@ class NameServer:
     def __enter__(self) -> Self:
         said = ""
         for _ in range(_ATTEMPTS):  # somebody else may take the port in between
-            self.port = _free_port()
-            self._process = subprocess.Popen([*self._command, f"--port={self.port}"], stderr=subprocess.PIPE, text=True)
+            self.port = free_port()
+            self._process = launch([*self._command, f"--port={self.port}"], stderr=subprocess.PIPE, text=True)
             assert self._process.stderr is not None
             said = self._process.stderr.readline()
             if "started" in said:  # it has bound the port by then
@@ -80,10 +81,7 @@ class NameServer:
     def stop(self) -> None:
         """End it, if it runs."""
         if self._process is not None:
-            self._process.kill()
-            self._process.wait()
-            assert self._process.stderr is not None
-            self._process.stderr.close()
+            self._process.close()
             self._process = None
 
     def hold(self, **hosts: Sequence[str]) -> None:
@@ -92,16 +90,3 @@ class NameServer:
         self._hosts.write_text("".join(lines))
         if self._process is not None:
             self._process.send_signal(signal.SIGHUP)
-
-
-def _free_port() -> int:
-    """One that is free for datagrams and connections alike."""
-    while True:
-        with socket.socket(type=socket.SOCK_DGRAM) as datagrams, socket.socket() as connections:
-            datagrams.bind(("127.0.0.1", 0))
-            port: int = datagrams.getsockname()[1]
-            try:
-                connections.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-            return port

@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import socket
 import ssl
 import subprocess
 import time
@@ -12,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from fdn.hosting.processes.launcher import launch
+from fdn.hosting.processes.ports import free_port
 from tools.testing import components
 
 ROOT = Path(__file__).parents[3]
@@ -45,7 +46,7 @@ class Api:
 @contextlib.contextmanager
 def real_consul(folder):
     """Yield an agent whose ACLs deny by default."""
-    http, server, serf = _free_ports(3)
+    http, server, serf = (free_port() for _ in range(3))
     acl = f'acl {{ enabled = true, default_policy = "deny", tokens {{ master = "{ADMIN}", agent = "{ADMIN}" }} }}'
     ports = (
         f"-http-port={http} -server-port={server} -serf-lan-port={serf} -dns-port=-1 -grpc-port=-1 -serf-wan-port=-1"
@@ -61,7 +62,7 @@ def real_consul(folder):
 def real_kubernetes(folder):
     """Yield an API server, with the controllers that make pods and EndpointSlices. No kubelet runs the pods."""
     apiserver, etcd, openssl = map(_program, ("kube-apiserver", "etcd", "openssl"))
-    clients, peers, port = _free_ports(3)
+    clients, peers, port = (free_port() for _ in range(3))
     store, peer, url = f"http://127.0.0.1:{clients}", f"http://127.0.0.1:{peers}", f"https://127.0.0.1:{port}"
     subprocess.run([openssl, "genrsa", "-out", folder / "sa.key", "2048"], check=True, capture_output=True)
     (folder / "tokens.csv").write_text(f"{ADMIN},admin,1,system:masters\n")
@@ -99,11 +100,6 @@ def _program(name):
     return components.program(name, ROOT)
 
 
-def _free_ports(count):
-    with contextlib.ExitStack() as held:
-        return [held.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
-
-
 @contextlib.contextmanager
 def _running(folder, *command):
     """Run a server. Yields a function that waits until a request succeeds."""
@@ -118,8 +114,5 @@ def _running(folder, *command):
             time.sleep(0.25)
         pytest.fail(f"{command[0]} has not started: {log.read_text()[-2000:]}")
 
-    with log.open("wb") as file, subprocess.Popen(command, cwd=folder, stdout=file, stderr=file, env={}) as process:
-        try:
-            yield wait
-        finally:
-            process.kill()  # with open watches, the API server outlives SIGTERM by 8 s
+    with launch(command, cwd=folder, log=log, env={}) as process:
+        yield wait

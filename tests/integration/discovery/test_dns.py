@@ -12,13 +12,13 @@ import pytest
 
 import fdn
 from fdn.discovery import dns as dns_module
+from fdn.hosting.processes.ports import free_port
 from fdn.runtime.diagnostics.facts import DiscoveryFailed, Fact, NodesFound
 from fdn.settings import DiscoverySettings
 from fdn.transports.endpoint import Endpoint
 from fdn.values.sources import parse_source
 from tests.integration.discovery.dnsmasq import NameServer
 from tests.integration.node.test_life import run
-from tests.integration.ports import free_base
 from tests.unit.fdn.discovery.around import AROUND
 
 HOSTS = tuple(f"127.0.1.{number}" for number in range(1, 4))
@@ -69,7 +69,7 @@ async def told(facts: AsyncIterator[Fact], which: Callable[[NodesFound], tuple[s
 def test_records_that_come_are_followed_and_those_that_go_end_nothing(server: NameServer) -> None:
     # libcluster 86: a record that went took the connection with it, in the middle of a graceful stop.
     async def main() -> None:
-        port = free_base(HOSTS[0])
+        port = free_port(8, HOSTS[0])
         server.hold(fdn=[HOSTS[0]])
         by_name = (f"dns://fdn.test:{port}?resolver={server.resolver}",)
         async with cluster(port, by_name, by_name, (), misses_max=1) as (first, second, third):
@@ -87,7 +87,7 @@ def test_records_that_come_are_followed_and_those_that_go_end_nothing(server: Na
 
 def test_a_name_server_that_dies_takes_nobody_along(server: NameServer) -> None:
     async def main() -> None:
-        port = free_base(HOSTS[0])
+        port = free_port(8, HOSTS[0])
         server.hold(fdn=HOSTS[:2])
         by_name = (f"dns://fdn.test:{port}?resolver={server.resolver}",)
         async with cluster(port, by_name, by_name, misses_max=0) as (first, second):
@@ -106,7 +106,7 @@ def test_a_name_server_that_dies_takes_nobody_along(server: NameServer) -> None:
 
 def test_srv_records_name_ports_of_their_own(tmp_path: Path) -> None:
     async def main() -> None:
-        ports = free_base(HOSTS[0]), free_base(HOSTS[1])
+        ports = free_port(8, HOSTS[0]), free_port(8, HOSTS[1])
         services = [f"_fdn._tcp.fdn.test,n{number}.test,{port}" for number, port in enumerate(ports, start=1)]
         with NameServer(tmp_path, services) as server:
             server.hold(n1=HOSTS[:1], n2=HOSTS[1:2])

@@ -1,13 +1,13 @@
 """Workers that fetch tasks and durable events over HTTP, and each token's share of the gateway."""
 
 import contextlib
-import subprocess
 import types
 from pathlib import Path
 
 import pytest
 
 import fdn
+from fdn.hosting.processes.launcher import launch
 from fdn.services.gateway.workers import PollingWorker
 from fdn.testing import eventually
 from tests.integration.gateway.conftest import PATIENCE_S, gateway_of
@@ -112,13 +112,10 @@ def test_the_manuals_go_worker_runs_a_task_and_ends_at_sigterm(gateway, tmp_path
     if missing := components.missing_program("go", ROOT):
         pytest.skip(missing)
     program = go_build.build(tmp_path, go_build.manual_blocks()[1].replace("http://127.0.0.1:7420", gateway.url))
-    with subprocess.Popen([program]) as worker:
-        try:
-            assert gateway.node.submit("shout", "grüße").result(PATIENCE_S) == "GRÜßE"
-            worker.terminate()
-            assert worker.wait(PATIENCE_S) == 0
-        finally:
-            worker.kill()
+    with launch([program]) as worker:
+        assert gateway.node.submit("shout", "grüße").result(PATIENCE_S) == "GRÜßE"
+        worker.terminate()
+        assert worker.wait(PATIENCE_S) == 0
 
 
 @pytest.mark.parametrize(("peer", "ending"), [("-http", "count"), ("shop-http", "count with the key shop")])

@@ -12,8 +12,8 @@ import pytest
 
 import fdn
 import fdn.sync
+from fdn.hosting.processes.ports import free_port
 from fdn.transports.zmq.watch import watch
-from tests.integration.ports import free_base
 
 HARD_TIMEOUT_S = 120.0
 app = fdn.App()
@@ -62,7 +62,7 @@ def has_ipv6() -> bool:
 
 
 def test_a_base_port_and_the_three_above():
-    base = free_base()
+    base = free_port(8)
 
     async def main() -> None:
         async with fdn.Node(app, name="n1", bind=f"tcp://127.0.0.1:{base}") as first:
@@ -74,7 +74,7 @@ def test_a_base_port_and_the_three_above():
 
 
 def test_a_taken_port_is_a_conflict_and_a_plus_takes_the_next_group():
-    base = free_base()
+    base = free_port(8)
 
     async def main() -> None:
         with socket.socket() as other:
@@ -91,7 +91,7 @@ def test_a_taken_port_is_a_conflict_and_a_plus_takes_the_next_group():
 
 
 def test_ports_are_free_as_soon_as_a_node_has_stopped():
-    base = free_base()
+    base = free_port(8)
 
     async def main() -> None:
         for _ in range(5):
@@ -114,7 +114,7 @@ def test_an_address_of_another_machine_is_a_clear_error():
 
 @pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6 loopback")
 def test_ipv6():
-    base = free_base("::1")
+    base = free_port(8, "::1")
 
     async def main() -> None:
         async with (
@@ -131,7 +131,7 @@ def test_ipv6():
 
 
 def test_advertised_apart_from_bound():
-    base = free_base()
+    base = free_port(8)
 
     async def main() -> None:
         where = ",".join(
@@ -153,7 +153,7 @@ def test_advertised_apart_from_bound():
 
 @pytest.mark.long
 def test_all_seeds_down_names_each():
-    base = free_base()
+    base = free_port(8)
 
     async def main() -> None:
         seeds = [f"tcp://127.0.0.1:{base}", f"tcp://127.0.0.1:{base + 1}"]
@@ -246,7 +246,7 @@ def test_nothing_is_left_after_twenty_lives():
 
 
 def test_nothing_is_left_of_starts_that_fail():
-    base = free_base()
+    base = free_port(8)
 
     async def main() -> None:
         async def fail() -> None:
@@ -271,7 +271,7 @@ def test_nothing_is_left_of_starts_that_fail():
 
 
 def test_stop_during_the_start():
-    base = free_base()
+    base = free_port(8)
 
     async def main() -> None:
         for turns in range(1, 30):

@@ -11,10 +11,10 @@ import zmq
 import zmq.asyncio
 
 import fdn
+from fdn.hosting.processes.ports import free_port
 from fdn.settings import DataSettings, LinkSettings, Settings
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Kind
-from tests.integration.ports import free_base
 
 CLUSTER = "links"
 
@@ -200,7 +200,7 @@ def test_a_peer_that_restarts_never_sees_an_old_queue() -> None:
         first: list[int] = []
         second: list[int] = []
         small = DataSettings(credit_messages=16)
-        base = f"tcp://127.0.0.1:{free_base()}"
+        base = f"tcp://127.0.0.1:{free_port(8)}"
         server = fdn.Node(settings=settings("n1", bind=base, data=small))
         await server.start()
         blocked = asyncio.Event()

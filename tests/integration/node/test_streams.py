@@ -11,6 +11,7 @@ import psutil
 import pytest
 
 import fdn
+from fdn.hosting.processes.launcher import launch
 from fdn.testing import NodeProcess, ProcessCluster, eventually
 from fdn.testing.node_process import first_line
 
@@ -106,12 +107,9 @@ def test_a_killed_client_closes_the_generator(cluster: ProcessCluster, target: s
         "    print('reads', flush=True)\n"
         "    time.sleep(600)\n"
     )
-    with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True) as process:
-        try:
-            assert first_line(process) == "reads\n"
-            assert ask(two, "feed.open") == 1
-        finally:
-            process.kill()
+    with launch([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True) as process:
+        assert first_line(process) == "reads\n"
+        assert ask(two, "feed.open") == 1
     eventually("it is closed", lambda: ask(two, "feed.open") == 0)
 
 

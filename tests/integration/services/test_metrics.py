@@ -9,8 +9,9 @@ import aiohttp
 import pytest
 
 import fdn
-from tests.integration.outsiders import ROOT, process, until
-from tests.integration.ports import free_base
+from fdn.hosting.processes.launcher import launch
+from fdn.hosting.processes.ports import free_port
+from tests.integration.outsiders import ROOT, until
 from tools.soaks import metrics as merged_metrics
 from tools.testing import components
 
@@ -37,7 +38,7 @@ def test_prometheus_reads_the_cluster_in_both_formats(tmp_path):
             async with session.get(f"http://127.0.0.1:{port}/api/v1/query", params={"query": query}) as answer:
                 return (await answer.json())["data"]["result"]
 
-        with process([program, f"--web.listen-address=127.0.0.1:{port}", *flags], tmp_path / f"{name}.log"):
+        with launch([program, f"--web.listen-address=127.0.0.1:{port}", *flags], log=tmp_path / f"{name}.log"):
             return await until(ask, lambda found: len(found) == 2)
 
     async def main():
@@ -55,7 +56,7 @@ def test_prometheus_reads_the_cluster_in_both_formats(tmp_path):
                 async with session.get(f"{first.http}/metrics?{query}") as answer:
                     command, page = [program.with_name("promtool"), "check", "metrics"], await answer.read()
                 await asyncio.to_thread(subprocess.run, command, input=page, check=True)
-            port = free_base(groups=1)
+            port = free_port(4)
             return await asyncio.gather(
                 scraped(session, first, port, "text", 'size_bucket{le="1.0"}'),
                 scraped(session, first, port + 1, "native", "size", "--enable-feature=native-histograms"),
@@ -73,7 +74,7 @@ def test_prometheus_reads_the_cluster_in_both_formats(tmp_path):
 def test_prometheus_sees_the_first_burst_of_errors_and_few_series_after_100_000_ids(tmp_path):
     if missing := components.missing_program("prometheus", ROOT):
         pytest.skip(missing)
-    port = free_base(groups=1)
+    port = free_port(4)
 
     def pay(works: bool) -> None:
         if not works:
@@ -90,7 +91,7 @@ def test_prometheus_sees_the_first_burst_of_errors_and_few_series_after_100_000_
             (tmp_path / "prometheus.yml").write_text(json.dumps({"scrape_configs": [job]}))
             flags = [f"--config.file={tmp_path}/prometheus.yml", f"--storage.tsdb.path={tmp_path}/data"]
             command = [components.program("prometheus", ROOT), *flags, f"--web.listen-address=127.0.0.1:{port}"]
-            with process(command, tmp_path / "prometheus.log"):
+            with launch(command, log=tmp_path / "prometheus.log"):
                 node.serve("pay", pay)
                 await node.subscribe("user.*.seen", lambda user: None)
                 for user in range(100_000):

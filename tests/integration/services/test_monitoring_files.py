@@ -13,9 +13,10 @@ import yaml
 
 import fdn
 from fdn.cli.root import run
+from fdn.hosting.processes.launcher import launch
+from fdn.hosting.processes.ports import free_port
 from fdn.settings import CallSettings
-from tests.integration.outsiders import ROOT, process, until
-from tests.integration.ports import free_base
+from tests.integration.outsiders import ROOT, until
 from tools.testing import components
 
 app = fdn.App()
@@ -40,7 +41,7 @@ async def bill(number: int) -> None:
 def test_every_query_finds_real_series_and_the_rules_name_the_faults(tmp_path, capsys):
     if missing := components.missing_program("prometheus", ROOT):
         pytest.skip(missing)
-    program, port = Path(components.program("prometheus", ROOT)), free_base(groups=1)
+    program, port = Path(components.program("prometheus", ROOT)), free_port(4)
     assert run(["deploy", "grafana"]) == 0
     panels = json.loads(capsys.readouterr().out)["panels"]
     assert run(["deploy", "prometheus"]) == 0
@@ -91,7 +92,7 @@ def test_every_query_finds_real_series_and_the_rules_name_the_faults(tmp_path, c
             config = {"global": intervals, "rule_files": ["rules.yml"], "scrape_configs": [job]}
             (tmp_path / "prometheus.yml").write_text(json.dumps(config))
             flags = [f"--config.file={tmp_path}/prometheus.yml", f"--storage.tsdb.path={tmp_path}/data"]
-            with process([program, *flags, f"--web.listen-address=127.0.0.1:{port}"], tmp_path / "prometheus.log"):
+            with launch([program, *flags, f"--web.listen-address=127.0.0.1:{port}"], log=tmp_path / "prometheus.log"):
                 await until(lambda: unanswered(session, worker), lambda left: print(left) or not left)
                 await until(lambda: alerts(session), lambda it: {"FdnCallsFail", "FdnDeadLetters"} <= it.keys())
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from fdn.hosting.processes.launcher import launch
 from fdn.transports.channel import Channel
 from fdn.transports.limits import Limits
 from fdn.transports.transport import EventKind
@@ -47,14 +48,8 @@ def rig() -> Rig:
 @contextmanager
 def counting(endpoint: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
     command = [sys.executable, "-c", COUNTER, endpoint]
-    process = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True)
-    assert process.stdout is not None
-    try:
+    with launch(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
         yield process, process.stdout.readline().strip()
-    finally:
-        process.kill()
-        process.wait(20)
-        process.stdout.close()
 
 
 @pytest.mark.parametrize("scheme", ["tcp", "ipc"])

@@ -9,8 +9,6 @@ import contextlib
 import dataclasses
 import json
 import math
-import random
-import socket
 import statistics
 import sys
 import time
@@ -21,6 +19,7 @@ from typing import Any, Final
 from fdn.bench import erlang
 from fdn.bench.plan import ANSWER_S, in_turn
 from fdn.bench.worker import BenchProcess
+from fdn.hosting.processes.ports import free_port
 from tools.benches.peers import environment, machine
 from tools.progress import StepFailedError
 from tools.runs import SOME, Targets, exit_status
@@ -178,7 +177,7 @@ def summary(result: Mapping[str, Any], other: str) -> dict[str, float]:
 @contextlib.contextmanager
 def _fdn(proxy: BenchProcess, lanes: int) -> Iterator[Puts]:
     def place() -> dict[str, Any]:
-        base = _free_base()
+        base = free_port(len(_CHANNELS))
         targets = {channel: base + number for number, channel in enumerate(_CHANNELS)}
         there = proxy.ask("listen", ANSWER_S, targets=targets)
         advertise = ",".join(f"{channel}=tcp://{_HOST}:{port}" for channel, port in there.items())
@@ -232,17 +231,6 @@ def _erlang(proxy: BenchProcess) -> Iterator[Puts]:
             return sender.ask("puts", ANSWER_S, size=size, seconds=seconds, in_flight=senders)
 
         yield puts
-
-
-def _free_base() -> int:
-    """Return a base port with three free ports above it, below the system's range of ephemeral ports."""
-    for _ in range(100):
-        with contextlib.ExitStack() as stack, contextlib.suppress(OSError):
-            base = random.randrange(10_000, 32_000, len(_CHANNELS))
-            for offset in range(len(_CHANNELS)):
-                stack.enter_context(socket.socket()).bind((_HOST, base + offset))
-            return base
-    raise StepFailedError("no four free ports in a row")
 
 
 def _size(size: int) -> str:

@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+from fdn.hosting.processes.launcher import launch
+from fdn.hosting.processes.ports import free_port
 from tools.progress import StepFailedError
 
 __all__ = ("NATS_FLAGS", "REDIS_FLAGS", "nats", "postgres", "redis", "synced_redis")
@@ -42,7 +44,7 @@ def nats(program: Path) -> Iterator[str]:
 @contextlib.contextmanager
 def redis(program: str = "", options: Sequence[str] = REDIS_FLAGS) -> Iterator[int]:
     """A Redis server; its port."""
-    port = _free_port()
+    port = free_port()
 
     def listening(folder: Path) -> str:
         with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), _START_S):
@@ -65,7 +67,7 @@ def synced_redis(program: str) -> Iterator[str]:
 @contextlib.contextmanager
 def postgres(program: str) -> Iterator[str]:
     """Run a PostgreSQL server, which syncs each commit by default, and yield the URL of a database."""
-    programs, port = Path(program).parent, str(_free_port())
+    programs, port = Path(program).parent, str(free_port())
     user = "nobody" if os.geteuid() == 0 else None  # PostgreSQL refuses to run as root
     with tempfile.TemporaryDirectory(prefix="fdn-peers-") as name, Path(name, "log").open("wb") as log:
         if user:
@@ -73,7 +75,7 @@ def postgres(program: str) -> Iterator[str]:
         create = [str(programs / "initdb"), "-D", "data", "-U", "work", "-A", "trust", "-E", "UTF8", "--no-sync"]
         subprocess.run(create, cwd=name, user=user, stdout=log, check=True)
         serve = [program, "-D", "data", "-h", "127.0.0.1", "-p", port, "-k", ""]
-        process = subprocess.Popen(serve, cwd=name, user=user, stdout=log, stderr=log, process_group=0)
+        process = launch(serve, cwd=name, user=user, stdout=log, stderr=log)
         try:
             give_up_at = time.monotonic() + _START_S
             while subprocess.call([programs / "pg_isready", "-q", "-h", "127.0.0.1", "-p", port]):
@@ -86,19 +88,12 @@ def postgres(program: str) -> Iterator[str]:
             process.wait()
 
 
-def _free_port() -> int:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        return int(free.getsockname()[1])
-
-
 @contextlib.contextmanager
 def _server(command: Sequence[str], found: Callable[[Path], str]) -> Iterator[str]:
     """Start a server in a folder of its own, which is the command's last argument, and wait until it is found."""
     with tempfile.TemporaryDirectory(prefix="fdn-peers-") as name:
         folder = Path(name)
-        with open(folder / "log", "wb") as log:
-            process = subprocess.Popen([*command, name], stdout=log, stderr=log, process_group=0)
+        process = launch([*command, name], log=folder / "log")
         try:
             give_up_at = time.monotonic() + _START_S
             while not (where := found(folder)):
@@ -110,9 +105,4 @@ def _server(command: Sequence[str], found: Callable[[Path], str]) -> Iterator[st
                 time.sleep(_LOOK_S)
             yield where
         finally:
-            process.terminate()
-            try:
-                process.wait(5)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
+            process.stop(5)

@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 import json
 import os
-import subprocess
 import sys
 import tempfile
 from typing import Any, Final
@@ -17,6 +16,7 @@ import aiohttp
 import hypercorn.asyncio
 import restate
 
+from fdn.hosting.processes.launcher import launch
 from tools.benches.peers.work_load import measure_async
 
 __all__ = ()
@@ -93,8 +93,7 @@ def _main(program: str, seconds: str = "") -> None:
     with tempfile.TemporaryDirectory(prefix="fdn-restate-") as folder, contextlib.ExitStack() as running:
         serve = [program, "--no-logo", "--bind-ip", "127.0.0.1", "--listen-mode", "tcp", "--base-dir", folder]
         for command in (serve, [*sys.orig_argv[:3], "worker"]):
-            process = running.enter_context(subprocess.Popen(command, env=os.environ | _SETTINGS, stdout=sys.stderr))
-            running.callback(process.kill)
+            running.enter_context(launch(command, env=os.environ | _SETTINGS, stdout=sys.stderr))
         print(json.dumps(asyncio.run(_measure(float(seconds)))), flush=True)
 
 

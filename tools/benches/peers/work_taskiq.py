@@ -3,13 +3,13 @@
 import asyncio
 import json
 import os
-import subprocess
 import sys
 from typing import Any, Final
 
 from taskiq.receiver import Receiver
 from taskiq_redis import RedisAsyncResultBackend, RedisStreamBroker
 
+from fdn.hosting.processes.launcher import launch
 from tools.benches.peers.servers import synced_redis
 from tools.benches.peers.work_load import IN_FLIGHT, measure_async
 
@@ -58,11 +58,8 @@ def _main(first: str, second: str) -> None:
     if first == "worker":
         asyncio.run(_work(second))
         return
-    with synced_redis(first) as url, subprocess.Popen([*sys.orig_argv[:3], "worker", url]) as worker:
-        try:
-            print(json.dumps(asyncio.run(_measure(url, float(second)))), flush=True)
-        finally:
-            worker.kill()
+    with synced_redis(first) as url, launch([*sys.orig_argv[:3], "worker", url]):
+        print(json.dumps(asyncio.run(_measure(url, float(second)))), flush=True)
 
 
 if __name__ == "__main__":

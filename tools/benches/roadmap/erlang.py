@@ -21,6 +21,7 @@ from typing import Any, Final
 
 import fdn
 from fdn.bench import erlang
+from fdn.hosting.processes.launcher import launch
 from fdn.testing import Cluster, until, virtual
 from tools.runs import say
 from tools.testing import hosts
@@ -100,12 +101,10 @@ def _measure(system: str, count: int) -> dict[str, Any]:
         homes = {f"n{number}": _HOSTS[number % 2] for number in range(count)}
 
         def start(name: str, host: str, command: Sequence[str]) -> None:
-            # Linux shares the processors among sessions. The process ends with this thread, even if that is killed.
-            command = network.on(host, "setpriv", "--pdeathsig", "KILL", *command)
-            with (folder / name).open("w") as output:
-                process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, start_new_session=True)
-            stack.enter_context(process)
-            stack.callback(process.kill)
+            # Linux shares the processors among sessions.
+            stack.enter_context(
+                launch(network.on(host, *command), log=folder / name, stderr=None, start_new_session=True)
+            )
 
         def view(name: str) -> set[str]:
             lines = [line for line in (folder / name).read_text().split("\n")[:-1] if line.startswith(f"{name}@")]

@@ -15,6 +15,7 @@ import pytest
 
 from fdn.cli.contexts import ClusterContext
 from fdn.cli.options import Invocation
+from fdn.hosting.processes.ports import free_port
 from fdn.services.doctor.commands import machine_checks
 from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict, examine
 from fdn.settings import setting_fields
@@ -29,9 +30,7 @@ def listener() -> Iterator[int]:
 
 @pytest.fixture
 def closed_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        port: int = server.getsockname()[1]
-    return port
+    return free_port()
 
 
 def test_every_check_answers_and_names_are_unique() -> None:

@@ -13,6 +13,7 @@ from fdn.discovery.announcement import Announcement, sealed, secret_key
 from fdn.discovery.gossip import MulticastDiscovery
 from fdn.discovery.strategy import LookFailed, Surroundings
 from fdn.errors import ConfigError
+from fdn.hosting.processes.ports import free_port
 from fdn.settings import DiscoverySettings, Settings
 from fdn.testing import virtual
 from fdn.values.sources import parse_source
@@ -23,9 +24,7 @@ GROUP = "239.192.74.99"
 
 @pytest.fixture
 def port() -> int:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        probe.bind(("", 0))
-        return int(probe.getsockname()[1])
+    return free_port()
 
 
 def around(endpoint: str, cluster: str = "fdn") -> Surroundings:

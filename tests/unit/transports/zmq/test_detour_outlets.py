@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 
 import fdn
+from fdn.hosting.processes.ports import free_port
 from fdn.settings import DataSettings, SharedSettings
 from fdn.testing import FaultProxy
 from fdn.transports.channel import Channel
@@ -16,7 +17,6 @@ from fdn.transports.shm.names import FOLDER
 from fdn.transports.transport import ConnectionEvent, EventKind
 from fdn.transports.zmq.connection import ZmqConnection
 from fdn.transports.zmq.detour_outlets import StripeOutlet
-from tests.integration.ports import free_base
 
 MIB = 1 << 20
 
@@ -106,7 +106,7 @@ def test_a_long_link_chooses_stripes_and_keeps_the_order(settings, fault, connec
 
     async def main(proxy):
         channels = [channel.value for channel in Channel]
-        base = free_base()
+        base = free_port(8)
         through = proxy.listen("one", {name: f"tcp://127.0.0.1:{base + at}" for at, name in enumerate(channels)})
         proxy.change("two", "one", "data", delay_s=0.01, **fault)
         place = {"bind": f"tcp://127.0.0.1:{base}", "advertise": ",".join(map("=".join, through.items()))}

@@ -12,8 +12,8 @@ import pytest
 
 import fdn.sync
 from fdn.errors import Error
+from fdn.hosting.processes.ports import free_port
 from fdn.runtime.loops.fork import ForkGuard, detach_loop
-from tests.integration.ports import free_base
 
 
 def in_child(check: Callable[[], bool]) -> int:
@@ -108,7 +108,7 @@ run_node(node, on_ready=lambda node: globals().update(task=asyncio.ensure_future
 @pytest.mark.long
 @pytest.mark.timeout(120)
 def test_a_killed_node_starts_again_while_its_forked_child_lives_and_sigterm_ends_the_child(tmp_path: Path):
-    command = [sys.executable, "-W", "ignore", "-c", FORKS, str(tmp_path), f"tcp://127.0.0.1:{free_base()}"]
+    command = [sys.executable, "-W", "ignore", "-c", FORKS, str(tmp_path), f"tcp://127.0.0.1:{free_port(8)}"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as parent:
         assert parent.stdout is not None
         child, endpoint = parent.stdout.readline().split()
