@@ -124,11 +124,6 @@ class Disk:
         self._durable.clear()
         self._uncertain.clear()
 
-    def restore(self, records: Sequence[bytes]) -> None:
-        """Go back in time: hold exactly these records."""
-        self.wipe()
-        self._durable.extend(records)
-
     def _settle(self, write: _Write) -> None:
         if write.rewrite:
             self._durable.clear()

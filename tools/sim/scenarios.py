@@ -4,9 +4,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from tools.sim import eventual_scenarios, line_scenarios, raft_scenarios, register_scenarios, swim_scenarios
-from tools.sim.actor_scenario import ACTORS
 from tools.sim.crowd_study import CROWD
-from tools.sim.founding_scenario import FOUNDING
 from tools.sim.hyparview_study import HYPARVIEW
 from tools.sim.overhead_study import OVERHEAD
 from tools.sim.partition_study import PARTITION
@@ -16,10 +14,8 @@ from tools.sim.raft_deaths import RAFT_DEATHS
 from tools.sim.replay_scenario import REPLAY
 from tools.sim.report import Scenario
 from tools.sim.sites_study import SITES
-from tools.sim.stream_scenario import STREAMS
 from tools.sim.study import Study
 from tools.sim.swim_study import SWIM
-from tools.sim.task_scenario import TASKS
 
 __all__ = ("SCENARIOS", "STUDIES")
 
@@ -31,10 +27,6 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         *line_scenarios.SCENARIOS,
         *register_scenarios.SCENARIOS,
         *eventual_scenarios.SCENARIOS,
-        FOUNDING,
-        ACTORS,
-        STREAMS,
-        TASKS,
         PROGRAMS,
         REPLAY,
     )

@@ -6,8 +6,8 @@ A group is founded in one of three ways:
 - A seed founds on the first use, after a wait for survivors. A seed is a node whose `join` names only itself.
 - Nodes with `expect=N` choose one founder when N of them have met. See `candidacy`.
 
-Any other node may merely be cut off from an existing group, so it never founds. `python3 -m tools sim founding` tests
-this module under crashes, freezes and partitions.
+Any other node may merely be cut off from an existing group, so it never founds. The workload `founding` of
+`python3 -m tools sim cluster` tests this module under crashes, freezes and partitions.
 """
 
 import math

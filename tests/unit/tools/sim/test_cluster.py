@@ -10,11 +10,13 @@ import pytest
 
 import fdn
 from tools.sim.cluster.run import WORKLOADS, Recipe
+from tools.sim.cluster.workloads._drills import Drills
 from tools.sim.cluster.world import Process, World
 from tools.sim.mutants import ROOT
 
 pytestmark = pytest.mark.slow
 SEED = 2941  # draws four workloads, three state nodes and a worker, a reset and a restart
+DRAWN = [name for name, workload in WORKLOADS.items() if not issubclass(workload, Drills)]
 _PLAY = "import sys; from tools.sim.command import play; sys.exit(play(sys.argv[1:]))"
 
 
@@ -25,13 +27,20 @@ def simulate(*arguments, hash_seed="0"):
     return json.loads(done.stdout or "null"), done.stderr
 
 
-@pytest.mark.parametrize("features", [[*WORKLOADS][at : at + 4] for at in range(0, len(WORKLOADS), 4)], ids="+".join)
+@pytest.mark.parametrize("features", [DRAWN[at : at + 4] for at in range(0, len(DRAWN), 4)], ids="+".join)
 def test_each_workload_holds_under_faults(features):
     assert Recipe(seed=SEED, features=features, kinds=()).workloads() == sorted(features)
     summary, errors = simulate("--seed", str(SEED), "--features", ",".join(features), "--no-shrink")
     assert summary["failed"] == 0, errors
     assert summary["acknowledged"] > 5 * len(features)
     assert {"reset", "restart"} <= {*summary["faults"]}
+
+
+@pytest.mark.parametrize("feature", [name for name in WORKLOADS if name not in DRAWN])
+def test_each_drill_holds(feature):
+    seeds = str(len(WORKLOADS[feature].DRILLS))
+    summary, errors = simulate("--seeds", seeds, "--features", feature, "--nodes=1", "--kinds=reset", "--no-shrink")
+    assert (summary["failed"], summary["unreached_states"]) == (0, []), errors
 
 
 def test_a_quarter_of_the_seeds_have_no_fault_and_send_events_and_casts():

@@ -48,11 +48,13 @@ class Founding(Drills):
         """The founder's backer restarts before it hears of the group, and then meets the third node."""
         names = self.rng.sample(self.names(3), 3)
         self.cluster.network.delay_s = 0.15
-        await self.start(*names[:2], join=self.addresses(*names), expect=2)
+        starts = [self.start(name, join=self.addresses(*names), expect=2) for name in names[:2]]
+        starting = asyncio.gather(*starts, return_exceptions=True)  # the crash may end a start
         await until(lambda: any(map(_group_of, self.cluster.nodes)), "a node founds")
         backer = min(self.cluster.nodes, key=_group_of).name
         self._check_groups()
         self.crash(*names[:2])
+        await starting
         self.cluster.network.delay_s = 0.0
         await self.start(backer, names[2], join=self.addresses(*names), expect=2)
         await self._use(backer, names[2])
@@ -62,11 +64,14 @@ class Founding(Drills):
         await self._start_apart(4)
 
     async def seed_forgets(self) -> None:
-        """The survivors reach the restarted seed only after a second."""
+        """A client asks the restarted seed for consensus before the survivors have redialled it."""
         seed, *_ = await self._start_and_crash_seed()
-        self.cluster.partition(seed)
-        asyncio.get_running_loop().call_later(1, self.cluster.heal)
-        await self._restart(seed)
+        starting = asyncio.create_task(self.start(seed))
+        await until(lambda: self.cluster.is_up(seed))
+        with contextlib.suppress(*PASSING):
+            await self.cluster.client(seed).kv.get(self.NAME)
+        await starting
+        self._check_groups()
 
     async def seed_forgets_beside_frozen_members(self) -> None:
         seed, *others = await self._start_and_crash_seed()

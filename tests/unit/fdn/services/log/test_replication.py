@@ -1,4 +1,4 @@
-"""Single steps of the protocol. The scenario `streams` of the simulator tests whole histories."""
+"""Single steps of the protocol. `sim cluster` tests whole histories."""
 
 from unittest.mock import Mock
 
