@@ -49,6 +49,9 @@ class Shapes:
     async def hang(self) -> None:
         await asyncio.Event().wait()
 
+    async def version(self) -> str:
+        return fdn.__version__
+
     async def batch(self) -> int:
         return self._node.config(Shop).now.batch
 

@@ -16,6 +16,7 @@ from tests.contract.differences import BEHAVIOUR, CLASSES
 
 CASE_FILES = sorted(Path(__file__).with_name("cases").glob("*.py"))
 CASES = {name: path for path in CASE_FILES for name in forms.load(path, blocks=False) if name.startswith("case_")}
+RELEASED_CASES = [name for name, path in CASES.items() if path.stem != "unreleased"]
 _numbers = itertools.count()
 
 
