@@ -80,6 +80,6 @@ def _parameters(verb, asyncio_form):
                 continue
             if parameter.kind is not parameter.VAR_KEYWORD:
                 found[parameter.name] = parameter
-            elif verb is not asyncio_form:
+            elif form is verb and verb is not asyncio_form:
                 found = found | _parameters(asyncio_form, asyncio_form) | found
     return found
