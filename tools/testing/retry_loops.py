@@ -16,7 +16,7 @@ __all__ = ("STAYING", "retry_loops", "violations")
 STAYING: Final = {
     "The one retry loop.": ("repetition:repeat",),
     "The lower packages may not import fdn.": ("consensus/", "transports/"),
-    "Harnesses wait for other programs, and measure or cause the failures.": ("bench/", "demo/", "testing/"),
+    "Harnesses wait for other programs, and measure or cause the failures.": ("bench/", "demo/", "soak/", "testing/"),
     "Calls, casts and events keep their own paths and policies.": (
         "calls/caller:call",
         "calls/gateway:_call",

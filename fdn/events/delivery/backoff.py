@@ -2,9 +2,9 @@
 
 import random
 
-from fdn.values.backoff import Backoff
+from fdn.values import backoff
 
-__all__ = ("RetransmitPauses",)
+__all__ = ("Backoff", "RetransmitPauses")
 
 
 class RetransmitPauses:
@@ -32,4 +32,7 @@ class RetransmitPauses:
         Args:
             usual_s: How long an answer takes; where that is long, the first pause is, too.
         """
-        return Backoff(max(self._least_s, usual_s), self._most_s, 0.5).pause_s(sends, self._random())
+        return backoff.Backoff(max(self._least_s, usual_s), self._most_s, 0.5).pause_s(sends, self._random())
+
+
+Backoff = RetransmitPauses  # the name in earlier releases
