@@ -1,7 +1,9 @@
-"""The time limits of an asyncio client's waits. Most waits have the same timeout, so they can share one timer."""
+"""The time limits of an asyncio client's waits. They share one timer of the loop, and few of them ever ring."""
 
 from __future__ import annotations
 
+import heapq
+import itertools
 import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -12,17 +14,18 @@ if TYPE_CHECKING:
 __all__ = ("Alarms", "delay_s")
 
 _Wake = Callable[[], object]
+_DISCARDED_MAX = 64  # that stay in the heap, beyond one for each live alarm
 
 
 class Alarms:
-    """Calls functions at given times of `clock`. Times that come in rising order share a timer of the loop."""
+    """Calls functions at given times of `clock`."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, clock: Callable[[], float]) -> None:
         self._loop = loop
         self._clock = clock
-        self._queue: dict[_Wake, float] = {}  # in the order of the times
-        self._latest = 0.0
-        self._apart: dict[_Wake, asyncio.TimerHandle] = {}  # the alarms that came out of order
+        self._live: dict[_Wake, tuple[float, int, _Wake]] = {}
+        self._heap: list[tuple[float, int, _Wake]] = []  # it also holds discarded alarms
+        self._numbers = itertools.count()  # alarms of one time ring in the order of their making
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
 
@@ -30,21 +33,20 @@ class Alarms:
         """Call `wake` at `at`, unless it is discarded before. `wake` must neither raise nor change the alarms."""
         if at == math.inf:
             return
-        if self._queue and at < self._latest:
-            self._apart[wake] = self._loop.call_later(delay_s(at, self._clock()), wake)
-            return
-        self._queue[wake] = self._latest = at
+        if len(self._heap) > 2 * len(self._live) + _DISCARDED_MAX:
+            self._heap = sorted(self._live.values())
+        alarm = self._live[wake] = at, next(self._numbers), wake
+        heapq.heappush(self._heap, alarm)
         if at < self._timer_at:
             self._arm(at)
 
     def discard(self, wake: _Wake) -> None:
         """Forget an alarm, whether it has rung or not."""
-        if self._queue.pop(wake, None) is None and (timer := self._apart.pop(wake, None)) is not None:
-            timer.cancel()
+        self._live.pop(wake, None)
 
     def stop(self) -> None:
         """Cancel the shared timer if no alarm needs it."""
-        if self._timer is not None and not self._queue:
+        if self._timer is not None and not self._live:
             self._timer.cancel()
             self._timer, self._timer_at = None, math.inf
 
@@ -54,16 +56,17 @@ class Alarms:
         self._timer, self._timer_at = self._loop.call_later(delay_s(at, self._clock()), self._ring), at
 
     def _ring(self) -> None:
-        now, due = max(self._clock(), self._timer_at), []
+        now, heap = max(self._clock(), self._timer_at), self._heap
         self._timer, self._timer_at = None, math.inf
-        for wake, at in self._queue.items():
-            if at > now:
-                self._arm(at)
-                break
-            due.append(wake)
-        for wake in due:
-            del self._queue[wake]
-            wake()
+        while heap:
+            at, _, wake = heap[0]
+            if self._live.get(wake) is heap[0]:
+                if at > now:
+                    self._arm(at)
+                    return
+                del self._live[wake]
+                wake()
+            heapq.heappop(heap)
 
 
 def delay_s(until: float, now: float) -> float:

@@ -28,7 +28,7 @@ from fdn.client.alarms import Alarms, delay_s
 from fdn.client.core import StartJob, Stop
 from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import converter
-from fdn.client.jobs import feed, serve_job
+from fdn.client.jobs import feed
 from fdn.client.pending import Pending
 from fdn.client.scopes import handling, meta_of, replied, within_deadline
 from fdn.client.serving import ClientJob
@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from fdn.client.claims import ClaimSteps
     from fdn.client.handlers import Handler
     from fdn.client.held import ClientClaim
+    from fdn.client.job_tasks import JobTasks
     from fdn.messages.published import Published
 
 __all__ = ("Client", "ClientService")
@@ -96,9 +97,10 @@ class Client(ClientVerbs):
     def _set_up(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._alarms: Alarms  # of the loop
-        self._jobs: dict[ClientJob, asyncio.Task[None]] = {}
+        self._jobs: JobTasks | None = None
         self._background: set[asyncio.Task[None]] = set()
         self._is_pumping = False
+        self._reads_on = False  # whether `_read_on` is scheduled
         self._closing = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at: float | None = None
@@ -147,7 +149,7 @@ class Client(ClientVerbs):
 
     async def _end(self) -> None:
         """Give everything up, and say goodbye."""
-        tasks = list(self._jobs.values())
+        tasks = self._jobs.tasks() if self._jobs else []
         self._verbs.closed = True
         self._core.close()
         self._closing = True  # what goes out now is waited for below
@@ -162,6 +164,7 @@ class Client(ClientVerbs):
             await _terminate(self._loop or asyncio.get_running_loop(), context)
         _open.discard(self)
         self._alarms.stop()
+        self._reads_on = False
         self._loop = None
 
     # -- verbs
@@ -209,9 +212,22 @@ class Client(ClientVerbs):
         if channel == "data":
             timeout = within_deadline(target, timeout, self._verbs.timeout_s)
         if items is None:
-            result: Decoded = await self._do(
+            self._bind()
+            begun = None if retry else self._verbs.begin_call(target, payload, timeout, headers, channel, wishes)
+            result: Decoded
+            if begun is not None and await self._succeeds(begun):
+                result = begun.result()
+                return result if convert is None else convert(result)
+            result = await self._do(
                 self._verbs.call(
-                    target, payload, timeout=timeout, headers=headers, retry=retry, channel=channel, wishes=wishes
+                    target,
+                    payload,
+                    timeout=timeout,
+                    headers=headers,
+                    retry=retry,
+                    channel=channel,
+                    wishes=wishes,
+                    begun=begun,
                 )
             )
             return result if convert is None else convert(result)
@@ -235,7 +251,12 @@ class Client(ClientVerbs):
         match: str | None = None,
     ) -> None:
         """Send a one-way message, at most once and in order. `call` describes the arguments."""
-        await self._do(self._verbs.cast(target, payload, headers, meta_of(self, target, headers, key, priority, match)))
+        wishes = meta_of(self, target, headers, key, priority, match)
+        self._bind()
+        if not self._verbs.try_cast(target, payload, headers, wishes):
+            await self._do(self._verbs.cast(target, payload, headers, wishes))
+        elif self._soon is None:
+            self._pump_soon()
 
     async def publish(
         self,
@@ -269,25 +290,18 @@ class Client(ClientVerbs):
         if delivery is not None or id is not None or durable:
             self._check_expiry(delivery)
             return await self._do(self._verbs.publish_surely(subject, payload, headers, wishes, delivery, id, durable))
-        loop = self._bind() if self._core.stream_changes and not headers else None
-        if loop is None or (pending := self._verbs.begin_storing(subject, payload, wishes)) is None:
+        self._bind()
+        if self._verbs.try_publish(subject, payload, headers, wishes):
+            if self._soon is None:
+                self._pump_soon()
+        elif (
+            headers
+            or not self._core.stream_changes
+            or (pending := self._verbs.begin_storing(subject, payload, wishes)) is None
+        ):
             await self._do(self._verbs.publish(subject, payload, headers, wishes))
-            return None
-        woken, alarms = loop.create_future(), self._alarms
-        wake = functools.partial(_wake, woken)
-        alarms.add(wake, pending.deadline_at)
-        pending.signal.add(wake)
-        try:
-            self._pump_soon()
-            await woken
-            if not pending.over or pending.error is not None:
-                await self._do(self._verbs.finish_storing(pending, wishes))
-        finally:
-            alarms.discard(wake)
-            if pending.over:
-                pending.outgoing = None  # see `Core.forget`
-            else:
-                self._forget(pending)
+        elif not await self._succeeds(pending):
+            await self._do(self._verbs.finish_storing(pending, wishes))
         return None
 
     async def serve(
@@ -370,6 +384,25 @@ class Client(ClientVerbs):
 
     _finish = _do
 
+    async def _succeeds(self, pending: Pending) -> bool:
+        """Wait for a queued request. Return False after an error or its deadline: a verb must then finish it."""
+        woken, alarms = load_asyncio().Future(loop=self._loop), self._alarms
+        wake = functools.partial(_wake, woken)
+        alarms.add(wake, pending.deadline_at)
+        pending.signal.add(wake)
+        try:
+            self._pump_soon()
+            await woken
+        except BaseException:
+            self._forget(pending)
+            raise
+        finally:
+            alarms.discard(wake)
+        if not pending.over or pending.error is not None:
+            return False
+        pending.outgoing = None  # see `Core.forget`
+        return True
+
     def _now(self, act: Callable[..., T], *arguments: Any) -> T:
         """Run an operation that needs no waiting."""
         try:
@@ -378,10 +411,11 @@ class Client(ClientVerbs):
             self._pump_soon()
 
     def _bind(self) -> asyncio.AbstractEventLoop:
-        if self._pid != os.getpid():
+        if self._soon is None:  # once in each pass of the loop, because it is a system call
             self._check_process()
         loop: asyncio.AbstractEventLoop = load_asyncio().get_running_loop()
         if loop is not self._loop:
+            self._check_process()
             if self._loop is not None:
                 raise Error("this client belongs to another event loop", hint="make one for each loop")
             self._loop, self._alarms = loop, Alarms(loop, self._clock)
@@ -392,25 +426,33 @@ class Client(ClientVerbs):
         """The first of an idle period goes out at once; what follows within the same pass of the loop, as one batch."""
         if self._soon is None and self._loop is not None and not self._loop.is_closed():
             self._soon = self._loop.call_soon(self._push_again)
-            self._pump(self._wires.push)
+            self._push()
 
     def _push_again(self) -> None:
         self._soon = None
+        self._push()
+
+    def _push(self) -> None:
         self._pump(self._wires.push)
 
     def _pump_all(self) -> None:
         self._pump(self._wires.pump)
 
-    def _pump(self, pump: Callable[[], bool]) -> None:
+    def _read_on(self) -> None:
+        self._reads_on = False
+        self._pump(self._wires.pump, ())
+
+    def _pump(self, pump: Callable[..., bool], *arguments: object) -> None:
         if self._is_pumping or self._loop is None:
             return
         self._is_pumping = True
         try:
-            more = pump()
+            more = pump(*arguments)
         finally:
             self._is_pumping = False
-        if more:
-            self._loop.call_soon(self._pump_all)
+        if more and not self._reads_on:
+            self._reads_on = True
+            self._loop.call_soon(self._read_on)
         if self._wires.is_idle and not self._closing:
             context = self._wires.release()
             if context is not None:  # no node was reached, or the node is gone for good: keep nothing
@@ -429,7 +471,7 @@ class Client(ClientVerbs):
 
     def _watch(self, descriptor: int) -> None:
         assert self._loop is not None
-        self._loop.add_reader(descriptor, self._pump_all)
+        self._loop.add_reader(descriptor, self._pump, self._wires.pump, (descriptor,))
 
     def _unwatch(self, descriptor: int) -> None:
         if self._loop is not None and not self._loop.is_closed():
@@ -447,10 +489,11 @@ class Client(ClientVerbs):
         job = effect.job
         handler: Handler = job.service.handler
         if handler.is_async or handler.is_generator or handler.wraps_async:
-            with handling(job.meta, job.deadline_at):
-                task = start_task(serve_job(self, job), self._loop, name=f"fdn-client-{job.service.name}")
-            self._jobs[job] = task
-            task.add_done_callback(lambda _: self._on_done(job))
+            if self._jobs is None:
+                from fdn.client.job_tasks import JobTasks
+
+                self._jobs = JobTasks(self)
+            self._jobs.start(job)
             return
         try:
             with handling(job.meta, job.deadline_at):
@@ -461,15 +504,9 @@ class Client(ClientVerbs):
         else:
             self._core.reply(job, answer, self._clock())
 
-    def _on_done(self, job: ClientJob) -> None:
-        self._jobs.pop(job, None)
-        # For one that was cancelled before its first step; to any other it is no news.
-        self._now(self._core.fail, job, Error("the handler was cancelled"), self._clock())
-
     def _stop(self, effect: Stop) -> None:
-        task = self._jobs.get(effect.job)
-        if task is not None:
-            task.cancel()
+        if self._jobs is not None:
+            self._jobs.stop(effect.job)
 
     def _failure(self, error: BaseException) -> BaseException:
         """Return what a handler raised, as its caller should see it. Raise what is meant for the task or process."""

@@ -17,6 +17,7 @@ __all__ = (
     "Kind",
     "Meta",
     "ReceivedEnvelope",
+    "array",
     "batch",
     "decode",
     "encode",
@@ -37,6 +38,8 @@ _TARGET_LENGTH_MAX: Final = 1024
 _DEPTH_MAX: Final = 768
 _DEPTH_PADDING: Final = b"\x91" * (1024 - _DEPTH_MAX)
 _SHORT_BYTES_MAX: Final = 256  # of MessagePack's bin 8
+_SHORT_HEADS: Final = [b"\xc4%c" % size for size in range(_SHORT_BYTES_MAX)]
+_new_tuple: Final = tuple.__new__  # a third of the cost of a named tuple's own constructor
 _ENVELOPE_OF_SIX: Final = b"\x96"
 
 
@@ -61,6 +64,7 @@ class Kind:
     ACK: Final = 15
     CREDIT: Final = 16
     CORE: Final = 18
+    RUN: Final = 21
     HANDLED: Final = 22
 
 
@@ -110,7 +114,7 @@ def encode(value: Any) -> bytes:
         BadRequest: MessagePack cannot hold it, or a frame cannot.
     """
     if type(value) is bytes and len(value) < _SHORT_BYTES_MAX:  # a packer would cost more than the rest
-        return b"\xc4%c%b" % (len(value), value)
+        return _SHORT_HEADS[len(value)] + value
     try:
         try:
             packed = _packed(value)
@@ -154,9 +158,14 @@ def envelope(
 
 def batch(envelopes: Sequence[bytes]) -> bytes:
     """One frame of 1 to 65535 envelopes."""
-    count = len(envelopes)
+    return array(envelopes, _VERSION_OCTET)
+
+
+def array(values: Sequence[bytes], prefix: bytes = b"") -> bytes:
+    """Return the MessagePack array of at most 65535 encoded values, behind `prefix`."""
+    count = len(values)
     header = bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
-    return b"".join((_VERSION_OCTET, header, *envelopes))
+    return b"".join((prefix, header, *values))
 
 
 def decode(frame: bytes, attachments: Sequence[bytes] = ()) -> list[ReceivedEnvelope]:
@@ -186,7 +195,7 @@ def valid_target(target: object) -> None:
 
 def meta_of(headers: Mapping[str, str] | None, wishes: Mapping[int, Any] | None) -> dict[int, Any] | None:
     """Join headers and send options into the meta of an envelope."""
-    meta = {**(wishes or {})}
+    meta = {**wishes} if wishes else {}
     if headers:
         meta[Meta.HEADERS] = {**meta.get(Meta.HEADERS, {}), **headers}
     return meta or None
@@ -256,9 +265,18 @@ def _check_depth(packed: bytes) -> None:
 
 def _decode_singly(packed: memoryview) -> list[ReceivedEnvelope]:
     try:
-        return [one for each in elements(packed) if (one := _decode_envelope(each))]
+        return [one for each in elements(packed) for part in _split_run(each) if (one := _decode_envelope(part))]
     except UNDECODABLE:
         return []  # the frame is not a MessagePack array
+
+
+def _split_run(packed: memoryview) -> list[memoryview]:
+    """Return the EVENTs of a RUN, so that an undecodable one takes no other with it. Return any other envelope whole."""
+    if packed[:2] != _ENVELOPE_OF_SIX + bytes((Kind.RUN,)):
+        return [packed]
+    _, *shared, bodies = elements(packed)
+    head = b"".join((_ENVELOPE_OF_SIX, bytes((Kind.EVENT,)), *shared))
+    return [memoryview(head + body) for body in elements(bodies)]
 
 
 def _decode_envelope(packed: memoryview) -> ReceivedEnvelope | None:
@@ -284,15 +302,9 @@ def _received(fields: Any, size: int) -> ReceivedEnvelope | None:
     kind, to, number, deadline_ms, meta, body = fields if len(fields) == 6 else (fields + [None] * 6)[:6]
     if type(kind) is not int or kind < 0 or type(number or 0) is not int or type(deadline_ms or 0) is not int:
         return None
-    return ReceivedEnvelope(
-        kind,
-        to if type(to) is str else "",
-        number or 0,
-        deadline_ms or 0,
-        meta if type(meta) is dict else {},
-        body,
-        size,
-    )
+    to = to if type(to) is str else ""
+    meta = meta if type(meta) is dict else {}
+    return _new_tuple(ReceivedEnvelope, (kind, to, number or 0, deadline_ms or 0, meta, body, size))
 
 
 def _whole(received: ReceivedEnvelope, attachments: Sequence[bytes]) -> ReceivedEnvelope:

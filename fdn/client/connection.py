@@ -42,6 +42,7 @@ __all__ = (
 
 CHANNELS: Final = ("coordination", "data", "events")
 SCOUT: Final = "scout"  # the name of the socket of `ClientConnection.make_scout`
+_RUNS: Final = {"data": "runs", "events": "event_runs"}  # the feature that allows runs, by channel
 _VERSIONS: Final = (1, 1)
 _ATTEMPT_S_LEAST: Final = 0.5
 ATTEMPT_S_MAX: Final = 30.0  # even without a time limit, a silent address yields to the next one
@@ -385,7 +386,8 @@ class ClientConnection:
             return self._resumes_at
         if self.phase is Phase.LEAVING:
             return self._leaves_at
-        return min((link.gives_up_at for link in self.links.values() if link.dialled and not link.ready), default=None)
+        times = [link.gives_up_at for link in self.links.values() if link.dialled and not link.ready]
+        return min(times) if times else None
 
     # -- rounds
 
@@ -436,7 +438,7 @@ class ClientConnection:
             "channel": link.name,
             "epoch": self._epoch,
             "role": "client",
-            "features": [FEATURE, "handled", "begun"],
+            "features": [FEATURE, "handled", "begun", _RUNS["events"]],
         }
         frame = batch([envelope(Kind.HELLO, "", 0, 0, None, encode(hello))])
         link.begin(endpoint, self._epoch, frame, now + seconds)
@@ -496,6 +498,7 @@ class ClientConnection:
             self._channel_failure = None
             link.matches = isinstance(features := body.get("features"), list) and "match" in features
             link.has_streams = isinstance(features, list) and "streams" in features
+            link.outbox.takes_runs = isinstance(features, list) and _RUNS[link.name] in features
             link.ends_subscriptions = isinstance(features, list) and "subscription_end" in features
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))
             self._announce(link, now)

@@ -77,12 +77,14 @@ class Core(Owner):
         node: Our id.
         connection: To the node.
         failover: Moves the client away from a node that is cut off.
-        events_unconfirmed: Events sent on this connection since the last flush.
+        events_unconfirmed: Events, or runs of them, sent on this connection since the last flush.
         lost_events: Whether events may have been lost since `flush` last looked.
         node_drains: Whether a node has said that it will stop, since this client was made.
         denied: Why the node has not taken the last event or cast that it refused since then, or None.
         stream_changes: Rises whenever the subjects of durable streams may have changed; 0 without streams.
         members_asked: The last request for the members.
+        is_crowded: Set when a message finds its queue half full. The driver resets it, and lets the handlers catch up
+            before it reads on.
     """
 
     def __init__(
@@ -125,6 +127,7 @@ class Core(Owner):
         self.events_unconfirmed = 0
         self.lost_events = False
         self.node_drains = False
+        self.is_crowded = False
         self.stream_changes = 0
         self.denied: Error | None = None
         self._warnings: set[str] = set()  # that are in the log
@@ -230,21 +233,14 @@ class Core(Owner):
             deadline_at: For the callee; None takes the caller's.
             wishes: Further meta.
         """
-        meta: dict[int, Any] = {**(wishes or {})}
-        if headers:
-            meta[Meta.HEADERS] = {**meta.get(Meta.HEADERS, {}), **headers}
+        meta = (meta_of(headers, wishes) if headers or wishes else None) or {}
         if isinstance(pending, ReplyStream):
             meta[Meta.WINDOW] = pending.reply.window
         if streams:
             meta[Meta.REQUEST_STREAM] = True
+        deadline_at = pending.deadline_at if deadline_at is None else deadline_at
         pending.outgoing = QueuedEnvelope(
-            Kind.CALL,
-            pending.target,
-            pending.number,
-            body,
-            deadline_at=pending.deadline_at if deadline_at is None else deadline_at,
-            meta=meta,
-            on_sent=pending.on_sent,
+            Kind.CALL, pending.target, pending.number, body, deadline_at, meta, pending.on_sent
         )
         self._calls[pending.number] = pending
         self._put(pending.channel, pending.outgoing)
@@ -287,7 +283,10 @@ class Core(Owner):
         wishes: Mapping[int, Any] | None = None,
     ) -> None:
         """Send a CAST."""
-        self._put("data", QueuedEnvelope(Kind.CAST, target, 0, body, meta=meta_of(headers, wishes)))
+        if headers or wishes:
+            self._put("data", QueuedEnvelope(Kind.CAST, target, 0, body, meta=meta_of(headers, wishes)))
+        else:
+            self.connection.links["data"].outbox.put_plain(Kind.CAST, target, body)
 
     def publish(
         self,
@@ -297,6 +296,9 @@ class Core(Owner):
         wishes: Mapping[int, Any] | None = None,
     ) -> None:
         """Send an EVENT."""
+        if not headers and not wishes:
+            self.connection.links["events"].outbox.put_plain(Kind.EVENT, subject, body, self._on_event_sent)
+            return
         meta = meta_of(headers, wishes)
         self._put("events", QueuedEnvelope(Kind.EVENT, subject, 0, body, meta=meta, on_sent=self._on_event_sent))
 
@@ -390,7 +392,7 @@ class Core(Owner):
     def reply(self, job: ClientJob, value: Any, now: float) -> None:
         """The handler has returned."""
         try:
-            body = encode(value if job.number else None)  # the result of a cast goes nowhere
+            body = encode(value) if job.number else b""  # the result of a cast goes nowhere
         except BadRequest as error:
             self.fail(job, error, now)
             return
@@ -487,18 +489,16 @@ class Core(Owner):
     def on_envelope(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
         """One came in."""
         match received.kind:
+            case Kind.CALL | Kind.CAST if channel == "data":
+                self._on_call(received, now)
             case Kind.ACK if channel == "events" and received.id in self._calls:
                 self._calls.pop(received.id).finish(received.body)
             case Kind.ERROR if received.id == 0:
                 self._on_denied(from_wire(received.body))
             case Kind.REPLY | Kind.ERROR | Kind.ITEM | Kind.END if received.to != _TO_CALLEE:
                 self._on_answer(channel, received, now)
-            case Kind.EVENT:
-                inbox = self._inboxes.get(received.id)
-                if inbox is not None and not inbox.put(event_of(received)):
-                    self._drops.report("event", inbox.pattern, "the program reads too slowly")
-            case Kind.CALL | Kind.CAST if channel == "data":
-                self._on_call(received, now)
+            case Kind.EVENT | Kind.RUN if received.id in self._inboxes:
+                self._on_events(self._inboxes[received.id], received)
             case Kind.CREDIT if received.to == _TO_CALLEE and received.id in self._calls:
                 self._calls[received.id].on_request_credit(received.body)
             case Kind.CREDIT if received.to == _TO_CALLER and received.id in self._jobs:
@@ -520,6 +520,15 @@ class Core(Owner):
                 self.connection.links["events"].has_streams = True
             case Kind.UNDECODABLE:
                 self._on_undecodable(channel, received, now)
+
+    def _on_events(self, inbox: Inbox, received: ReceivedEnvelope) -> None:
+        if received.kind == Kind.EVENT:
+            dropped = 0 if inbox.put(event_of(received)) else 1
+        else:
+            dropped = inbox.put_run(received) if isinstance(received.body, list) else 0
+        if inbox.is_crowded:
+            self.is_crowded = True
+            self._drops.report("event", inbox.pattern, "the program reads too slowly", dropped)
 
     def _on_undecodable(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
         """Fail the one call or stream that the value belongs to; count and log an event or cast."""
@@ -614,6 +623,8 @@ class Core(Owner):
                 self._drops.report("cast", received.to, "the client does not serve it any more")
             return
         job = ClientJob(service, received, self.connection.links["data"].epoch, now)
+        if not job.number and service.is_crowded:
+            self.is_crowded = True
         misfit = service.misfit(job)
         if misfit is None and service.admit(job):
             if job.number:
@@ -751,7 +762,9 @@ class Core(Owner):
         for link in self.connection.links.values():
             for unsent in link.outbox.clear():
                 if not unsent.number:  # a message with a number has a waiting sender
-                    self._drops.report("cast" if unsent.kind == Kind.CAST else "event", unsent.to, reason)
+                    self._drops.report(
+                        "cast" if unsent.kind == Kind.CAST else "event", unsent.to, reason, len(unsent.run)
+                    )
         self._log_drops()
 
     def _log_drops_after(self, seconds: float) -> None:

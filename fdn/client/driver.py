@@ -1,5 +1,6 @@
 """The base of both clients: the protocol core, its verbs, and the facts about the connected node."""
 
+import functools
 import os
 import time
 from collections.abc import Callable, Collection, Iterable
@@ -202,9 +203,15 @@ class Driver:
 
 def converter(kind: Any) -> Callable[[Any], Any]:
     """Return the function that converts plain values to the type given as `returns=` or `payload=`."""
+    return _converter_maker()(kind)
+
+
+@functools.cache
+def _converter_maker() -> Callable[[Any], Callable[[Any], Any]]:
+    """Import msgspec at the first use. An import statement would cost a microsecond in every call."""
     from fdn.client.typed import converter_for
 
-    return converter_for(kind)
+    return converter_for
 
 
 def _keys_of(path: str) -> "ClientKeys":

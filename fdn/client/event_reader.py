@@ -5,6 +5,7 @@ suspends. A failed handler ends neither the loop nor the subscription.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
+from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from fdn.client.scopes import handling
@@ -89,10 +90,13 @@ class EventReader(Generic[_Event]):
     async def _handle_all(self) -> None:
         own_subscription_var.set(self)
         handle = self._handle if self._runs is None else self._runs.begin
+        take = self._taker()
         try:
             try:
                 while (event := await self._read()) is not None:
                     await handle(event)
+                    while (event := take()) is not None:
+                        await handle(event)
             except Error as error:
                 self._log.error("the subscription to %s has ended: %s", self.pattern, error)
             if self._runs is not None:
@@ -100,22 +104,27 @@ class EventReader(Generic[_Event]):
         finally:
             self._on_loop_ended()
 
+    def _taker(self) -> Callable[[], _Event | None]:
+        """Return a function that takes a queued event for less than `_read` costs, or returns None."""
+        return lambda: None
+
     def _on_loop_ended(self) -> None:
         self._ended.set()
 
     async def _handle(self, event: _Event) -> None:
         """Run the handler until it returns, or has used up its retries."""
-        pauses = rerun_pauses(self._retries)
+        pauses = None
         with handling(self._meta_of(event)):
             while True:
                 try:
                     done = self._handler(event)
-                    if not self._BLOCKS and isinstance(done, Awaitable):
+                    if not self._BLOCKS and done is not None and isinstance(done, (CoroutineType, Awaitable)):
                         await done
                     return
                 except BaseException as error:  # `sys.exit()` would end the loop, and the subscription with it
                     if self._ends_task(error):
                         raise
+                    pauses = pauses or rerun_pauses(self._retries)
                     if (pause_s := next(pauses, None)) is None:
                         self._log_failure(error)
                         return

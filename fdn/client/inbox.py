@@ -215,6 +215,29 @@ class Inbox:
         self.signal.fire()
         return has_room
 
+    def put_run(self, received: ReceivedEnvelope) -> int:
+        """Queue the events of a RUN. Return the number of older events that had to make room."""
+        subject, origin, new = received.to, event_of(received).origin, tuple.__new__
+        events = [new(ClientEvent, (subject, payload, origin, 0, {}, False)) for payload in received.body]
+        if self._missed or len(self._waiting) + len(events) > _WAITING_MAX:
+            return sum(not self.put(event) for event in events)
+        self._waiting.extend(events)
+        self.signal.fire()
+        return 0
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether half of the queue is taken."""
+        return 2 * len(self._waiting) >= _WAITING_MAX
+
+    def take_if_any(self) -> ClientEvent | None:
+        """Return the oldest event, unless there is none or the last one awaits its report."""
+        if not self._waiting or self.unreported:
+            return None
+        event = self._waiting.popleft()
+        self.unreported = event._number
+        return event
+
     def take(self) -> ClientEvent:
         """The oldest; there must be one."""
         event = self._waiting.popleft()

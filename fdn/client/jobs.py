@@ -35,7 +35,9 @@ async def serve_job(client: Driver, job: ClientJob) -> None:
                 await resolved(answer.aclose() if hasattr(answer, "aclose") else answer.close())
             client._now(core.end_reply, job, client._clock())
         else:
-            client._now(core.reply, job, answer if client._BLOCKS else await resolved(answer), client._clock())
+            if not client._BLOCKS and hasattr(answer, "__await__"):
+                answer = await answer
+            client._now(core.reply, job, answer, client._clock())
             replied()
     except BaseException as error:  # SystemExit, too: the caller needs an answer
         client._now(core.fail, job, client._failure(error), client._clock())

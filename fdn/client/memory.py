@@ -90,21 +90,21 @@ class MemoryWire:
         if self._listener is not None:
             self.cable.up.post(self._listener.on_frame, self._source, frame)
 
-    def recv_multipart(self, flags: int) -> list[bytes]:
-        """Return the next message, or raise `zmq.Again`."""
-        with self._lock:
-            if not self._messages:
-                if self._is_readable and not self._ended_by:
-                    self._is_readable = not os.read(self._reader, 1)
-                raise zmq.Again
-            message = self._messages.popleft()
+    def receive(self) -> list[bytes]:
+        """Return the next message; there must be one."""
+        message = self._messages.popleft()
         if self._listener is not None:
             self.cable.up.signal(self._listener.on_read, self._source)
         return message
 
-    def getsockopt(self, option: int) -> int:
+    def events(self) -> int:
         """Return the value of `zmq.EVENTS`."""
-        return zmq.POLLOUT | (zmq.POLLIN if self._messages else 0)
+        with self._lock:
+            if self._messages:
+                return zmq.POLLOUT | zmq.POLLIN
+            if self._is_readable and not self._ended_by:
+                self._is_readable = not os.read(self._reader, 1)
+        return zmq.POLLOUT
 
     @property
     def is_lost(self) -> bool:

@@ -1,15 +1,21 @@
 """A client's send queue for one channel, and its credit. Wire format: `docs/spec/0001-wire.md`, section 6.
 
 It outlives connections: what was not sent on one goes out on the next.
+
+Consecutive casts or events without meta share one entry. They leave as one RUN if the node takes runs (section 4.16).
+
+Senders that find the queue full wait in a line. Room wakes only as many as it holds, in their order: waking all would
+make a burst's cost grow with the square of its size.
 """
 
 import collections
+import itertools
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import msgpack
 
-from fdn.client.codec import Kind, batch, envelope
+from fdn.client.codec import Kind, array, batch, envelope
 from fdn.client.signals import Signal
 
 __all__ = ("ClientOutbox", "Credit", "QueuedEnvelope")
@@ -18,6 +24,7 @@ _PAID: Final = frozenset({Kind.CALL, Kind.ITEM, Kind.END, Kind.CAST, Kind.EVENT}
 _FRESH: Final = frozenset({Kind.CALL, Kind.CAST, Kind.EVENT})
 _ENVELOPES_MAX: Final = 512  # in a batch, as are the bytes
 _BATCH_BYTES_MAX: Final = 64 * 1024
+_RUN_BYTES_MAX: Final = 16 * 1024  # which a node passes on to a client in one piece
 _WAITING_MAX: Final = 1024  # beyond which verbs wait for room; the same for the bytes
 _WAITING_BYTES_MAX: Final = 8 * 1024 * 1024
 
@@ -63,9 +70,10 @@ class QueuedEnvelope:
 
     Attributes:
         dropped: Set it, and the envelope is not sent any more.
+        run: The bodies of all messages that the entry stands for, beginning with `body`.
     """
 
-    __slots__ = ("body", "deadline_at", "dropped", "kind", "meta", "number", "on_sent", "to")
+    __slots__ = ("body", "deadline_at", "dropped", "kind", "meta", "number", "on_sent", "run", "to")
 
     def __init__(
         self,
@@ -73,7 +81,6 @@ class QueuedEnvelope:
         to: str,
         number: int,
         body: bytes = b"\xc0",
-        *,
         deadline_at: float = 0.0,
         meta: Mapping[int, Any] | None = None,
         on_sent: Callable[[], object] | None = None,
@@ -86,6 +93,7 @@ class QueuedEnvelope:
         self.meta = meta or None
         self.on_sent = on_sent
         self.dropped = False
+        self.run = [body]
 
 
 class ClientOutbox:
@@ -93,6 +101,8 @@ class ClientOutbox:
 
     Attributes:
         room: Fires when there is room again, and when all is sent.
+        line: The signals of the senders that wait for room, oldest first.
+        takes_runs: Whether the connected node takes runs on this channel.
     """
 
     def __init__(self) -> None:
@@ -100,28 +110,57 @@ class ClientOutbox:
         self._rested: collections.deque[QueuedEnvelope] = collections.deque()
         self._rests = False
         self._exempt: collections.deque[QueuedEnvelope] = collections.deque()
-        self._paid_bytes = 0
+        self._paid_count = self._paid_bytes = 0  # of the messages in `_paid` and `_rested`
+        self._open: QueuedEnvelope | None = None  # the last entry, while further messages may join it
+        self._open_room = 0  # bytes
         self.room = Signal()
+        self.line: collections.OrderedDict[Signal, None] = collections.OrderedDict()
+        self.takes_runs = False
 
     def __len__(self) -> int:
-        return len(self._paid) + len(self._rested) + len(self._exempt)
+        return self._paid_count + len(self._exempt)
 
     @property
     def full(self) -> bool:
-        """Whether a verb should wait for `room` first."""
-        return len(self._paid) + len(self._rested) >= _WAITING_MAX or self._paid_bytes >= _WAITING_BYTES_MAX
+        """Whether a verb should wait for room first."""
+        return self._paid_count >= _WAITING_MAX or self._paid_bytes >= _WAITING_BYTES_MAX
+
+    def admits(self) -> bool:
+        """Return whether a new sender finds room, and no line."""
+        return self._paid_count < _WAITING_MAX and self._paid_bytes < _WAITING_BYTES_MAX and not self.line
+
+    def leave_line(self, turn: Signal) -> None:
+        """Remove a sender from the line. It may not use its room, so the next sender looks too."""
+        del self.line[turn]
+        if self.line and not self.full:
+            next(iter(self.line)).fire()
 
     def put(self, outgoing: QueuedEnvelope) -> None:
         """Send it when its turn comes."""
         if outgoing.kind in _PAID:
             (self._rested if self._rests and outgoing.kind in _FRESH else self._paid).append(outgoing)
+            self._paid_count += 1
             self._paid_bytes += len(outgoing.body)
+            self._open = None
         else:
             self._exempt.append(outgoing)
+
+    def put_plain(self, kind: int, to: str, body: bytes, on_sent: Callable[[], object] | None = None) -> None:
+        """Queue a cast or event without meta. A channel carries only one of the two kinds."""
+        last, size = self._open, len(body)
+        if last is not None and last.to == to and size <= self._open_room and len(last.run) < _ENVELOPES_MAX:
+            last.run.append(body)
+            self._open_room -= size
+            self._paid_count += 1
+            self._paid_bytes += size
+        else:
+            self.put(last := QueuedEnvelope(kind, to, 0, body, on_sent=on_sent))
+            self._open, self._open_room = last, _RUN_BYTES_MAX - size
 
     def rest(self) -> None:
         """Keep back whatever would begin something new, until `go_on`, or for the next connection."""
         self._rests = True
+        self._open = None
 
     def go_on(self) -> None:
         """Send again what was kept back. Idempotent."""
@@ -143,8 +182,8 @@ class ClientOutbox:
         if not self._paid or credit.spent:
             return None
         frame = self._batch(self._paid, now, credit)
-        if self.room and (not self._paid or not self.full):
-            self.room.fire()
+        if not self._paid or not self.full:
+            self._wake(max(0, _WAITING_MAX - self._paid_count))
         return frame or self.next_batch(credit, now)
 
     def on_lost(self) -> None:
@@ -152,8 +191,9 @@ class ClientOutbox:
         self.go_on()
         self._exempt.clear()
         self._paid = collections.deque(each for each in self._paid if each.kind in _FRESH)
-        self._paid_bytes = sum(len(each.body) for each in self._paid)
-        self.room.fire()
+        self._paid_count = sum(len(each.run) for each in self._paid)
+        self._paid_bytes = sum(len(body) for each in self._paid for body in each.run)
+        self._wake(len(self.line))
 
     def clear(self) -> list[QueuedEnvelope]:
         """Empty both queues. Return the envelopes that have waited for credit."""
@@ -161,32 +201,47 @@ class ClientOutbox:
         unsent = list(self._paid)
         self._paid.clear()
         self._exempt.clear()
-        self._paid_bytes = 0
-        self.room.fire()
+        self._paid_count = self._paid_bytes = 0
+        self._open = None
+        self._wake(len(self.line))
         return unsent
+
+    def _wake(self, senders: int) -> None:
+        self.room.fire()
+        if self.line:
+            for turn in itertools.islice(self.line, senders):
+                turn.fire()
 
     def _batch(
         self, queue: "collections.deque[QueuedEnvelope]", now: float, credit: Credit | None = None
     ) -> bytes | None:
         """One frame off the head of a queue; None if all that was tried is not to be sent any more."""
         envelopes: list[bytes] = []
-        size, pack = 0, msgpack.Packer().pack
-        while queue and size < _BATCH_BYTES_MAX and len(envelopes) < _ENVELOPES_MAX:
+        count = size = 0
+        pack = msgpack.Packer().pack
+        self._open = None
+        while queue and size < _BATCH_BYTES_MAX and count + len(run := queue[0].run) <= _ENVELOPES_MAX:
             each = queue.popleft()
             if credit is not None:
-                self._paid_bytes -= len(each.body)
+                self._paid_count -= len(run)
+                self._paid_bytes -= len(each.body) if len(run) == 1 else sum(map(len, run))
             if each.dropped or (each.deadline_at and each.deadline_at <= now):
                 continue
             # Written here, so that the time spent waiting for credit counts.
             left_ms = max(1, int((each.deadline_at - now) * 1000)) if each.deadline_at else 0
-            packed = envelope(each.kind, each.to, each.number, left_ms, each.meta, each.body, pack)
-            envelopes.append(packed)
-            size += len(packed)
+            count += len(run)
+            kind = each.kind
+            if len(run) > 1 and self.takes_runs:
+                kind, run = Kind.RUN, [array(run)]
+            for body in run:
+                packed = envelope(kind, each.to, each.number, left_ms, each.meta, body, pack)
+                envelopes.append(packed)
+                size += len(packed)
             if each.on_sent is not None:
                 each.on_sent()
         if not envelopes:
             return None
         frame = batch(envelopes)
         if credit is not None:
-            credit.spend(len(envelopes), len(frame))
+            credit.spend(count, len(frame))
         return frame

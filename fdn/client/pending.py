@@ -28,6 +28,7 @@ class Pending:
         over: Whether there is an answer, or there will be none.
         signal: Fires when any of these changes.
         outgoing: The CALL.
+        moves: The client's moves to a larger side before `Verbs.begin_call` made this call.
     """
 
     def __init__(self, target: str, channel: str, number: int, deadline_at: float) -> None:
@@ -37,6 +38,7 @@ class Pending:
         self.deadline_at = deadline_at
         self._request: Outflow | None = None
         self.sent = False
+        self.moves = 0
         self.over = False
         self.signal = Signal()
         self.outgoing: QueuedEnvelope | None = None

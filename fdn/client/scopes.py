@@ -4,8 +4,10 @@ A script that never imported `fdn.scopes.context` has neither, so a client that 
 """
 
 import contextlib
+import functools
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from fdn.client.codec import Meta, wishes_of
@@ -16,7 +18,7 @@ if TYPE_CHECKING:
     from fdn.client.driver import Driver
     from fdn.scopes.context import Scope
 
-__all__ = ("handling", "has_own_expiry", "meta_of", "remaining_s", "replied", "within_deadline")
+__all__ = ("handling", "has_own_expiry", "meta_of", "needs_scope", "remaining_s", "replied", "within_deadline")
 
 _UNSCOPED = contextlib.nullcontext()
 
@@ -94,28 +96,40 @@ def within_deadline(target: str, timeout: Duration | None, default_s: float) -> 
 
 def handling(meta: Mapping[int, Any], deadline_at: float = 0.0) -> contextlib.AbstractContextManager[None]:
     """Run a handler in the trace and under the deadline of its message."""
-    needs_scope = deadline_at or Meta.TRACE in meta or Meta.HEADERS in meta or _scope()
-    return _entered(meta, deadline_at) if needs_scope else _UNSCOPED
+    return _Handling(meta, deadline_at) if needs_scope(meta, deadline_at) or _scope() else _UNSCOPED
+
+
+def needs_scope(meta: Mapping[int, Any], deadline_at: float) -> bool:
+    """Return whether a message has a deadline, a trace or headers."""
+    return deadline_at > 0 or Meta.TRACE in meta or Meta.HEADERS in meta
 
 
 def replied() -> None:
     """End the deadline of the running handler, which has sent its reply."""
     if (scope := _scope()) is not None:
-        from fdn.scopes.context import end_deadline
-
-        end_deadline(scope)
+        _context().end_deadline(scope)
 
 
-@contextlib.contextmanager
-def _entered(meta: Mapping[int, Any], deadline_at: float) -> Iterator[None]:
-    from fdn.scopes.context import client_scope, scope_var
+class _Handling:
+    __slots__ = ("_outer", "_scope")
 
-    outer = scope_var.get()
-    scope_var.set(client_scope(meta, deadline_at))
-    try:
-        yield
-    finally:
-        scope_var.set(outer)
+    def __init__(self, meta: Mapping[int, Any], deadline_at: float) -> None:
+        self._scope = _context().client_scope(meta, deadline_at)
+        self._outer = _context().get_scope()
+
+    def __enter__(self) -> None:
+        _context().set_scope(self._scope)
+
+    def __exit__(self, *exception: object) -> None:
+        _context().set_scope(self._outer)
+
+
+@functools.cache
+def _context() -> ModuleType:
+    """Import the module at the first use. An import statement would cost a microsecond for every message."""
+    from fdn.scopes import context
+
+    return context
 
 
 def _scope() -> "Scope | None":

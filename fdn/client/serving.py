@@ -33,7 +33,6 @@ class ClientJob:
         caller: Node or client id of the caller.
         deadline_at: The deadline of the caller, or 0.0.
         request: The items that the caller streams, if it does.
-        reply: The window of a streamed reply.
         streamed: Whether an item has been sent.
         over: Whether it has been answered, or needs no answer any more.
         is_cancelled: Whether the node has cancelled a worker's run, whose answer it still awaits.
@@ -54,12 +53,19 @@ class ClientJob:
         self.deadline_at = now + received.deadline_ms / 1000 if received.deadline_ms else 0.0
         streams = meta.get(Meta.REQUEST_STREAM) is True
         self.request = Inflow(WINDOW_ITEMS, WINDOW_BYTES, granted=False) if streams else None
-        self.reply = Outflow(pair_of(meta.get(Meta.WINDOW)))
+        self._reply: Outflow | None = None
         self.streamed = False
         self.over = False
         self.is_cancelled = False
         self.done = False
         self.signal = Signal()
+
+    @property
+    def reply(self) -> Outflow:
+        """The window of a streamed reply."""
+        if self._reply is None:
+            self._reply = Outflow(pair_of(self.meta.get(Meta.WINDOW)))
+        return self._reply
 
     def end(self) -> None:
         """No answer is needed any more."""
@@ -161,6 +167,11 @@ class ServedName:
             return None
         wants = "takes a stream of items" if self.takes_items else "takes no stream of items"
         return BadRequest(f"{self.name} {wants}", hint="see the handler's signature")
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether half of the queue is taken."""
+        return 2 * len(self._waiting) >= WAITING_MAX
 
     def admit(self, job: ClientJob) -> bool:
         """Put it last in the queue; False if that is full."""

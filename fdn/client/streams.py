@@ -332,6 +332,9 @@ class ClientSubscription(BaseSubscription[Decoded]):
             return self._inbox.take()
         return await self._client._finish(self._reading(timeout_s))
 
+    def _taker(self) -> Callable[[], ClientEvent | None]:
+        return self._inbox.take_if_any if self._convert is None else super()._taker()
+
     async def _pause(self, seconds: float) -> None:
         await load_asyncio().sleep(seconds)
 

@@ -7,7 +7,7 @@ the middle is closed, and cleans up behind itself.
 
 import contextlib
 import functools
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from fdn.client.codec import Meta, encode, headers_of, valid_target
@@ -42,6 +42,7 @@ Steps: TypeAlias = Generator[Wait, None, T]
 
 END: Final = object()  # what comes after the last item, or event
 FOREVER: Final = float("inf")
+_READY: Final = Phase.READY  # a member of an enum is slow to look up
 _SUBSCRIBE_S: Final = 5.0  # more than a node waits for its members by itself
 _PING: Final = "fdn.node.ping"
 _REJOIN_S: Final = 1.0  # at the end of a cut, the lost members return one by one
@@ -84,7 +85,7 @@ class Verbs:
         self.farewells: dict[object, Callable[[], Steps[None]]] = {}  # what `drain` does first, by owner
         self._chance = chance
         self._connection = core.connection
-        self._is_stored: Callable[[str], bool] = lambda subject: False  # whether a durable stream has it
+        self._is_stored = _matcher(())  # checks a subject, and tells whether a durable stream has it
         self._stored_patterns: set[str] = set()
         self._stored_as_of = 0  # a value of `core.stream_changes`
 
@@ -101,6 +102,22 @@ class Verbs:
 
     # -- calls
 
+    def begin_call(
+        self, target: str, payload: Any, timeout: Duration | None, headers: Any, channel: str, wishes: Mapping[int, Any]
+    ) -> Pending | None:
+        """Queue a call without retries, if that needs no wait. Otherwise return None.
+
+        It saves the generators of `call`. Unless the answer is a success, pass the result to `call` as `begun`.
+        """
+        if channel not in CHANNELS or not self._has_room(channel) or Meta.MATCH in wishes:
+            return None
+        valid_target(target)
+        body, core = encode(payload), self.core
+        pending = Pending(target, channel, core.new_number(), self._deadline_at(timeout))
+        pending.moves = core.failover.moves
+        core.call(pending, body, headers=headers and headers_of(headers), wishes=wishes)
+        return pending
+
     def call(
         self,
         target: str,
@@ -111,24 +128,30 @@ class Verbs:
         retry: Any,
         channel: str,
         wishes: Mapping[int, Any] | None = None,
+        begun: Pending | None = None,
     ) -> Steps[Any]:
         """Make a call, and return its one answer."""
         valid_target(target)
         if channel not in CHANNELS:
             raise BadRequest(f"channel={channel!r}", hint=f"expected one of {', '.join(CHANNELS)}")
-        body, headers = encode(payload), headers_of(headers)
-        deadline_at = self._deadline_at(timeout)
+        body = begun.outgoing.body if begun and begun.outgoing else encode(payload)
+        headers = headers_of(headers)
+        deadline_at = begun.deadline_at if begun else self._deadline_at(timeout)
         tries = _Tries(retry, self._chance)
         while True:
-            moves = self.core.failover.moves
+            pending, begun = begun, None
+            moves = pending.moves if pending else self.core.failover.moves
             try:
-                link = yield from self._linked(channel, deadline_at)
-                if wishes and Meta.MATCH in wishes:
-                    _check_match(link)
-                pending = Pending(target, link.name, self.core.new_number(), deadline_at)
-                with self._asking(pending):
+                if pending is None:
+                    link = yield from self._linked(channel, deadline_at)
+                    if wishes and Meta.MATCH in wishes:
+                        _check_match(link)
+                    pending = Pending(target, link.name, self.core.new_number(), deadline_at)
                     self.core.call(pending, body, headers=headers, wishes=tries.announced(wishes))
+                try:
                     return (yield from self.answer(pending))
+                finally:
+                    self.core.forget(pending)
             except Error as error:
                 may_wait = yield from self._report_failure(error, target, channel, deadline_at)
                 if may_wait and (yield from self._outlasts_cut(moves, deadline_at)):
@@ -189,6 +212,14 @@ class Verbs:
         yield from self.call(_PING, None, timeout=timeout, headers=None, retry=None, channel=channel)
         return self._clock() - started
 
+    def try_cast(self, target: str, payload: Any, headers: Any, wishes: Mapping[int, Any]) -> bool:
+        """Queue a cast, if that needs no wait. Otherwise return False: use `cast` then."""
+        if not self._has_room("data") or Meta.MATCH in wishes:
+            return False
+        valid_target(target)
+        self.core.cast(target, encode(payload), headers and headers_of(headers), wishes)
+        return True
+
     def cast(
         self,
         target: str,
@@ -207,7 +238,8 @@ class Verbs:
     def cast_each(self, target: str, payloads: Iterable[Any], wishes: Mapping[int, Any]) -> Steps[None]:
         """Queue a cast for each payload. The driver sends when the queue is full, and at the end."""
         for payload in payloads:
-            yield from self.cast(target, payload, None, wishes)
+            if not self.try_cast(target, payload, None, wishes):
+                yield from self.cast(target, payload, None, wishes)
 
     # -- streams
 
@@ -269,6 +301,16 @@ class Verbs:
         return True
 
     # -- events
+
+    def try_publish(self, subject: str, payload: Any, headers: Any, wishes: Mapping[int, Any]) -> bool:
+        """Queue an event that no stream stores, if that needs no wait. Otherwise return False: use `publish` then."""
+        core = self.core
+        if not self._has_room("events") or core.failover.due_at:
+            return False
+        if self._stored_as_of != core.stream_changes or type(subject) is not str or self._is_stored(subject):
+            return False
+        core.publish(subject, encode(payload), headers and headers_of(headers), wishes)
+        return True
 
     def publish(
         self,
@@ -493,9 +535,11 @@ class Verbs:
         deadline_at = self._deadline_at(timeout)
         yield from self._linked("events", deadline_at)
         flush = _Flush(self.core, deadline_at)
-        with self._asking(flush):
-            self.core.call(flush, encode(None))
+        self.core.call(flush, encode(None))
+        try:
             yield from self.answer(flush)
+        finally:
+            self.core.forget(flush)
         self.core.events_unconfirmed -= flush.events
         if self.core.denied is not None:
             denied, self.core.denied = self.core.denied, None
@@ -627,27 +671,34 @@ class Verbs:
     def _has_room(self, channel: str) -> bool:
         """Whether `_linked` would return at once."""
         link = self._connection.links[channel]
-        return link.ready and self._connection.phase is Phase.READY and not link.outbox.full
+        return link.ready and self._connection.phase is _READY and link.outbox.admits()
 
     def _linked(self, channel: str, deadline_at: float) -> Steps[ClientLink]:
         """The channel, ready and with room; connects if need be."""
-        failed_rounds = self._connection.failed_rounds
-        while True:
-            if self._connection.failed_rounds != failed_rounds and self._connection.fails_fast:
-                raise self._connection.failure()  # before anything begins anew
-            link = self._connection.want(channel, self._clock())
-            usable = link.ready and self._connection.phase is Phase.READY
-            if usable and not link.outbox.full:
-                return link
-            self.closed = False
-            if self._clock() >= deadline_at:
-                if usable:
-                    raise DeadlineExceeded(
-                        f"{self._connection.endpoint} takes no more messages", hint="send fewer, or allow more time"
-                    )
-                raise self._connection.failure()
-            yield Wait(link.outbox.room if usable else self._connection.changed, deadline_at)
-            self._check_open()
+        failed_rounds, outbox = self._connection.failed_rounds, self._connection.links[channel].outbox
+        turn: Signal | None = None  # this sender's place in the line for room
+        try:
+            while True:
+                if self._connection.failed_rounds != failed_rounds and self._connection.fails_fast:
+                    raise self._connection.failure()  # before anything begins anew
+                link = self._connection.want(channel, self._clock())
+                usable = link.ready and self._connection.phase is _READY
+                if usable and (outbox.admits() if turn is None else not outbox.full):
+                    return link
+                self.closed = False
+                if self._clock() >= deadline_at:
+                    if usable:
+                        raise DeadlineExceeded(
+                            f"{self._connection.endpoint} takes no more messages", hint="send fewer, or allow more time"
+                        )
+                    raise self._connection.failure()
+                if usable and turn is None:
+                    outbox.line[turn := Signal()] = None
+                yield Wait(turn if usable and turn is not None else self._connection.changed, deadline_at)
+                self._check_open()
+        finally:
+            if turn is not None:
+                outbox.leave_line(turn)
 
     def _pause_retry(self, seconds: float) -> Steps[None]:
         yield from self.sleep(seconds)
@@ -686,13 +737,6 @@ class Verbs:
         yield from self.sleep(seconds)
         if self.closed:
             raise Error("this client was closed during a watch", hint="end the watch before closing the client")
-
-    @contextlib.contextmanager
-    def _asking(self, pending: Pending) -> Iterator[None]:
-        try:
-            yield
-        finally:
-            self.core.forget(pending)
 
     def _timeout(self, timeout: Duration | None) -> float:
         return self.timeout_s if timeout is None else to_seconds("timeout", timeout)

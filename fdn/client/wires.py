@@ -1,11 +1,12 @@
 """A client's ZeroMQ sockets: they carry out the core's effects, and feed it what arrives. Nothing here waits.
 
 A ZeroMQ socket's descriptor is edge-triggered, so the socket's state is read again after every drain and every send.
+Each such reading is a system call, so a wake-up looks only at the socket whose descriptor has caused it.
 """
 
 import os
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import TYPE_CHECKING, Final, cast
 
 import zmq
@@ -22,6 +23,9 @@ if TYPE_CHECKING:
 __all__ = ("Wires",)
 
 _MESSAGES_MAX: Final = 256  # taken in by one `pump`, so that a flood leaves a turn to others
+# Plain numbers: an operation on a flag costs as much as a system call.
+_POLLIN: Final = int(zmq.POLLIN)
+_POLLOUT: Final = int(zmq.POLLOUT)
 _PROBE_MS: Final = 500
 _LINGER_MS: Final = 250
 # libzmq's own "never", -1, ends the whole endpoint with its connection, and with it what has come and is not read yet:
@@ -81,10 +85,19 @@ class _Wire:
             self.socket.curve_serverkey = self.key
         self.socket.connect(self.endpoint)
 
+    def events(self) -> int:
+        """Return whether the socket has a message and takes one, as `zmq.EVENTS` does."""
+        return _events(self.socket)
+
+    def receive(self) -> list[bytes]:
+        """Return the frames of the next message; there must be one."""
+        frame = self.socket.recv(zmq.NOBLOCK, copy=False)
+        return [frame.bytes, *self.socket.recv_multipart(zmq.NOBLOCK)] if frame.more else [frame.bytes]
+
     @property
     def is_lost(self) -> bool:
         """Whether the connection was refused or has ended, or else was accepted: `lost_how` tells."""
-        return bool(_events(self.monitor) & zmq.POLLIN)
+        return bool(_events(self.monitor) & _POLLIN)
 
     def lost_how(self) -> int:
         """The event with which the connection ended."""
@@ -136,6 +149,7 @@ class Wires:
         self._connections: dict[str, ClientConnection] = dict.fromkeys(connection.links, connection) | {SCOUT: scout}
         self._links = connection.links | {SCOUT: scout.links["coordination"]}
         self._open: dict[str, _Wire] = {}
+        self._unread: set[str] = set()  # the sockets that need a reading, although their edge is consumed
         self._lookups: dict[str, NameLookup] = {}
         self._pid = os.getpid()
 
@@ -144,29 +158,32 @@ class Wires:
         self._unwatch = lambda descriptor: None
         self.close()
 
-    def pump(self) -> bool:
-        """Do all that can be done without waiting; True if there is more to take in: it is to be called again soon."""
-        more = False
+    def pump(self, readable: Container[int] | None = None) -> bool:
+        """Do all that can be done without waiting. Return True if there is more to take in: call `pump` again soon.
+
+        Args:
+            readable: The descriptors that have woken the driver. None looks at all sockets.
+        """
         if self._lookups:
             self._finish_lookups()
         for name, wire in tuple(self._open.items()):
-            more = self._pump_one(wire, name) or more
-        return self.push() or more
+            # A new socket raises no edge before its first reading. The last descriptor is the monitor's.
+            may_be_lost = readable is None or wire.descriptors[-1] in readable or not self._links[name].ready
+            if may_be_lost or name in self._unread or wire.descriptors[0] in (readable or ()):
+                self._read(wire, name)
+            if may_be_lost:
+                self._check_lost(wire, name)
+        return self.push()
 
     def push(self) -> bool:
-        """Like `pump`, but do not read channels that have nothing to send."""
-        core, more = self._core, False
-        core.tick(self._clock())
+        """Like `pump`, but read nothing."""
+        now = self._clock()
+        self._core.tick(now)
         self._obey()
-        # What one channel brings may give another something to send, or dial it.
-        while sendable := [
-            (wire, name) for name, wire in self._open.items() if self._links[name].has_frame and not wire.is_full
-        ]:
-            for wire, name in sendable:
-                more = self._pump_one(wire, name) or more
-            core.tick(self._clock())
-            self._obey()
-        return more
+        for name, wire in self._open.items():
+            if not wire.is_full and self._links[name].has_frame:
+                self._send_all(wire, name, now)
+        return bool(self._unread)
 
     @property
     def is_idle(self) -> bool:
@@ -189,50 +206,49 @@ class Wires:
         if context is not None:
             context.term()
 
-    def _pump_one(self, wire: _Wire, name: str) -> bool:
-        connection, link = self._connections[name], self._links[name]
-        socket, core, budget = wire.socket, self._core, _MESSAGES_MAX
-        while budget > 0 and not socket.closed:
-            now = self._clock()
-            self._send_all(wire, link, now)
-            try:
-                while budget > 0:
-                    frames = socket.recv_multipart(zmq.NOBLOCK)
-                    budget -= 1
-                    connection.on_frame(link.name, frames[0], now, frames[1:])
-                    if core.has_effects:
-                        self._obey()
-                        if socket.closed:
-                            return False
-            except zmq.Again:
-                pass
-            if wire.is_lost:
-                if (how := wire.lost_how()) == zmq.EVENT_CONNECTED:
-                    link.accepted = True
-                    continue
-                if wire.key is not None and not link.ready and how == zmq.EVENT_DISCONNECTED and wire.other_keys:
-                    self._try_next_key(wire, link)
-                    return True
-                self._take_in(wire, name, now)
-                connection.on_lost(link.name, now, _explain(wire, how))
-                return False
-            events = _events(socket)
-            may_send = link.has_frame and not (wire.is_full and not events & zmq.POLLOUT)
-            if not events & zmq.POLLIN and not may_send:
-                return False
-        return not socket.closed
+    def _read(self, wire: _Wire, name: str) -> None:
+        core, budget = self._core, _MESSAGES_MAX
+        core.is_crowded = False
+        while not wire.socket.closed:
+            self._unread.add(name)  # also if a handler's exception ends this
+            events = wire.events()
+            if events & _POLLOUT:
+                wire.is_full = False
+            if not events & _POLLIN:
+                self._unread.discard(name)
+                return
+            if not budget or core.is_crowded:
+                return
+            budget -= 1
+            self._take_one(wire, name)
 
-    def _send_all(self, wire: _Wire, link: ClientLink, now: float) -> None:
-        wire.is_full = False
+    def _check_lost(self, wire: _Wire, name: str) -> None:
+        link = self._links[name]
+        while not wire.socket.closed and wire.is_lost:
+            if (how := wire.lost_how()) == zmq.EVENT_CONNECTED:
+                link.accepted = True
+            elif wire.key is not None and not link.ready and how == zmq.EVENT_DISCONNECTED and wire.other_keys:
+                self._try_next_key(wire, link)
+                self._unread.add(name)
+                return
+            else:
+                self._take_in(wire, name)
+                self._connections[name].on_lost(link.name, self._clock(), _explain(wire, how))
+                return
+
+    def _send_all(self, wire: _Wire, name: str, now: float) -> None:
+        link = self._links[name]
         while (frame := link.next_frame(now)) is not None:
             try:
                 wire.socket.send(frame, zmq.NOBLOCK)
             except zmq.Again:
                 link.hold(frame)
                 wire.is_full = True
-                return
+                break
             if wire.first is None:
                 wire.first = frame
+        if wire.events() & (_POLLIN | _POLLOUT if wire.is_full else _POLLIN):
+            self._unread.add(name)
 
     def _try_next_key(self, wire: _Wire, link: ClientLink) -> None:
         """Retry with the next node key. A node hangs up when dialled with a key that it does not hold."""
@@ -241,15 +257,15 @@ class Wires:
         if wire.first is not None:
             link.hold(wire.first)
 
-    def _take_in(self, wire: _Wire, name: str, now: float) -> None:
+    def _take_in(self, wire: _Wire, name: str) -> None:
         """All that has come on a socket: it is read before its end is believed."""
-        try:
-            while not wire.socket.closed:
-                frame, *attachments = wire.socket.recv_multipart(zmq.NOBLOCK)
-                self._connections[name].on_frame(self._links[name].name, frame, now, attachments)
-                self._obey()
-        except zmq.Again:
-            pass  # that was all
+        while not wire.socket.closed and wire.events() & _POLLIN:
+            self._take_one(wire, name)
+
+    def _take_one(self, wire: _Wire, name: str) -> None:
+        frame, *attachments = wire.receive()
+        self._connections[name].on_frame(self._links[name].name, frame, self._clock(), attachments)
+        self._obey()
 
     def _finish_lookups(self) -> None:
         self._obey()  # a lookup may have been abandoned meanwhile
@@ -265,13 +281,15 @@ class Wires:
     def _sweep(self) -> None:
         now = self._clock()
         for name, wire in tuple(self._open.items()):
-            self._take_in(wire, name, now)
+            self._take_in(wire, name)
         self._core.connection.on_swept(now)
 
     def _obey(self) -> None:
         while self._core.has_effects:
             for effect in self._core.take_effects():
                 match effect:
+                    case StartJob():
+                        self._run(effect)
                     case OpenSocket(channel, endpoint):
                         self._dial(channel, endpoint)
                     case Hang(channel, farewell):
@@ -280,8 +298,6 @@ class Wires:
                         self._sweep()
                     case LogNotice():
                         _tell(effect)
-                    case StartJob():
-                        self._run(effect)
                     case Stop():
                         self._stop(effect)
 
@@ -312,6 +328,7 @@ class Wires:
             self._connections[channel].on_undialled(self._links[channel].name, str(error), self._clock())
             return
         self._open[channel] = wire
+        self._unread.add(channel)
         for descriptor in wire.descriptors:
             self._watch(descriptor)
 
@@ -319,6 +336,7 @@ class Wires:
         if lookup := self._lookups.pop(channel, None):
             self._unwatch(lookup.descriptor)
             lookup.close()
+        self._unread.discard(channel)
         wire = self._open.pop(channel, None)
         if wire is None:
             return

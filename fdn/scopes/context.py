@@ -66,6 +66,7 @@ DEADLINE_S_MAX = NO_LIMIT_S
 _TRACE_BYTES, _SPAN_BYTES = 16, 8  # W3C Trace Context, section 3.2
 _TRACE, _TRACESTATE, _HEADERS = int(MetaKey.TRACE), int(MetaKey.TRACESTATE), int(MetaKey.HEADERS)
 _EXPIRES_MS: Final = int(MetaKey.EXPIRES_MS)
+_PARENT_SPAN: Final = int(MetaKey.PARENT_SPAN)
 HEADERS_BYTES_MAX: Final = 8192  # of names and values together, as UTF-8: they travel with every message
 _NONE: Final[Mapping[str, str]] = {}
 _force_setattr = msgspec.structs.force_setattr
@@ -351,10 +352,11 @@ def patient_scope(meta: Mapping[int, Any] | None, deadline_ms: int, arrived_at: 
 
 def client_scope(meta: Mapping[int, Any], deadline_at: float) -> Scope:
     """Return the scope of a client's handler, which shares the span that its node made for the message, if any."""
-    scope, parent_id = received_scope(meta, deadline_at), meta.get(MetaKey.PARENT_SPAN)
-    if type(parent_id) is not bytes:
-        return scope
-    return msgspec.structs.replace(scope, span_id=scope.parent_id, parent_id=parent_id)
+    scope, parent_id = received_scope(meta, deadline_at), meta.get(_PARENT_SPAN)
+    if type(parent_id) is bytes:  # the scope is new, so no other code sees the change
+        _force_setattr(scope, "span_id", scope.parent_id)
+        _force_setattr(scope, "parent_id", parent_id)
+    return scope
 
 
 def unpack_tracestate(packed: object) -> str:

@@ -49,12 +49,13 @@ class Waiter:
         client = self._client
         poll = select.poll()
         poll.register(self._reads, select.POLLIN)
+        readable: dict[int, int] = {}
         try:
             while True:
                 with client._lock:
                     if client._waiter is not self:
                         return
-                    more = client._wires.pump()
+                    more = client._wires.pump(readable)
                     if client._wires.is_idle and not client._core.has_effects:
                         client._rest()
                         return
@@ -62,8 +63,7 @@ class Waiter:
                     self.watch_changes = client._watch_changes
                     deadline = client._core.next_deadline()
                     self.until = FOREVER if deadline is None else deadline
-                if not more:
-                    self._sleep(poll)
+                readable = self._sleep(poll, 0.0 if more else self.until)
         finally:
             os.close(self._reads)
             os.close(self._writes)
@@ -76,10 +76,10 @@ class Waiter:
                 poll.register(descriptor, select.POLLIN)
             self._watched = wanted
 
-    def _sleep(self, poll: "select.poll") -> None:
-        left_ms = None if self.until == FOREVER else max(0.0, self.until - time.monotonic()) * 1000 + 1
-        poll.poll(left_ms and min(left_ms, 2**31 - 1))  # poll() takes a C int
-        try:
+    def _sleep(self, poll: "select.poll", until: float) -> dict[int, int]:
+        """Wait, and return the events of the readable descriptors."""
+        left_ms = None if until == FOREVER else max(0.0, (until - time.monotonic()) * 1000 + 1)
+        readable = dict(poll.poll(left_ms and min(left_ms, 2**31 - 1)))  # poll() takes a C int
+        if self._reads in readable:
             os.read(self._reads, 4096)
-        except BlockingIOError:
-            pass  # it was the sockets, or the time
+        return readable

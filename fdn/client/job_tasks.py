@@ -1,0 +1,100 @@
+"""The tasks in which an asyncio client runs its handlers.
+
+A task costs more than a short handler. So the jobs that arrive together run as a *series*, one after the other in one
+task. The series ends with the first handler that suspends, sets a context variable or is cancelled. That handler keeps
+the task, and each remaining job gets its own. So jobs begin in their order, no job waits for a suspended one, and no
+handler sees another's context variables or cancellation.
+"""
+
+import asyncio
+import collections
+import contextvars
+from typing import TYPE_CHECKING, Final
+
+from fdn.client.jobs import serve_job
+from fdn.client.scopes import needs_scope
+from fdn.client.serving import ClientJob
+from fdn.errors import Error
+from fdn.events.handler_options import own_subscription_var
+from fdn.scopes.context import client_scope, set_scope
+
+if TYPE_CHECKING:
+    from fdn.client.client import Client
+
+__all__ = ("JobTasks",)
+
+_SLICE_S: Final = 0.005  # for which a series also takes the jobs that have waited for its first ones
+
+
+class JobTasks:
+    """The jobs of one client whose handlers may suspend."""
+
+    def __init__(self, client: "Client") -> None:
+        self._client = client
+        self._queued: collections.deque[ClientJob] = collections.deque()
+        self._series: asyncio.Task[None] | None = None  # until its first step has ended
+        self._tasks: dict[ClientJob, asyncio.Task[None]] = {}
+
+    def start(self, job: ClientJob) -> None:
+        """Begin a job in the next pass of the loop."""
+        self._queued.append(job)
+        if self._series is None and (loop := self._client._loop) is not None:
+            self._series = loop.create_task(self._serve_series(), name=f"fdn-client-{job.service.name}")
+            loop.call_soon(self._end_series)
+
+    def stop(self, job: ClientJob) -> None:
+        """Cancel a job's handler."""
+        if job in self._tasks:
+            self._tasks[job].cancel()
+        elif job in self._queued:
+            self._queued.remove(job)
+            self._on_done(job)
+
+    def tasks(self) -> "list[asyncio.Task[None]]":
+        """Return a task for each job."""
+        self._end_series()
+        return list(self._tasks.values())
+
+    async def _serve_series(self) -> None:
+        client, queued, task = self._client, self._queued, asyncio.current_task()
+        assert task is not None
+        ends_at = client._clock() + _SLICE_S
+        own_subscription_var.set(None)
+        while queued and self._series is task and not task.cancelling():
+            job = queued.popleft()
+            self._tasks[job] = task
+            _enter_scope(job)
+            before = contextvars.copy_context()
+            try:
+                await serve_job(client, job)
+            finally:
+                self._on_done(job)
+            try:
+                if before != contextvars.copy_context():
+                    return
+            except Exception:  # values need not be comparable: one was set, at any rate
+                return
+            if not queued and client._core.has_effects and client._clock() < ends_at:
+                client._push()
+
+    def _end_series(self) -> None:
+        self._series = None
+        while self._queued:
+            self._start_alone(self._queued.popleft())
+
+    def _start_alone(self, job: ClientJob) -> None:
+        context = contextvars.copy_context()
+        context.run(_enter_scope, job)
+        task = asyncio.create_task(serve_job(self._client, job), name=f"fdn-client-{job.service.name}", context=context)
+        self._tasks[job] = task
+        task.add_done_callback(lambda _: self._on_done(job))
+
+    def _on_done(self, job: ClientJob) -> None:
+        self._tasks.pop(job, None)
+        if not job.done:
+            client = self._client
+            client._now(client._core.fail, job, Error("the handler was cancelled"), client._clock())
+
+
+def _enter_scope(job: ClientJob) -> None:
+    set_scope(client_scope(job.meta, job.deadline_at) if needs_scope(job.meta, job.deadline_at) else None)
