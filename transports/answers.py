@@ -2,7 +2,8 @@
 
 A dialler without a listener of its own, which is a client, is answered on the connection that it made. A ROUTER takes
 one message for each answer at some 8 us, where the node makes one in two; so the first of an idle period leaves at
-once, and those that follow within the same pass of the loop leave as one batch.
+once, and those that follow within the same pass of the loop leave as one batch. Shortly after a burst, the first
+waits for its batch too: alone, it would wake both ends once more, and so would each answer to it.
 
 A batch may find the queue of its dialler full. It is held then, and tried again until it is taken, the dialler is
 gone, or `HELD_S_MAX` have passed; meanwhile nothing more is accepted for it, so that order is kept and no more is
@@ -27,6 +28,9 @@ _PAUSE_S_MAX: Final = 0.1
 # Smaller than the batches of an outbox: `answers_hwm` of them may wait for a client that does not read.
 _BATCH_BYTES_MAX: Final = 16 * 1024
 _BATCH_MESSAGES_MAX: Final = 64
+_BURST_MESSAGES: Final = 16  # in one batch
+_BURST_S: Final = 0.02  # for which such a batch makes its dialler count as busy
+_BUSY_MAX: Final = 1024  # diallers that are remembered as busy
 # The sender of these kinds needs to know at once whether the send succeeded.
 _NEVER_LATE: Final = frozenset({Kind.WELCOME, Kind.REFUSED, Kind.BYE})
 
@@ -39,6 +43,7 @@ class SendOutcome(enum.Enum):
     GONE = enum.auto()  # there is no such connection
 
 
+_SENT: Final = SendOutcome.SENT  # a member of an enum is slow to look up
 Write = Callable[[bytes, bytes, Sequence[Buffer]], SendOutcome]
 
 
@@ -79,6 +84,7 @@ class ListenerSender:
         self._frame_bytes_max = limits.frame_bytes_max
         self._write = write
         self._lanes: dict[bytes, _Lane] = {}
+        self._busy_until: dict[bytes, float] = {}
         self._pass_ends = False  # `_end_pass` is scheduled
         self._closed = False
         self.refused = 0
@@ -89,8 +95,11 @@ class ListenerSender:
         Raises:
             LocalProtocolError: The envelope cannot be encoded, or does not fit into one frame.
         """
-        lane = self._lanes.get(source)
-        if lane is None or self._is_apart(envelope):
+        lane, body = self._lanes.get(source), envelope.body
+        if lane is None and source in self._busy_until and self._loop.time() < self._busy_until.pop(source):
+            lane = self._open_lane(source)
+        is_large = body is not None and (type(body) is Parcel or len(body) >= _BATCH_BYTES_MAX)
+        if lane is None or is_large or envelope.kind in _NEVER_LATE:
             return self._send_now(source, lane, envelope)
         packed = encode_envelope(envelope)
         if lane.size + len(packed) > _BATCH_BYTES_MAX:
@@ -102,7 +111,7 @@ class ListenerSender:
         lane.size += len(packed)
         if len(lane.packed) >= _BATCH_MESSAGES_MAX:
             self._flush(source, lane)
-        return SendOutcome.SENT
+        return _SENT
 
     def close(self) -> None:
         """Send the envelopes that wait for the end of the pass, without retries. Idempotent."""
@@ -111,27 +120,26 @@ class ListenerSender:
             for source, lane in self._lanes.items():
                 self._flush(source, lane)
             self._lanes.clear()
+            self._busy_until.clear()
 
-    def _is_apart(self, envelope: Envelope) -> bool:
-        body = envelope.body
-        if envelope.kind in _NEVER_LATE or type(body) is Parcel:
-            return True
-        return body is not None and len(body) >= _BATCH_BYTES_MAX
+    def _open_lane(self, source: bytes) -> _Lane:
+        lane = self._lanes[source] = _Lane()
+        if not self._pass_ends:
+            self._pass_ends = True
+            self._loop.call_soon(self._end_pass)
+        return lane
 
     def _send_now(self, source: bytes, lane: _Lane | None, envelope: Envelope) -> SendOutcome:
         frame, attachments = encode_alone(envelope, self._frame_bytes_max)
-        outcome = SendOutcome.SENT
+        outcome = _SENT
         if lane is not None:
             outcome = self._flush(source, lane)
-        if outcome is SendOutcome.SENT:
+        if outcome is _SENT:
             outcome = self._write(source, frame, attachments)
-        if outcome is not SendOutcome.SENT:
+        if outcome is not _SENT:
             self.refused += 1
         elif lane is None and not self._closed:
-            self._lanes[source] = _Lane()
-            if not self._pass_ends:
-                self._pass_ends = True
-                self._loop.call_soon(self._end_pass)
+            self._open_lane(source)
         return outcome
 
     def _end_pass(self) -> None:
@@ -149,7 +157,7 @@ class ListenerSender:
         if lane.held is not None:
             return SendOutcome.FULL
         if not lane.packed:
-            return SendOutcome.SENT
+            return _SENT
         frame, count = join_batch(lane.packed), len(lane.packed)
         lane.packed.clear()
         lane.size = 0
@@ -158,8 +166,12 @@ class ListenerSender:
             lane.held = frame, count
             lane.until = self._loop.time() + HELD_S_MAX
             self._loop.call_later(lane.pause, self._try_again, source, lane)
-        elif outcome is not SendOutcome.SENT:
+        elif outcome is not _SENT:
             self.refused += count
+        elif count >= _BURST_MESSAGES:
+            if len(self._busy_until) >= _BUSY_MAX:
+                self._busy_until.clear()
+            self._busy_until[source] = self._loop.time() + _BURST_S
         return outcome
 
     def _try_again(self, source: bytes, lane: _Lane) -> None:
@@ -171,6 +183,6 @@ class ListenerSender:
             lane.pause = min(2 * lane.pause, _PAUSE_S_MAX)
             self._loop.call_later(lane.pause, self._try_again, source, lane)
             return
-        if outcome is not SendOutcome.SENT:
+        if outcome is not _SENT:
             self.refused += count
         del self._lanes[source]  # it is idle: nothing was accepted meanwhile

@@ -5,7 +5,7 @@ whole cast is a third of a microsecond.
 """
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterator, Sized
 from typing import Any, Final
 
 __all__ = ("BODY_HEADER_BYTES", "CLOSED_RUN", "OpenRun")
@@ -43,7 +43,7 @@ class OpenRun:
         self.bodies.append(body)
         return True
 
-    def fill(self, bodies: Iterator[bytes], longest: int) -> None:
+    def fill(self, bodies: Iterator[Sized], longest: int) -> None:
         """Take as many bodies as surely fit, if none has more than `longest` bytes."""
         count = min(self.messages_max - len(self.bodies), (self.room - 1) // (longest + BODY_HEADER_BYTES))
         if count > 0:

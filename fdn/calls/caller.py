@@ -112,6 +112,7 @@ class Caller(PendingCalls):
         self.links = self._links
         self._backlogs = CallBacklogs()
         self._directory = directory
+        self.check_ready = directory.check_ready
         self._routes = directory.routes
         self.observer = dispatcher.observer
         self.recorder = recorder = dispatcher.recorder
@@ -448,10 +449,6 @@ class Caller(PendingCalls):
             return self._directory.route(target)
         return self._directory.route_matching(target, options.match)
 
-    def check_ready(self, target: str) -> None:
-        """See `Directory.check_ready`."""
-        self._directory.check_ready(target)
-
     def plain_route(self, target: str, body: Body) -> Route | None:
         """Return the route on which a client's message may be switched, or None if it needs the general path."""
         route = self._routes.get(target)
@@ -470,10 +467,13 @@ class Caller(PendingCalls):
                 connections[node] = link.connection
         self._leave_run()  # or it would count these casts again
         to, expires_at = route.to, 0.0 if scope is None else expiry_of(scope)
-        for body in bodies:
+        rest, longest = iter(bodies), max(map(len, bodies))
+        for body in rest:
             connection = connections.get(route.only or route.next())
             if connection is not None and scope is None:
-                connection.send_cast(to, body)
+                run = connection.send_cast(to, body)
+                if route.only and len(bodies) > 1:
+                    run.fill(rest, longest)
             else:
                 meta = None if scope is None else inherited_meta(scope)
                 (connection or self.here).send(Envelope(_CAST, to, 0, 0, meta, body), expires_at)

@@ -161,7 +161,7 @@ class ClientJobs(Workers):
         job, session = passage.job, provider.session
         envelope, scope, now = job.envelope, job.scope, self._now()
         assert scope is not None
-        if self._clients.doubts(provider, now):
+        if len(self._clients.providers) > 1 and self._clients.doubts(provider, now):
             return False
         meta = inherited_meta(scope, True) or {}
         meta[_ORIGIN] = job.origin.peer

@@ -4,7 +4,6 @@ It arrives in the form that it would have after the network, so that a handler c
 caller still holds.
 """
 
-import asyncio
 from collections.abc import Callable
 from typing import Final, Protocol
 
@@ -20,6 +19,7 @@ from fdn.transports.wire.envelope import Envelope, Kind
 __all__ = ("DirectOutlet", "Loopback", "ReplySink")
 
 _NO_TICKET: Final = NoTicket()
+_CALL, _CAST, _REPLY = int(Kind.CALL), int(Kind.CAST), int(Kind.REPLY)  # members of an enum are slow to look up
 _EPSILON_MS: Final = 1  # a deadline written as 0 would mean "the receiver's default"
 
 
@@ -44,16 +44,16 @@ class Loopback:
         peer: Our own node id.
     """
 
-    __slots__ = ("_answers", "_dispatcher", "_loop", "answer", "outlet", "peer")
+    __slots__ = ("_answers", "_dispatcher", "_now", "answer", "outlet", "peer")
     is_client = False
 
-    def __init__(self, node: str, dispatcher: Dispatcher, answers: ReplySink, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, node: str, dispatcher: Dispatcher, answers: ReplySink) -> None:
         self.peer = node
         self.answer: Callable[[Envelope], None] = self._on_answer
         self.outlet: Callable[[], Outlet] = lambda: DirectOutlet(self.answer)
         self._dispatcher = dispatcher
         self._answers = answers
-        self._loop = loop
+        self._now = dispatcher.recorder.now
 
     def send(self, envelope: Envelope, deadline_at: float = 0.0) -> None:
         """Dispatch it here.
@@ -64,11 +64,11 @@ class Loopback:
         if type(envelope.body) is not Raw:
             arrive(envelope)
         if deadline_at:
-            envelope.deadline_ms = max(_EPSILON_MS, int((deadline_at - self._loop.time()) * 1000))
+            envelope.deadline_ms = max(_EPSILON_MS, int((deadline_at - self._now()) * 1000))
         match envelope.kind:
-            case Kind.CALL:
+            case kind if kind == _CALL:
                 self._dispatcher.on_call(self, envelope, _NO_TICKET)
-            case Kind.CAST:
+            case kind if kind == _CAST:
                 self._dispatcher.on_cast(self, envelope, _NO_TICKET)
             case Kind.CANCEL:
                 self._dispatcher.on_cancel(self, envelope, _NO_TICKET)
@@ -84,7 +84,7 @@ class Loopback:
         if type(envelope.body) is not Raw:
             arrive(envelope)
         match envelope.kind:
-            case Kind.REPLY:
+            case kind if kind == _REPLY:
                 self._answers.on_reply(self, envelope, _NO_TICKET)
             case Kind.ERROR:
                 self._answers.on_error(self, envelope, _NO_TICKET)

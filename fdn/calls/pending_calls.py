@@ -61,7 +61,7 @@ class PendingCalls:
         self._ids = process_numbers(rng)
         self.next_id = self._ids.__next__
         self._links = connector.links  # the hot path looks here first
-        self.here = Loopback(node, dispatcher, self, loop)
+        self.here = Loopback(node, dispatcher, self)
         self.streams: OpenCalls
         self._n_late = self._n_cancelled = self._n_stray = 0
 

@@ -111,7 +111,7 @@ class ServingClients:
     def doubts(self, provider: Provider, now: float) -> bool:
         """Return whether a client must answer a ping before it gets a job."""
         liveness = provider.liveness
-        if now - liveness.heard_at < _QUIET_S or not liveness.is_told or len(self.providers) == 1:
+        if now - liveness.heard_at < _QUIET_S or not liveness.is_told:
             return False
         return not all(it is provider or it.liveness.is_blocked for it in self.providers)
 

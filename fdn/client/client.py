@@ -21,6 +21,7 @@ from collections.abc import (
     Iterable,
     Mapping,
 )
+from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fdn.client.agreement import ClientVerbs
@@ -54,6 +55,10 @@ if TYPE_CHECKING:
 __all__ = ("Client", "ClientService")
 
 T = TypeVar("T")
+_BURST_MESSAGES: Final = 8  # that arrive together
+_REQUESTS_SHARE: Final = 64
+_ONE_WAY_SHARE: Final = 160
+_EARLY_MAX: Final = 1024  # messages of one pass; further ones fill the queue, which gives the loop its turn
 _EXIT_S: Final = 1.0  # for which an exit waits for a client's loop on another thread
 _open: weakref.WeakSet[Client] = weakref.WeakSet()
 
@@ -100,6 +105,8 @@ class Client(ClientVerbs):
         self._jobs: JobTasks | None = None
         self._background: set[asyncio.Task[None]] = set()
         self._is_pumping = False
+        self._checked_on = 0  # the thread that has passed `_bind` in this pass of the loop
+        self._queued = 0  # messages in this pass of the loop
         self._reads_on = False  # whether `_read_on` is scheduled
         self._closing = False
         self._timer: asyncio.TimerHandle | None = None
@@ -164,6 +171,7 @@ class Client(ClientVerbs):
             await _terminate(self._loop or asyncio.get_running_loop(), context)
         _open.discard(self)
         self._alarms.stop()
+        self._checked_on = 0
         self._reads_on = False
         self._loop = None
 
@@ -212,7 +220,8 @@ class Client(ClientVerbs):
         if channel == "data":
             timeout = within_deadline(target, timeout, self._verbs.timeout_s)
         if items is None:
-            self._bind()
+            if self._checked_on != get_ident():
+                self._bind()
             begun = None if retry else self._verbs.begin_call(target, payload, timeout, headers, channel, wishes)
             result: Decoded
             if begun is not None and await self._succeeds(begun):
@@ -252,11 +261,12 @@ class Client(ClientVerbs):
     ) -> None:
         """Send a one-way message, at most once and in order. `call` describes the arguments."""
         wishes = meta_of(self, target, headers, key, priority, match)
-        self._bind()
+        if self._checked_on != get_ident():
+            self._bind()
         if not self._verbs.try_cast(target, payload, headers, wishes):
             await self._do(self._verbs.cast(target, payload, headers, wishes))
-        elif self._soon is None:
-            self._pump_soon()
+        else:
+            self._send_soon(_ONE_WAY_SHARE)
 
     async def publish(
         self,
@@ -290,10 +300,10 @@ class Client(ClientVerbs):
         if delivery is not None or id is not None or durable:
             self._check_expiry(delivery)
             return await self._do(self._verbs.publish_surely(subject, payload, headers, wishes, delivery, id, durable))
-        self._bind()
+        if self._checked_on != get_ident():
+            self._bind()
         if self._verbs.try_publish(subject, payload, headers, wishes):
-            if self._soon is None:
-                self._pump_soon()
+            self._send_soon(_ONE_WAY_SHARE)
         elif (
             headers
             or not self._core.stream_changes
@@ -391,7 +401,7 @@ class Client(ClientVerbs):
         alarms.add(wake, pending.deadline_at)
         pending.signal.add(wake)
         try:
-            self._pump_soon()
+            self._send_soon(_REQUESTS_SHARE)
             await woken
         except BaseException:
             self._forget(pending)
@@ -411,15 +421,16 @@ class Client(ClientVerbs):
             self._pump_soon()
 
     def _bind(self) -> asyncio.AbstractEventLoop:
-        if self._soon is None:  # once in each pass of the loop, because it is a system call
-            self._check_process()
+        """Check the process and the loop. That takes system calls, so `_checked_on` keeps the result for this pass."""
+        self._check_process()
         loop: asyncio.AbstractEventLoop = load_asyncio().get_running_loop()
         if loop is not self._loop:
-            self._check_process()
             if self._loop is not None:
                 raise Error("this client belongs to another event loop", hint="make one for each loop")
             self._loop, self._alarms = loop, Alarms(loop, self._clock)
             _open.add(self)
+        if self._soon is not None:
+            self._checked_on = get_ident()
         return loop
 
     def _pump_soon(self) -> None:
@@ -428,8 +439,17 @@ class Client(ClientVerbs):
             self._soon = self._loop.call_soon(self._push_again)
             self._push()
 
+    def _send_soon(self, share: int) -> None:
+        """Like `_pump_soon`, but send each full share of a burst at once, so that the node works beside the sender."""
+        self._queued = queued = self._queued + 1
+        if self._soon is None:
+            self._pump_soon()
+        elif not queued % share and queued <= _EARLY_MAX:
+            self._push()
+
     def _push_again(self) -> None:
         self._soon = None
+        self._checked_on = self._queued = 0
         self._push()
 
     def _push(self) -> None:
@@ -446,10 +466,13 @@ class Client(ClientVerbs):
         if self._is_pumping or self._loop is None:
             return
         self._is_pumping = True
+        received = self._core.connection.received
         try:
             more = pump(*arguments)
         finally:
             self._is_pumping = False
+        if self._soon is None and self._core.connection.received - received >= _BURST_MESSAGES:
+            self._soon = self._loop.call_soon(self._push_again)  # behind the woken tasks, which then send one batch
         if more and not self._reads_on:
             self._reads_on = True
             self._loop.call_soon(self._read_on)
@@ -537,6 +560,14 @@ def _terminate(loop: asyncio.AbstractEventLoop, context: Any) -> asyncio.Future[
     from fdn.transports.offload import EXECUTOR
 
     return loop.run_in_executor(EXECUTOR, context.term)
+
+
+def _check_again() -> None:
+    for client in _open:
+        client._checked_on = 0
+
+
+os.register_at_fork(after_in_child=_check_again)
 
 
 @atexit.register

@@ -271,7 +271,7 @@ def _decode_singly(packed: memoryview) -> list[ReceivedEnvelope]:
 
 
 def _split_run(packed: memoryview) -> list[memoryview]:
-    """Return the EVENTs of a RUN, so that an undecodable one takes no other with it. Return any other envelope whole."""
+    """Return the EVENTs of a RUN, so that an undecodable one costs no other. Any other envelope stays whole."""
     if packed[:2] != _ENVELOPE_OF_SIX + bytes((Kind.RUN,)):
         return [packed]
     _, *shared, bodies = elements(packed)

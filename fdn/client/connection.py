@@ -67,6 +67,9 @@ class Phase(enum.Enum):
     WAITING = enum.auto()
 
 
+_WAITING, _LEAVING = Phase.WAITING, Phase.LEAVING  # members of an enum are slow to look up
+
+
 class OpenSocket(NamedTuple):
     """Connect a fresh socket, or look up the host name and call `ClientConnection.on_resolved` or `.on_unresolved`.
 
@@ -204,6 +207,7 @@ class ClientConnection:
         node: The node's identity, as it told it; empty before the first WELCOME.
         endpoint: Where it is.
         connected: How often a node has been connected to.
+        received: The number of envelopes that have come in.
         failed_rounds: The number of rounds without an answer.
         other_cluster: The name to try if the first nodes refuse the cluster's name, or empty.
         changed: Fires when a channel becomes ready or is lost, and when a round has failed.
@@ -228,6 +232,7 @@ class ClientConnection:
         self.node: dict[str, Any] = {}
         self.endpoint = ""
         self.connected = 0
+        self.received = 0
         self.failed_rounds = 0
         self.changed = Signal()
         self.other_cluster = ""
@@ -320,7 +325,9 @@ class ClientConnection:
     def on_frame(self, channel: str, frame: bytes, now: float, attachments: Sequence[bytes] = ()) -> None:
         """A message came in."""
         link = self.links[channel]
-        for received in decode(frame, attachments):
+        envelopes = decode(frame, attachments)
+        self.received += len(envelopes)
+        for received in envelopes:
             if not link.dialled:
                 return  # an earlier envelope has ended it
             if not link.ready:
@@ -371,9 +378,9 @@ class ClientConnection:
 
     def tick(self, now: float) -> None:
         """Give up on an address that does not answer, and end pauses."""
-        if self.phase is Phase.WAITING and now >= self._resumes_at:
+        if self.phase is _WAITING and now >= self._resumes_at:
             self._begin_round(now)
-        if self.phase is Phase.LEAVING and now >= self._leaves_at and not self._sweeps:
+        if self.phase is _LEAVING and now >= self._leaves_at and not self._sweeps:
             self._sweeps = True
             self._emit(Sweep())
         for link in self.links.values():
@@ -382,9 +389,9 @@ class ClientConnection:
 
     def next_deadline(self) -> float | None:
         """When `tick` has something to do."""
-        if self.phase is Phase.WAITING:
+        if self.phase is _WAITING:
             return self._resumes_at
-        if self.phase is Phase.LEAVING:
+        if self.phase is _LEAVING:
             return self._leaves_at
         times = [link.gives_up_at for link in self.links.values() if link.dialled and not link.ready]
         return min(times) if times else None

@@ -114,6 +114,7 @@ class Core(Owner):
             owner=self,
             emit=self._effects.append,
         )
+        self._outboxes = {name: link.outbox for name, link in self.connection.links.items()}
         self._calls: dict[int, Pending] = {}
         self.failover = PartitionFailover(self, self._calls, chance)
         self._inboxes: dict[int, Inbox] = {}
@@ -243,7 +244,7 @@ class Core(Owner):
             Kind.CALL, pending.target, pending.number, body, deadline_at, meta, pending.on_sent
         )
         self._calls[pending.number] = pending
-        self._put(pending.channel, pending.outgoing)
+        self._outboxes[pending.channel].put(pending.outgoing)
 
     def forget(self, pending: Pending) -> None:
         """Abandon a call, and cancel it at the other side unless it was answered. Idempotent."""
@@ -286,7 +287,7 @@ class Core(Owner):
         if headers or wishes:
             self._put("data", QueuedEnvelope(Kind.CAST, target, 0, body, meta=meta_of(headers, wishes)))
         else:
-            self.connection.links["data"].outbox.put_plain(Kind.CAST, target, body)
+            self._outboxes["data"].put_plain(Kind.CAST, target, body)
 
     def publish(
         self,
@@ -297,7 +298,7 @@ class Core(Owner):
     ) -> None:
         """Send an EVENT."""
         if not headers and not wishes:
-            self.connection.links["events"].outbox.put_plain(Kind.EVENT, subject, body, self._on_event_sent)
+            self._outboxes["events"].put_plain(Kind.EVENT, subject, body, self._on_event_sent)
             return
         meta = meta_of(headers, wishes)
         self._put("events", QueuedEnvelope(Kind.EVENT, subject, 0, body, meta=meta, on_sent=self._on_event_sent))
@@ -318,7 +319,7 @@ class Core(Owner):
             Kind.EVENT, pending.target, pending.number, body, meta=meta, on_sent=pending.on_sent
         )
         self._calls[pending.number] = pending
-        self._put(pending.channel, pending.outgoing)
+        self._outboxes[pending.channel].put(pending.outgoing)
 
     # -- subscriptions and services
 
@@ -425,7 +426,7 @@ class Core(Owner):
 
     def report_progress(self, job: ClientJob, progress: Any) -> None:
         """Send the progress of a worker's run, unless the connection is busy."""
-        if not job.over and not self.connection.links["data"].outbox.full:
+        if not job.over and not self._outboxes["data"].full:
             self._put("data", QueuedEnvelope(Kind.ITEM, "progress", job.number, encode(progress)))
 
     def end_reply(self, job: ClientJob, now: float) -> None:
@@ -440,9 +441,9 @@ class Core(Owner):
             case "coordination":
                 if self._reconnect:
                     self._ask_members(now)
-                if self._services or len(self.connection.links["data"].outbox):
+                if self._services or len(self._outboxes["data"]):
                     self.connection.want("data", now)
-                if self._inboxes or len(self.connection.links["events"].outbox):
+                if self._inboxes or len(self._outboxes["events"]):
                     self.connection.want("events", now)
             case "data":
                 self._serves_again_at = 0.0
@@ -489,6 +490,8 @@ class Core(Owner):
     def on_envelope(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
         """One came in."""
         match received.kind:
+            case Kind.REPLY if type(call := self._calls.get(received.id)) is Pending and call.channel == channel:
+                self._calls.pop(call.number).finish(received.body)
             case Kind.CALL | Kind.CAST if channel == "data":
                 self._on_call(received, now)
             case Kind.ACK if channel == "events" and received.id in self._calls:
@@ -626,10 +629,11 @@ class Core(Owner):
         if not job.number and service.is_crowded:
             self.is_crowded = True
         misfit = service.misfit(job)
-        if misfit is None and service.admit(job):
+        if misfit is None and ((begins := service.begin()) or service.admit(job)):
             if job.number:
                 self._jobs[job.number] = job
-            self._run_next(service, now)
+            if begins:
+                self._effects.append(StartJob(job))
         elif job.number:
             self._refuse(
                 job.number, misfit or Overloaded(f"{service.name} has too many requests waiting", hint="call it less")
@@ -670,10 +674,10 @@ class Core(Owner):
         job.done = True
         known = self._jobs.pop(job.number, None)
         if known is job and not job.over and job.epoch == self.connection.links["data"].epoch:
-            self._put("data", QueuedEnvelope(kind, "", job.number, body))
+            self._outboxes["data"].put(QueuedEnvelope(kind, "", job.number, body))
         job.end()
-        job.service.on_done()
-        self._run_next(job.service, now)
+        if job.service.on_done():
+            self._run_next(job.service, now)
 
     def _stop(self, job: ClientJob) -> None:
         job.end()
@@ -775,7 +779,7 @@ class Core(Owner):
         self._drops.flush()
 
     def _put(self, channel: str, outgoing: QueuedEnvelope) -> None:
-        self.connection.links[channel].outbox.put(outgoing)
+        self._outboxes[channel].put(outgoing)
 
 
 def _is_lost(member: Any) -> bool:

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from fdn.client.scopes import handling
+from fdn.client.scopes import enter
 from fdn.client.verbs import resolved
 from fdn.errors import Error
 from fdn.events.handler_options import OrderedBy, own_subscription_var
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 __all__ = ("EventReader",)
 
 _Event = TypeVar("_Event")
+_AWAITABLE = (CoroutineType, Awaitable)  # the first spares most handlers the slow check of an abstract class
 
 
 class EventReader(Generic[_Event]):
@@ -114,11 +115,12 @@ class EventReader(Generic[_Event]):
     async def _handle(self, event: _Event) -> None:
         """Run the handler until it returns, or has used up its retries."""
         pauses = None
-        with handling(self._meta_of(event)):
+        leave = enter(self._meta_of(event))
+        try:
             while True:
                 try:
                     done = self._handler(event)
-                    if not self._BLOCKS and done is not None and isinstance(done, (CoroutineType, Awaitable)):
+                    if not self._BLOCKS and done is not None and isinstance(done, _AWAITABLE):
                         await done
                     return
                 except BaseException as error:  # `sys.exit()` would end the loop, and the subscription with it
@@ -130,6 +132,9 @@ class EventReader(Generic[_Event]):
                         return
                 await self._pause(pause_s)
                 event = self._retried(event)
+        finally:
+            if leave is not None:
+                leave()
 
     def _log_failure(self, error: BaseException) -> None:
         from fdn.failures import log_failure

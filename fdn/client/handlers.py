@@ -83,6 +83,7 @@ class Handler:
         self._stream = streams[0] if streams else None
         self._contexts = contexts
         self._names = [each.name for each in taken]
+        self._sole = self._names[0] if len(parameters) == len(taken) == 1 else ""  # the usual handler
         self._required = [each.name for each in taken if each.default is inspect.Parameter.empty]
         self._converters: dict[str, Callable[[Any], Any]] = {}
         whole = annotations.hints_of(called)  # with their constraints
@@ -102,6 +103,9 @@ class Handler:
         Raises:
             BadRequest: The payload does not fit. Whatever the function raises.
         """
+        if self._sole and job.payload is not None:
+            convert = self._converters.get(self._sole)
+            return self.function(**{self._sole: job.payload if convert is None else convert(job.payload)})
         arguments = self._arguments(job.payload)
         for name, convert in self._converters.items():
             if name in arguments:

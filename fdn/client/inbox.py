@@ -102,6 +102,7 @@ class Inbox:
         unaware: Names of the members that had not confirmed by then.
         error: Why it ended, once it has.
         signal: Fires when any of these changes, and for each event.
+        dropped: The events that have made room for newer ones.
         has_handler: Whether a handler reads the events. A program that iterates decides itself when to stop.
         unreported: Number of the at-least-once event that the reader has taken and not reported, or 0.
         is_draining: Whether the program wants no further events.
@@ -118,6 +119,7 @@ class Inbox:
         self.error: Error | None = None
         self.closed = False
         self.has_handler = False
+        self.dropped = 0
         self.unreported = 0
         self.is_draining = self.is_drained = False
         self.signal = Signal()
@@ -205,6 +207,7 @@ class Inbox:
         """Queue an event. Return False if the oldest event had to make room."""
         has_room = len(self._waiting) < _WAITING_MAX
         if not has_room:
+            self.dropped += 1
             dropped = self._waiting.popleft()
             oldest = self._waiting.popleft()
             self._waiting.appendleft(oldest._changed(missed=_sum(dropped.missed, 1, oldest.missed)))

@@ -11,6 +11,7 @@ import collections
 import contextvars
 from typing import TYPE_CHECKING, Final
 
+from fdn.background import start_task
 from fdn.client.jobs import serve_job
 from fdn.client.scopes import needs_scope
 from fdn.client.serving import ClientJob
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
 __all__ = ("JobTasks",)
 
+_HOLD_S: Final = 0.0005  # for which an answer waits for further ones, so that the node works beside the series
 _SLICE_S: Final = 0.005  # for which a series also takes the jobs that have waited for its first ones
 
 
@@ -39,7 +41,7 @@ class JobTasks:
         """Begin a job in the next pass of the loop."""
         self._queued.append(job)
         if self._series is None and (loop := self._client._loop) is not None:
-            self._series = loop.create_task(self._serve_series(), name=f"fdn-client-{job.service.name}")
+            self._series = start_task(self._serve_series(), loop, name=f"fdn-client-{job.service.name}")
             loop.call_soon(self._end_series)
 
     def stop(self, job: ClientJob) -> None:
@@ -58,7 +60,8 @@ class JobTasks:
     async def _serve_series(self) -> None:
         client, queued, task = self._client, self._queued, asyncio.current_task()
         assert task is not None
-        ends_at = client._clock() + _SLICE_S
+        now = client._clock()
+        sends_at, ends_at = now + _HOLD_S, now + _SLICE_S
         own_subscription_var.set(None)
         while queued and self._series is task and not task.cancelling():
             job = queued.popleft()
@@ -74,8 +77,10 @@ class JobTasks:
                     return
             except Exception:  # values need not be comparable: one was set, at any rate
                 return
-            if not queued and client._core.has_effects and client._clock() < ends_at:
-                client._push()
+            now = client._clock()
+            if now < ends_at and (now >= sends_at if queued else client._core.has_effects):
+                client._push()  # which also starts the jobs that have waited
+                sends_at = now + _HOLD_S
 
     def _end_series(self) -> None:
         self._series = None
@@ -85,7 +90,7 @@ class JobTasks:
     def _start_alone(self, job: ClientJob) -> None:
         context = contextvars.copy_context()
         context.run(_enter_scope, job)
-        task = asyncio.create_task(serve_job(self._client, job), name=f"fdn-client-{job.service.name}", context=context)
+        task = start_task(serve_job(self._client, job), name=f"fdn-client-{job.service.name}", context=context)
         self._tasks[job] = task
         task.add_done_callback(lambda _: self._on_done(job))
 

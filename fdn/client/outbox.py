@@ -228,7 +228,7 @@ class ClientOutbox:
             if each.dropped or (each.deadline_at and each.deadline_at <= now):
                 continue
             # Written here, so that the time spent waiting for credit counts.
-            left_ms = max(1, int((each.deadline_at - now) * 1000)) if each.deadline_at else 0
+            left_ms = int((each.deadline_at - now) * 1000) or 1 if each.deadline_at else 0
             count += len(run)
             kind = each.kind
             if len(run) > 1 and self.takes_runs:

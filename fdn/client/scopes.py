@@ -6,7 +6,7 @@ A script that never imported `fdn.scopes.context` has neither, so a client that 
 import contextlib
 import functools
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
@@ -18,9 +18,7 @@ if TYPE_CHECKING:
     from fdn.client.driver import Driver
     from fdn.scopes.context import Scope
 
-__all__ = ("handling", "has_own_expiry", "meta_of", "needs_scope", "remaining_s", "replied", "within_deadline")
-
-_UNSCOPED = contextlib.nullcontext()
+__all__ = ("enter", "handling", "has_own_expiry", "meta_of", "needs_scope", "remaining_s", "replied", "within_deadline")
 
 
 def meta_of(
@@ -31,7 +29,8 @@ def meta_of(
     The headers of a handled message are not inherited, because a client may talk to another cluster. The client
     warns of them, unless the sender has chosen its own `headers`.
     """
-    meta, scope = wishes_of(key, priority), _scope()
+    is_plain = key is None and priority == 0 and type(priority) is int
+    meta, scope = {} if is_plain else wishes_of(key, priority), _scope()
     if match:
         from fdn.client.typed import match_of
 
@@ -88,15 +87,31 @@ def remaining_s(target: str) -> float | None:
 
 def within_deadline(target: str, timeout: Duration | None, default_s: float) -> Duration | None:
     """Shorten `timeout` to the deadline of the running code."""
-    left_s = remaining_s(target)
+    left_s = None if _scope() is None else remaining_s(target)
     if left_s is None:
         return timeout
     return min(left_s, default_s if timeout is None else to_seconds("timeout", timeout))
 
 
-def handling(meta: Mapping[int, Any], deadline_at: float = 0.0) -> contextlib.AbstractContextManager[None]:
+def enter(meta: Mapping[int, Any], deadline_at: float = 0.0) -> Callable[[], object] | None:
+    """Enter the trace and the deadline of a message. Return the function that leaves them, if one is needed."""
+    outer = _scope()
+    if outer is None and not ((meta or deadline_at) and needs_scope(meta, deadline_at)):
+        return None
+    context = _context()
+    context.set_scope(context.client_scope(meta, deadline_at))
+    return functools.partial(context.set_scope, outer)
+
+
+@contextlib.contextmanager
+def handling(meta: Mapping[int, Any], deadline_at: float = 0.0) -> Iterator[None]:
     """Run a handler in the trace and under the deadline of its message."""
-    return _Handling(meta, deadline_at) if needs_scope(meta, deadline_at) or _scope() else _UNSCOPED
+    leave = enter(meta, deadline_at)
+    try:
+        yield
+    finally:
+        if leave is not None:
+            leave()
 
 
 def needs_scope(meta: Mapping[int, Any], deadline_at: float) -> bool:
@@ -108,20 +123,6 @@ def replied() -> None:
     """End the deadline of the running handler, which has sent its reply."""
     if (scope := _scope()) is not None:
         _context().end_deadline(scope)
-
-
-class _Handling:
-    __slots__ = ("_outer", "_scope")
-
-    def __init__(self, meta: Mapping[int, Any], deadline_at: float) -> None:
-        self._scope = _context().client_scope(meta, deadline_at)
-        self._outer = _context().get_scope()
-
-    def __enter__(self) -> None:
-        _context().set_scope(self._scope)
-
-    def __exit__(self, *exception: object) -> None:
-        _context().set_scope(self._outer)
 
 
 @functools.cache

@@ -29,8 +29,6 @@ class ClientJob:
         number: The node's id for it; 0 for a CAST.
         payload: The argument, plain values.
         meta: The envelope's meta, which holds the trace.
-        headers: The caller's.
-        caller: Node or client id of the caller.
         deadline_at: The deadline of the caller, or 0.0.
         request: The items that the caller streams, if it does.
         streamed: Whether an item has been sent.
@@ -42,14 +40,11 @@ class ClientJob:
 
     def __init__(self, service: "ServedName", received: ReceivedEnvelope, epoch: int, now: float) -> None:
         meta = received.meta
-        headers = meta.get(Meta.HEADERS)
         self.service = service
         self.number = received.id
         self.epoch = epoch
         self.payload = received.body
         self.meta = meta
-        self.headers: Mapping[str, str] = headers if isinstance(headers, dict) else {}
-        self.caller = str(meta.get(Meta.ORIGIN, ""))
         self.deadline_at = now + received.deadline_ms / 1000 if received.deadline_ms else 0.0
         streams = meta.get(Meta.REQUEST_STREAM) is True
         self.request = Inflow(WINDOW_ITEMS, WINDOW_BYTES, granted=False) if streams else None
@@ -59,6 +54,17 @@ class ClientJob:
         self.is_cancelled = False
         self.done = False
         self.signal = Signal()
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The caller's headers."""
+        headers = self.meta.get(Meta.HEADERS)
+        return headers if isinstance(headers, dict) else {}
+
+    @property
+    def caller(self) -> str:
+        """The id of the calling node or client."""
+        return str(self.meta.get(Meta.ORIGIN, ""))
 
     @property
     def reply(self) -> Outflow:
@@ -173,6 +179,13 @@ class ServedName:
         """Whether half of the queue is taken."""
         return 2 * len(self._waiting) >= WAITING_MAX
 
+    def begin(self) -> bool:
+        """Count a new job as running, unless it has to wait."""
+        if self._waiting or self.running >= self.concurrency:
+            return False
+        self.running += 1
+        return True
+
     def admit(self, job: ClientJob) -> bool:
         """Put it last in the queue; False if that is full."""
         if len(self._waiting) >= WAITING_MAX:
@@ -192,9 +205,10 @@ class ServedName:
             return job
         return None
 
-    def on_done(self) -> None:
-        """A job has ended."""
+    def on_done(self) -> bool:
+        """Note the end of a job. Return whether another one waits."""
         self.running -= 1
+        return bool(self._waiting)
 
 
 class StartJob(NamedTuple):

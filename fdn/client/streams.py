@@ -207,6 +207,11 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         """The number of events that wait to be read or handled."""
         return len(self._inbox) + (0 if self._runs is None else self._runs.order.held)
 
+    @property
+    def dropped(self) -> int:
+        """The number of events that the client has dropped because its queue was full."""
+        return self._inbox.dropped
+
     def _defer_report(self) -> Callable[[], None]:
         client, inbox = self._client, self._inbox
         if self._runs is None:

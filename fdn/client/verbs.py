@@ -742,7 +742,7 @@ class Verbs:
         return self.timeout_s if timeout is None else to_seconds("timeout", timeout)
 
     def _deadline_at(self, timeout: Duration | None) -> float:
-        seconds = self._timeout(timeout)
+        seconds = self.timeout_s if timeout is None else to_seconds("timeout", timeout)
         if seconds <= 0:
             raise BadRequest(f"timeout={seconds:g}", hint="expected seconds above 0; math.inf sets no limit")
         return self._clock() + seconds

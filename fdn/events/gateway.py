@@ -13,7 +13,7 @@ The deadline of an event for a stream limits only the wait for its ACK, because 
 
 import asyncio
 import collections
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -120,6 +120,8 @@ class EventGateway:
         assert isinstance(origin, Session)
         waiting = self._publishing.get(origin)
         if waiting is None:
+            if self._pass_on(envelope):
+                return
             waiting = self._publishing[origin] = collections.deque()
             self._publishers[origin] = self._start(self._publish_all(origin, waiting))
         # The last batch within the credit may pass the limit.
@@ -139,10 +141,8 @@ class EventGateway:
                 if gate.is_active and may_run and has_room and self._runs.take(session, waiting):
                     continue
                 envelope, ticket, arrived_at = waiting.popleft()
-                passed = None
                 try:
-                    if (passed := self._pass_on(envelope)) is not None:
-                        await passed
+                    if self._pass_on(envelope):
                         continue
                     if envelope.kind == _RUN:
                         envelope, *rest = split_run(envelope, Kind.EVENT)
@@ -163,9 +163,7 @@ class EventGateway:
                 except Error as error:
                     self._refuse(session, envelope, error)
                 except asyncio.CancelledError:
-                    if passed is None:
-                        self._drops.report("event", envelope.to, _GIVEN_UP)
-                    for unsent, _, _ in waiting:
+                    for unsent in (envelope, *(each[0] for each in waiting)):
                         self._drops.report("event", unsent.to, _GIVEN_UP, members(unsent) if unsent.kind == _RUN else 1)
                     raise
                 finally:
@@ -174,12 +172,12 @@ class EventGateway:
             del self._publishing[session], self._publishers[session]
             self._departed.pop(session, None)
 
-    def _pass_on(self, envelope: Envelope) -> Awaitable[int] | None:
+    def _pass_on(self, envelope: Envelope) -> bool:
         """See `Publisher.pass_on`."""
         if envelope.meta is not None or envelope.id or envelope.deadline_ms:
-            return None
+            return False
         if self._no_options is not None or self._events.observer is not None:
-            return None
+            return False
         bodies = bodies_of(envelope) if envelope.kind == _RUN else [envelope.body]
         return self._events.publisher.pass_on(envelope.to, bodies)
 

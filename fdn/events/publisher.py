@@ -194,19 +194,22 @@ class Publisher:
         event = Envelope(_EVENT, subject, 0, 0, meta if options is None else options.add_to(meta), body)
         return self._send_to_all(route, event, deadline_at, options)
 
-    def pass_on(self, subject: str, bodies: Sequence[Raw]) -> Awaitable[int] | None:
-        """Send a client's events without meta at once. Await the result, which gives the loop its turn when it is due.
+    def pass_on(self, subject: str, bodies: Sequence[Raw]) -> bool:
+        """Send a client's events without meta at once.
 
         Returns:
-            None if nothing was sent: a stream, a group or a tree is involved, or a receiver lacks room for all.
+            False if nothing was sent: a stream, a group or a tree is involved, or a receiver lacks room for all.
         """
         route, size = self._routes.get(subject), sum(map(len, bodies))
         if route is None or route.groups or len(route.nodes) > self._direct_max or size > self._large_bytes:
-            return None
+            return False
         here = self._here.of(subject).plain if self._node in route.nodes else ()
+        for subscription in here:
+            if not subscription._takes(len(bodies), size):
+                return False
         connections = self._connections([node for node in route.nodes if node != self._node])
-        if connections is None or not all(subscription._takes(len(bodies), size) for subscription in here):
-            return None
+        if connections is None:
+            return False
         for connection in connections:
             for body in bodies:
                 connection.send(Envelope(_EVENT, subject, 0, 0, None, body))
@@ -217,7 +220,7 @@ class Publisher:
         self.published += len(bodies)
         self.sent += len(bodies) * len(connections)
         self._meters[subject].untimed += len(bodies)
-        return self._sent_to_none if self.published < self._turn_at else self._after_a_turn(0)
+        return True
 
     def route(self, subject: str) -> SubjectRoute:
         """Return the receivers of a subject's events.

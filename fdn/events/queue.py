@@ -133,9 +133,7 @@ class EventQueue:
         return max(self.count / self._events_max, self.size / self._bytes_max)
 
     def takes(self, count: int, size: int) -> bool:
-        """Return whether some events with `size` bytes in all can be put without a wait for room."""
-        if self._policy is not OverflowPolicy.WAIT:
-            return True
+        """Return whether some events with `size` bytes in all would neither wait nor cause a drop."""
         return not self.full and self.count + count <= self._events_max and self.size + size <= self._bytes_max
 
     def put(self, delivery: Delivery, ticket: Ticket) -> None:
@@ -171,7 +169,7 @@ class EventQueue:
 
     def take_run(self, subject: str, origin: str, bytes_max: int) -> list[msgspec.Raw]:
         """Take the next events that have this subject and origin and no meta. Return their bodies."""
-        bodies = []
+        bodies: list[msgspec.Raw] = []
         while self.items and type(item := self.items[0]) is Delivery and len(bodies) < _RUN_EVENTS_MAX:
             envelope = item.envelope
             bytes_max -= len(envelope.body)

@@ -10,12 +10,13 @@ from fdn.messages.observers import Activity, Observer, instant
 from fdn.messages.receipt import Receipt
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.scopes.context import Scope, new_span, new_trace, received_scope, scope_var
-from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("STREAMED", "CallJob", "Job", "scope_of")
 
 STREAMED: Final[Any] = object()  # the result of a job that has sent its answer itself
 _CALL: Final = int(Kind.CALL)  # looking up an enum member costs as much as making an envelope
+_WINDOW: Final = int(MetaKey.WINDOW)
 _NO_CONTEXT: Final = Scope()
 
 
@@ -83,7 +84,7 @@ def scope_of(envelope: Envelope, deadline_at: float) -> Scope:
     """
     meta = envelope.meta
     arrived_at = deadline_at - envelope.deadline_ms / 1000 if envelope.deadline_ms else None
-    if not meta:
+    if not meta or (len(meta) == 1 and _WINDOW in meta):  # a gateway adds a window to each call
         if envelope.kind == _CALL:
             return Scope(new_trace(), new_span(), deadline_at, None, 0.0, b"", 0, "", envelope.id, arrived_at)
         return Scope(b"", b"", deadline_at, inherited_expiry_at=deadline_at) if deadline_at else _NO_CONTEXT

@@ -89,7 +89,10 @@ def encode_envelope(envelope: Envelope) -> bytes:
     Raises:
         LocalProtocolError: It holds something that MessagePack or the wire cannot.
     """
-    return _encoded(envelope)
+    try:
+        return _encoder.encode(envelope)
+    except _UNREADABLE:
+        return _encoded(envelope)  # which raises the error for the sender
 
 
 def join_batch(packed: Sequence[bytes]) -> bytes:

@@ -37,6 +37,7 @@ __all__ = ("ZmqListener",)
 
 logger = logging.getLogger("transports.zmq.listener")
 _MORE = int(zmq.NOBLOCK | zmq.SNDMORE)  # joining two flags takes as long as a send
+_SENT, _GONE = SendOutcome.SENT, SendOutcome.GONE  # members of an enum are slow to look up
 _UNBIND_MS_MAX = 200
 _KEEPALIVE_S = 5
 _LARGE_BYTES = 64 * 1024  # of an answer: `answers_hwm` bounds smaller ones well enough
@@ -130,8 +131,8 @@ class ZmqListener:
             LocalProtocolError: The envelope cannot be encoded, or does not fit into one frame.
         """
         outcome = self._answers.send(source, envelope) if self._open else SendOutcome.GONE
-        self._gone = outcome is SendOutcome.GONE
-        return outcome is SendOutcome.SENT
+        self._gone = outcome is _GONE
+        return outcome is _SENT
 
     @property
     def gone(self) -> bool:

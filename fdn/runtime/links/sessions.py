@@ -53,6 +53,7 @@ class Session:
         lane: Which of the peer's parallel connections on this channel it is.
         is_client: Whether it is no member.
         key: Its public key, or None without CURVE.
+        owner: Its key, which may use any number of ids, or its id in a cluster without keys.
         is_replaceable: Whether a newer connection of the member may end this session.
         replaces: The older sessions that end with the first message on this one.
         transit: How long its messages are on their way.
@@ -76,6 +77,7 @@ class Session:
         "listener",
         "outlet",
         "overdraft",
+        "owner",
         "peer",
         "replaces",
         "source",
@@ -95,16 +97,12 @@ class Session:
         self.transit = Transit()
         self.is_client = hello.role is Role.CLIENT
         self.key = batch.key
+        self.owner: bytes | str = self.key or self.peer
         self.grant = grant
         self.overdraft = 0
         self.answer: Callable[[Envelope], None] = self._answer_here
         self.outlet: Callable[[], Outlet]  # set by the plane, which knows the links
         self.withdraw: Callable[[int], None] = _no_answer_under_way
-
-    @property
-    def owner(self) -> bytes | str:
-        """Return the session's owner: its key, which may use any number of ids, or its id in a cluster without keys."""
-        return self.key or self.peer
 
     def _answer_here(self, envelope: Envelope) -> None:
         self.listener.send(self.source, envelope)  # counted by the listener when the peer is gone or full
