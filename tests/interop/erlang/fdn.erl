@@ -127,7 +127,8 @@ begin_client(#{name := Name} = Options) ->
 loop(State) ->
     receive
         {request, _, stop} ->
-            {Result, #{links := Links}} = on_request(flush, State#{loss := none}),  % an earlier loss is reported already
+            {Result, Flushed} = on_request(flush, State#{loss := none}),  % an earlier loss is reported already
+            #{links := Links} = report_unconfirmed("a handler sent them while the client closed", take_posts(Flushed)),
             %% Coordination is last, because its end fails a worker's open runs.
             [leave(Link) || {_, Link} <- lists:reverse(lists:keysort(1, maps:to_list(Links)))],
             [exit({unconfirmed, Why}) || {error, Why} <- [Result]];
@@ -146,7 +147,7 @@ on_request({post, Channel, Envelope, Deadline}, State) ->
         {_, false} -> refuse(overloaded, "the node gives no credit", State)
     end;
 on_request(flush, State) ->
-    case lists:foldl(fun confirm/2, State, [data, events]) of
+    case lists:foldl(fun confirm/2, take_posts(State), [data, events]) of
         #{loss := none} = Confirmed -> {ok, Confirmed};
         #{loss := Why} = Failed -> {{error, Why}, Failed#{loss := none}}
     end.
@@ -265,6 +266,10 @@ backlog(Channel, #{links := Links}) ->
         _ -> 0
     end.
 
+%% Sends the casts and events that handlers have left in the mailbox.
+take_posts(State) ->
+    receive {post, _, _} = Post -> take_posts(on(Post, State)) after 0 -> State end.
+
 send_post(Channel, Envelope, State) ->
     case send(Channel, Envelope, State) of
         #{links := #{Channel := _}} = Sent -> {ok, add_unconfirmed(Channel, 1, Sent)};
@@ -283,6 +288,8 @@ unconfirmed(Channel, #{links := Links}) -> maps:get(unconfirmed, maps:get(Channe
 add_unconfirmed(Channel, Count, #{links := Links} = State) ->
     #{Channel := Link} = Links,
     State#{links := Links#{Channel := Link#{unconfirmed => unconfirmed(Channel, State) + Count}}}.
+
+report_unconfirmed(Reason, State) -> report_unconfirmed(data, Reason, report_unconfirmed(events, Reason, State)).
 
 report_unconfirmed(Channel, Reason, State) ->
     case unconfirmed(Channel, State) of
@@ -367,7 +374,7 @@ lost(Reason, #{owner := Owner, links := Links, calls := Calls} = State) ->
     [zmtp:abort(Connection) || #{zmtp := Connection} <- maps:values(Links)],
     Owner ! {fdn, lost, Reason},
     self() ! redial,
-    Reported = report_unconfirmed(data, Reason, report_unconfirmed(events, Reason, State)),
+    Reported = report_unconfirmed(Reason, State),
     Fail = fun({Tag, _, _}, Now) -> finish(Tag, error, failure(unreachable, Reason), Now) end,
     lists:foldl(Fail, Reported#{links := #{}, calls := #{}}, maps:values(Calls)).
 

@@ -171,7 +171,10 @@ final class Client implements AutoCloseable {
         } catch (Failure unconfirmed) {
             throw new IllegalStateException(unconfirmed.getMessage(), unconfirmed);
         } finally {
-            openLinks().forEach(Link::leave);
+            for (var link : openLinks()) {
+                reportUnconfirmed(link, "a handler sent them while the client closed");
+                link.leave();
+            }
             links.clear();
             redialAt = NEVER;
             failure = new Failure("cancelled", "the client is closed");

@@ -208,6 +208,7 @@ sub close ($self) {
     delete $self->{loss};    # an earlier loss is on standard error already
     my $loss = eval { $self->flush; 1 } ? undef : $@;
     for my $link ( $self->links ) {
+        $self->report_unconfirmed( $link, 'a handler sent them while the client closed' );
         option( $link->{socket}, LINGER, 1000 );
         transmit( $link, BYE, '', 0, 0, { reason => 'done' } );
         close_link($link);

@@ -145,7 +145,10 @@ final class Client
             $this->flush();
         } finally {
             // Coordination is last, because its end fails a worker's open runs.
-            array_map(fn($link) => $link->leave(), array_reverse($this->links));
+            foreach (array_reverse($this->links) as $link) {
+                $this->reportUnconfirmed($link, 'a handler sent them while the client closed');
+                $link->leave();
+            }
             $this->links = [];
             $this->redialAt = INF;
             $this->failure = new Failure(['code' => 'cancelled', 'message' => 'the client is closed']);

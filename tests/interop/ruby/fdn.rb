@@ -302,6 +302,7 @@ module Fdn
       @loss = nil # an earlier loss is on standard error already
       flush
     ensure
+      @links.each_value { |link| report_unconfirmed(link, "a handler sent them while the client closed") }
       @links.values.reverse_each(&:leave) # coordination is last, because its end fails a worker's open runs
       @links = {}
       @redial_at = Float::INFINITY
