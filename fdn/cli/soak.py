@@ -19,7 +19,7 @@ from fdn.cli.options import Invocation, UserPath, duration, output_options, targ
 from fdn.cli.output import Column, note
 
 if TYPE_CHECKING:  # imported at first use, because `--help` needs no node
-    from fdn.soak.run import SoakPlan, SoakRun, SoakTarget
+    from fdn.soak.run import RunPlan, SoakRun, SoakTarget
 
 __all__ = ("command",)
 
@@ -84,7 +84,7 @@ def command(
     Kill, freeze or upgrade nodes while it runs. The soak touches only names with its own prefix, and removes them, also
     after Ctrl-C. It exits with 1 if work was lost, doubled or unfinished.
     """
-    from fdn.soak.run import SoakPlan, SoakRun
+    from fdn.soak.run import RunPlan, SoakRun
 
     if not 1 <= extent["duration_s"] <= _DURATION_MAX_S:
         raise click.BadParameter("expected 1s to 7d", param_hint="--duration")
@@ -97,7 +97,7 @@ def command(
         return _remove(invocation, remove.strip(), kinds)
     display = _SoakDisplay(extent["duration_s"])
     with contextlib.ExitStack() as stack:
-        plan = SoakPlan(folder=_scratch(stack, folder), kinds=kinds, **extent)
+        plan = RunPlan(folder=_scratch(stack, folder), kinds=kinds, **extent)
         ignored: dict[str, str] = {}
         if config is None:
             target = _running(invocation, bind)
@@ -152,7 +152,7 @@ def _running(invocation: Invocation, bind: str) -> "SoakTarget":
 def _local(
     stack: contextlib.ExitStack,
     invocation: Invocation,
-    plan: "SoakPlan",
+    plan: "RunPlan",
     file: Path,
     count: int,
     display: "_SoakDisplay",

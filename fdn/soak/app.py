@@ -9,7 +9,7 @@ from fdn.app import App
 from fdn.client.client import Client
 from fdn.scopes.context import Context
 from fdn.services.workflows.flow import Flow
-from fdn.soak.ledger import Ledger
+from fdn.soak.ledger import PromiseLedger
 
 __all__ = ("SoakHandlers",)
 
@@ -33,7 +33,7 @@ class SoakHandlers:
         keep: The time for which finished tasks stay.
     """
 
-    def __init__(self, prefix: str, ledger: Ledger, kinds: Collection[str], keep: str) -> None:
+    def __init__(self, prefix: str, ledger: PromiseLedger, kinds: Collection[str], keep: str) -> None:
         self._prefix = prefix
         self._ledger = ledger
         self._kinds = kinds

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-__all__ = ("ANY", "UNFINISHED", "Ledger")
+__all__ = ("ANY", "UNFINISHED", "PromiseLedger")
 
 ANY: Final = "*"  # as a promised value: one effect, whatever its value
 UNFINISHED: Final = "unfinished:"  # begins the promised value of an operation whose outcome is unknown
@@ -22,7 +22,7 @@ _COMPARISON: Final = """
 """
 
 
-class Ledger:
+class PromiseLedger:
     """The files in `folder`. Several processes may append at once, and a killed process loses no line."""
 
     def __init__(self, folder: Path) -> None:

@@ -11,10 +11,11 @@ import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from typing import Any, Final
 
+from fdn.background import done_within
 from fdn.client.client import Client
 from fdn.errors import Error
 from fdn.soak.keyed import OPERATOR_KEY, KeyedCluster
-from fdn.soak.run import KEEP, SoakPlan, SoakTarget
+from fdn.soak.run import KEEP, RunPlan, SoakTarget
 from fdn.soak.settings import as_toml
 from fdn.soak.traffic import TIMEOUT_S
 from fdn.testing.node_process import NodeProcess
@@ -30,15 +31,15 @@ _APP: Final = """
 from pathlib import Path
 
 from fdn.soak.app import SoakHandlers
-from fdn.soak.ledger import Ledger
+from fdn.soak.ledger import PromiseLedger
 
-app = SoakHandlers({plan.prefix!r}, Ledger(Path.cwd()), {plan.kinds!r}, {keep!r}).app()
+app = SoakHandlers({plan.prefix!r}, PromiseLedger(Path.cwd()), {plan.kinds!r}, {keep!r}).app()
 """
 
 
 @contextlib.contextmanager
 def local_cluster(
-    plan: SoakPlan, values: Mapping[str, Any], count: int, say: Callable[[str], None], *, has_keys: bool
+    plan: RunPlan, values: Mapping[str, Any], count: int, say: Callable[[str], None], *, has_keys: bool
 ) -> Iterator[SoakTarget]:
     """Run `count` nodes with the settings `values` in the plan's folder. Call it on the main thread.
 
@@ -80,7 +81,7 @@ class _LocalCluster(SoakTarget):
         return Client(*seeds, cluster=self._cluster.name, key_file=key_file, timeout=TIMEOUT_S)
 
     @contextlib.asynccontextmanager
-    async def serving(self, plan: SoakPlan) -> AsyncIterator[dict[str, str]]:
+    async def serving(self, plan: RunPlan) -> AsyncIterator[dict[str, str]]:
         yield {}
 
     async def disturb(self, stop: asyncio.Event) -> list[dict[str, Any]]:
@@ -88,7 +89,7 @@ class _LocalCluster(SoakTarget):
         began_at = clock()
         caused: list[dict[str, Any]] = []
         for fault, node in zip(itertools.cycle(_FAULTS), itertools.cycle(self._cluster.nodes)):
-            if await _is_set_within(stop, self._calm_s):
+            if await done_within(self._calm_s, stop.wait()):
                 break
             caused.append({"at_s": round(clock() - began_at, 1), "fault": fault, "node": node.name, "error": ""})
             self._say(f"fault: {fault} {node.name}")
@@ -115,17 +116,10 @@ class _LocalCluster(SoakTarget):
         else:
             self._cluster.cut([node])
         if fault != "restart":
-            await _is_set_within(stop, _HARM_S)
+            await done_within(_HARM_S, stop.wait())
         if fault in ("kill", "restart"):
             node.launch([it.endpoint for it in self._cluster.nodes if it is not node])
             await asyncio.to_thread(node.wait_ready)
         else:
             node.resume()
             self._cluster.heal()
-
-
-async def _is_set_within(event: asyncio.Event, seconds: float) -> bool:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await event.wait()
-    return event.is_set()

@@ -7,17 +7,19 @@ import abc
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import secrets
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from fdn.client.client import Client
-from fdn.errors import Conflict, DeadlineExceeded, Error, NotFound
-from fdn.soak.ledger import Ledger
+from fdn.errors import Conflict, DeadlineExceeded, Error, NotFound, is_outage
+from fdn.repetition import repeat
+from fdn.soak.ledger import PromiseLedger
 from fdn.soak.traffic import RATES, TIMEOUT_S, SoakTraffic
 
-__all__ = ("KEEP", "PREFIX_PATTERN", "SoakPlan", "SoakRun", "SoakTarget", "remove_names")
+__all__ = ("KEEP", "PREFIX_PATTERN", "RunPlan", "SoakRun", "SoakTarget", "remove_names")
 
 KEEP: Final = "1h"  # for events, their ids, and finished tasks; the checks assume shorter outages
 PREFIX_PATTERN: Final = r"soak-[0-9a-f]{8}"
@@ -29,7 +31,7 @@ _TICK_S: Final = 0.25
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class SoakPlan:
+class RunPlan:
     """The extent of a run.
 
     Attributes:
@@ -63,7 +65,7 @@ class SoakTarget(abc.ABC):
         """Return a new client with the time limit `TIMEOUT_S`."""
 
     @abc.abstractmethod
-    def serving(self, plan: SoakPlan) -> contextlib.AbstractAsyncContextManager[dict[str, str]]:
+    def serving(self, plan: RunPlan) -> contextlib.AbstractAsyncContextManager[dict[str, str]]:
         """Run the handlers during the block, and yield the reason for each kind that they cannot serve."""
 
     async def disturb(self, stop: asyncio.Event) -> list[dict[str, Any]]:
@@ -85,14 +87,14 @@ class SoakRun:
     """
 
     def __init__(
-        self, plan: SoakPlan, target: SoakTarget, say: Callable[[str], None], progress: Callable[[float, str], None]
+        self, plan: RunPlan, target: SoakTarget, say: Callable[[str], None], progress: Callable[[float, str], None]
     ) -> None:
         self.is_interrupted = False
         self._plan = plan
         self._target = target
         self._say = say
         self._progress = progress
-        self._ledger = Ledger(plan.folder)
+        self._ledger = PromiseLedger(plan.folder)
         self._phase: asyncio.Timeout | None = None
 
     def interrupt(self) -> None:
@@ -203,7 +205,10 @@ async def remove_names(client: Client, prefix: str, kinds: Collection[str]) -> N
     Raises:
         Error: One of the deletions has failed. The others were tried.
     """
-    removals = [_remove_kind(client, prefix, kind) for kind in kinds]
+    removals = [
+        repeat(functools.partial(_remove_kind, client, prefix, kind), when=_will_pass, limit_s=_REMOVAL_S)
+        for kind in kinds
+    ]
     for error in await asyncio.gather(*removals, return_exceptions=True):
         if error is not None and not isinstance(error, NotFound):
             raise error
@@ -215,13 +220,9 @@ async def _remove_kind(client: Client, prefix: str, kind: str) -> None:
     elif kind == "event":
         await client.streams.delete(prefix)
     elif kind in ("task", "workflow"):
-        gives_up_at = asyncio.get_running_loop().time() + _REMOVAL_S
-        while True:
-            await client.tasks.cancel_all(f"{prefix}-{kind}")
-            try:
-                await client.tasks.forget(f"{prefix}-{kind}")
-                break
-            except Conflict:  # the leader has not yet noticed that the worker is gone
-                if asyncio.get_running_loop().time() > gives_up_at:
-                    raise
-            await asyncio.sleep(_TICK_S)
+        await client.tasks.cancel_all(f"{prefix}-{kind}")
+        await client.tasks.forget(f"{prefix}-{kind}")
+
+
+def _will_pass(error: Error) -> bool:
+    return is_outage(error) or isinstance(error, Conflict)  # a task's name is in use until its worker has gone

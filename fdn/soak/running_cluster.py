@@ -15,8 +15,8 @@ from fdn.keys.files import read_key
 from fdn.node import Node
 from fdn.settings import Settings
 from fdn.soak.app import SoakHandlers
-from fdn.soak.ledger import Ledger
-from fdn.soak.run import KEEP, SoakPlan, SoakTarget
+from fdn.soak.ledger import PromiseLedger
+from fdn.soak.run import KEEP, RunPlan, SoakTarget
 from fdn.soak.settings import split_settings
 from fdn.soak.traffic import TIMEOUT_S
 from fdn.transports.endpoint import Endpoint
@@ -47,8 +47,8 @@ class RunningCluster(SoakTarget):
         return Client(*self._seeds, cluster=settings.cluster, key_file=settings.key_file, timeout=TIMEOUT_S)
 
     @contextlib.asynccontextmanager
-    async def serving(self, plan: SoakPlan) -> AsyncIterator[dict[str, str]]:
-        handlers = SoakHandlers(plan.prefix, Ledger(plan.folder), plan.kinds, KEEP)
+    async def serving(self, plan: RunPlan) -> AsyncIterator[dict[str, str]]:
+        handlers = SoakHandlers(plan.prefix, PromiseLedger(plan.folder), plan.kinds, KEEP)
         skipped = {}
         async with self.client() as client, contextlib.AsyncExitStack() as stack:
             if "workflow" in plan.kinds:

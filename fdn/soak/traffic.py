@@ -13,10 +13,11 @@ import math
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any, Final, TypeVar
 
+from fdn.background import done_within
 from fdn.client.client import Client
 from fdn.errors import Cancelled, Denied, Error, NotFound, RemoteError
 from fdn.soak.figures import SoakFigures
-from fdn.soak.ledger import ANY, UNFINISHED, Ledger
+from fdn.soak.ledger import ANY, UNFINISHED, PromiseLedger
 
 __all__ = ("RATES", "TIMEOUT_S", "SoakTraffic")
 
@@ -46,7 +47,7 @@ class SoakTraffic:
     """
 
     def __init__(
-        self, client: Client, prefix: str, ledger: Ledger, rates: Mapping[str, float], window: float = math.inf
+        self, client: Client, prefix: str, ledger: PromiseLedger, rates: Mapping[str, float], window: float = math.inf
     ) -> None:
         self.scale = 1.0
         self.figures = SoakFigures()
@@ -205,9 +206,7 @@ class SoakTraffic:
         free.append(name)
 
     async def _await_reread(self) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._reread_s):
-                await self._stop.wait()
+        await done_within(self._reread_s, self._stop.wait())
 
     # -- attempts
 

@@ -13,8 +13,8 @@ from fdn.cli.root import run as run_command
 from fdn.config_file import load
 from fdn.soak.app import SoakHandlers
 from fdn.soak.figures import SoakFigures, percentile
-from fdn.soak.ledger import Ledger
-from fdn.soak.run import KEEP, SoakPlan, SoakRun, SoakTarget
+from fdn.soak.ledger import PromiseLedger
+from fdn.soak.run import KEEP, RunPlan, SoakRun, SoakTarget
 from fdn.soak.settings import as_toml, split_settings
 from fdn.soak.traffic import RATES, TIMEOUT_S
 from fdn.testing import Cluster, virtual
@@ -33,7 +33,7 @@ class VirtualTarget(SoakTarget):
 
     @contextlib.asynccontextmanager
     async def serving(self, plan):
-        handlers = SoakHandlers(plan.prefix, Ledger(plan.folder), plan.kinds, KEEP)
+        handlers = SoakHandlers(plan.prefix, PromiseLedger(plan.folder), plan.kinds, KEEP)
         if self.is_member:
             await self.cluster.start("worker", handlers.app(), stateless=True)
             yield {}
@@ -50,7 +50,7 @@ class VirtualTarget(SoakTarget):
 
 
 def soak(cluster, folder, fault, kinds=tuple(RATES), is_member=True, duration_s=6):
-    plan = SoakPlan(folder=folder, duration_s=duration_s, rate=2 * len(kinds), grace_s=30, kinds=kinds, prefix=PREFIX)
+    plan = RunPlan(folder=folder, duration_s=duration_s, rate=2 * len(kinds), grace_s=30, kinds=kinds, prefix=PREFIX)
     return SoakRun(plan, VirtualTarget(cluster, fault, is_member), print, lambda *_: None)
 
 
@@ -146,7 +146,7 @@ async def test_a_cluster_that_stays_down_ends_the_soak_with_unfinished_work(tmp_
     ],
 )
 def test_a_promise_needs_exactly_one_effect(tmp_path, promised, effects, faults):
-    ledger = Ledger(tmp_path)
+    ledger = PromiseLedger(tmp_path)
     ledger.promise("event/1", promised)
     ledger.effect("event/2", 7)
     for value in effects:

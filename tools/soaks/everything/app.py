@@ -7,14 +7,14 @@ from typing import Final
 
 import fdn
 from fdn.soak.app import SoakHandlers
-from fdn.soak.ledger import Ledger
+from fdn.soak.ledger import PromiseLedger
 from fdn.soak.traffic import RATES
 from tools.soaks.everything import census
 
 __all__ = ("LEDGER", "PREFIX", "SLOW", "Endurance", "Tally", "app")
 
 PREFIX: Final = "endurance"
-LEDGER: Final = Ledger(Path())
+LEDGER: Final = PromiseLedger(Path())
 SLOW: Final = ".slow"  # while NODE.slow exists, that node's calls are slow
 _SLOW_S: Final = 0.25
 _KEEP: Final = "5m"  # short, so that the stores stop growing during the warm-up
