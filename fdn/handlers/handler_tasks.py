@@ -36,6 +36,7 @@ __all__ = ("GRACE_S", "Run", "WorkItem", "Workers", "loop_pass")
 
 _JOBS_PER_PASS_MAX = 256  # jobs that one worker may finish without waiting before the loop gets its turn
 _SLICE_S = 0.005  # the same in seconds, while calls wait: their replies leave only in the loop's turn
+_GROUP_MAX = 64  # workers that are woken for one pass of the loop
 # The caller is told of its deadline by its own timer, a tick late at most. The handler's end comes after that.
 GRACE_S = 2 * TICK_S
 
@@ -156,6 +157,8 @@ class Workers:
         self._closing = False
         self._slice_ends_at = 0.0
         self._must_pass = False
+        self._group_size = 1
+        self._group_woken_at = 0.0
         # A task inherits its creator's context. The creator may be a local caller, whose trace and deadline every later
         # job would then see.
         self._context = contextvars.copy_context()
@@ -264,6 +267,19 @@ class Workers:
         self._deadlines.close()
         if tasks:
             await asyncio.wait(tasks)  # not `gather`, which cannot be left while a handler will not be cancelled
+
+    def _wake_group(self) -> None:
+        """Wake workers for the jobs behind a job that waits.
+
+        One worker would begin one job in each pass of the loop, and each pass costs a poll and its own frames. So the
+        group doubles while it begins its jobs within `_SLICE_S`, and halves otherwise.
+        """
+        now = self._loop.time()
+        size = 2 * self._group_size if now < self._group_woken_at + _SLICE_S else self._group_size // 2
+        self._group_size = max(1, min(size, _GROUP_MAX, self.queued))
+        self._group_woken_at = now
+        for _ in range(self._group_size):
+            self._wake_one()
 
     def _wake_one(self) -> None:
         while self._resting:
@@ -451,7 +467,7 @@ class Workers:
         waiting = self._running[job] = _Waiting(task)
         self._awake -= 1
         if self._jobs and not self._awake:
-            self._wake_one()
+            self._wake_group()
         held = self._deadlines.add(waiting, job.deadline_at + GRACE_S) if job.deadline_at else None
         result: Any = None
         failure: BaseException | None = None
