@@ -97,7 +97,8 @@ class Activation:
         self._admissions: dict[str, CallAdmission] = {}  # by method, once a call has waited
         self._next = CommitActor(self.actor, (0, 0), 1, host.declared.version)
         self._waiting: list[tuple[ActorTurn, bytes | BaseException]] = []  # for the next commit
-        self._committing: asyncio.Task[None] | None = None
+        self._committing: asyncio.Future[bool] | None = None  # stays after a failure, which bars further commits
+        self._in_commit: list[tuple[ActorTurn, bytes | BaseException]] = []
         self._has_work = asyncio.Event()
         self._instance: ActorInstance | IsolatedInstance | None = None
         self._is_resting = False
@@ -229,6 +230,7 @@ class Activation:
                 await asyncio.wait([self._taking])
             for helper in filter(None, (self._committing, self._reviewing)):
                 helper.cancel()
+            self._committing = None
             if isinstance(self._instance, IsolatedInstance):
                 await self._instance.place.close()
 
@@ -279,8 +281,9 @@ class Activation:
                 now = self._host.peers.wall()
                 self._replies.keep_for_copies(self._as_call(self._order), 0, b"", now, _ORDER_S, self._next.replies)
             self._next.successor, self._next.pins = successor, pins
-            self._committing = self._committing or self._spawn(self._commit())
-            await asyncio.wait([self._committing])
+            self._commit()
+            while self._committing is not None:
+                await asyncio.wait([self._committing])
         self.is_released = True
 
     def _on_ended(self, task: "asyncio.Task[None]") -> None:
@@ -289,9 +292,7 @@ class Activation:
         # A cancelled task keeps its frames until its error is read. They would keep the actor until a full collection.
         self._reviewing = None
         with contextlib.suppress(asyncio.CancelledError):
-            if (bug := task.exception()) is not None:
-                _log.error("actor %s has failed", self.actor, exc_info=bug)
-                self._end = Error(f"actor {self.actor} has failed: {bug!r}")
+            self._fail(task.exception())
         self._host.forget(self)
         for turn in self._open:
             _settle(turn, self._end)
@@ -376,7 +377,7 @@ class Activation:
         self.busy_s += self.used_at - turn.began_at + _CALL_COST_S
         if self._host.declared.is_saved:
             self._waiting.append((turn, outcome))
-            self._committing = self._committing or self._spawn(self._commit())
+            self._commit()
         else:
             self._next.replies.clear()
             self._answer(turn, outcome)
@@ -528,22 +529,41 @@ class Activation:
 
     # -- commits
 
-    async def _commit(self) -> None:
-        try:
-            while self._waiting or self._next.successor is not None:
-                commit, waiting = self._next, self._waiting
-                self._next, self._waiting = CommitActor(self.actor, commit.token, commit.number + 1, commit.version), []
-                # A repeated release finds its own token outdated. Callers then get their replies from the successor.
-                if not await self._host.commit(commit):
-                    self.task.cancel()
-                    return
-                for turn, outcome in waiting:
-                    self._answer(turn, outcome)
-        except Error as error:
+    def _commit(self) -> None:
+        """Begin the next commit, unless one is under way."""
+        if self._committing is None and (self._waiting or self._next.successor is not None):
+            commit = self._next
+            self._next = CommitActor(self.actor, commit.token, commit.number + 1, commit.version)
+            self._in_commit, self._waiting = self._waiting, []
+            try:
+                self._committing = self._host.commits.commit(self.actor, pack(commit))
+            except BadRequest as unstorable:
+                self._committing = self._loop.create_future()
+                self._committing.set_exception(unstorable)
+            self._committing.add_done_callback(self._on_committed, context=contextvars.Context())
+
+    def _on_committed(self, stored: "asyncio.Future[bool]") -> None:
+        error = None if stored.cancelled() else stored.exception()
+        if stored is not self._committing:  # the activation has ended
+            return
+        # A repeated release finds its own token outdated. Callers then get their replies from the successor.
+        if stored.cancelled() or error is not None or not stored.result():
+            self._fail(error)
+            return
+        self._committing = None
+        for turn, outcome in self._in_commit:
+            self._answer(turn, outcome)
+        self._in_commit.clear()
+        self._commit()
+
+    def _fail(self, error: BaseException | None) -> None:
+        """End the activation. Its open calls get the error, or without one a redirect."""
+        if isinstance(error, Error):
             self._end = error
-            self.task.cancel()
-        finally:
-            self._committing = None
+        elif error is not None:
+            _log.error("actor %s has failed", self.actor, exc_info=error)
+            self._end = Error(f"actor {self.actor} has failed: {error!r}")
+        self.task.cancel()
 
     def _answer(self, turn: ActorTurn, outcome: bytes | BaseException) -> None:
         _settle(turn, outcome if isinstance(outcome, BaseException) else CallOutcome(self._host.peers.node, outcome))

@@ -1,6 +1,7 @@
 """An actor class as `@app.actor` declares it: its options and its methods."""
 
 import contextlib
+import functools
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -171,7 +172,7 @@ class ActorClass:
         takes_node = any(kind.__module__ == "fdn.node" for kind in self.nodes)
         self._require(not (isolated and takes_node), "isolated=True with fdn.Node", "fdn.sync.Node in a worker process")
 
-    @property
+    @functools.cached_property
     def is_saved(self) -> bool:
         """Whether the class declares `state`."""
         return self.state_type is not None

@@ -42,7 +42,6 @@ from fdn.services.actors.messages import (
     ActorRedirect,
     CallOutcome,
     ClaimActor,
-    CommitActor,
     TaskKey,
     from_actor,
     is_lost,
@@ -402,10 +401,6 @@ class ActorHost:
             elif found.record is not None or not request.running:
                 held.append(key)
         return held
-
-    async def commit(self, commit: CommitActor) -> bool:
-        """Store a commit. Returns False if the actor has another holder."""
-        return await self.commits.commit(commit.actor, pack(commit))
 
     async def _ask_leader(self, actor: str, request: bytes) -> bytes:
         """Repeat a request until it is decided, because the actor cannot go on without the decision."""

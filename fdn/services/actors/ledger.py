@@ -184,7 +184,9 @@ class ActorLedger:
             return True
         if self._table.refusal is not None and (commit.outbox or len(commit.state or b"") > record.state_bytes):
             raise self._table.refusal
-        due_before, record.number = _due_rows(actor, record), commit.number
+        keeps_due_rows = record.sweep_at and commit.alarms is None  # as most commits do
+        due_before = None if keeps_due_rows else _due_rows(actor, record)
+        record.number = commit.number
         if commit.state is not None:
             changes[f"s/{actor}"] = commit.state or None
             record.version, record.state_bytes = commit.version if commit.state else 0, len(commit.state)
@@ -200,8 +202,11 @@ class ActorLedger:
         if commit.successor is not None:
             self._hand_to(record, commit.successor)
             record.is_pinned = commit.pins
-        outbox += (OutboxEntry(*entry) for entry in commit.outbox)
-        self._save(actor, record, due_before, changes)
+        outbox += itertools.starmap(OutboxEntry, commit.outbox)
+        if due_before is None:
+            changes[f"a/{actor}"] = _encode(record)
+        else:
+            self._save(actor, record, due_before, changes)
         return True
 
     def _keep_holder(self, actor: str, record: ActorRecord, changes: _Changes) -> None:

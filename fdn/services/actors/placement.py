@@ -46,6 +46,7 @@ def home_near_leader(name: str, nodes: Collection[ActorNode], leaders: Sequence[
     """Return the leader of the actor's partition as often as possible, while each node gets its share by weight.
 
     A node that leads more than its share passes the excess to the nodes that lead less (a maximal coupling).
+    The excess comes from its last partitions, so that each node commits to few partitions, in large batches.
 
     Args:
         leaders: The node id of each partition's leader, or an empty string.
@@ -53,7 +54,7 @@ def home_near_leader(name: str, nodes: Collection[ActorNode], leaders: Sequence[
     total = sum(it.weight for it in nodes)
     leader = leaders[partition]
     weight = sum(it.weight for it in nodes if it.node == leader)
-    if _drawn(name, "") * leaders.count(leader) * total <= weight * len(leaders):
+    if (leaders[:partition].count(leader) + _drawn(name, "")) * total <= weight * len(leaders):
         return leader
     room = (
         ActorNode(it.node, it.name, weight=it.weight * len(leaders) - leaders.count(it.node) * total) for it in nodes

@@ -1,12 +1,18 @@
 """Sends the commits of a node's actors to their partitions' leaders, several in one request.
 
 Most of a commit's cost is the partition's write, whatever its size. So a busy node gathers commits while its earlier
-ones are under way. A node with few commits under way sends each at once.
+ones are under way. It then waits for the next calls of the callers that it has just answered, but at most for the time
+that their commits took. Without that wait, the callers split into ever smaller groups, each with writes of its own.
+A node with few commits under way sends each at once.
+
+A commit has a future and no task. An actor has one commit at a time, so no batch can change an actor's order.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Final
+import contextlib
+import contextvars
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 import msgspec
 
@@ -21,8 +27,9 @@ _BUSY_COMMITS: Final = 8
 _WAIT_S_MAX: Final = 0.1  # for earlier commits, which then hold up no others: their partition may have no leader
 _COMMIT_BYTES_MAX: Final = 16 * 1024  # a larger commit travels alone
 _COMMITS_MAX: Final = 64  # in one request
+_STORED: Final = b"\xc3"  # True, as MessagePack
 _decode_answers = msgspec.msgpack.Decoder(list[bool | None]).decode
-_Waiting = tuple[str, bytes, "asyncio.Future[bool | None]"]
+_Waiting = tuple[str, bytes, "asyncio.Future[bool]"]
 
 
 class CommitBatcher:
@@ -49,36 +56,51 @@ class CommitBatcher:
         self._loop = asyncio.get_running_loop()
         self.busy_from = _BUSY_COMMITS
         self._under_way: set[str] = set()  # the actors whose commits others wait for
-        self._waiting: dict[int, list[_Waiting]] = {}  # by partition
+        self._waiting: list[_Waiting] = []
+        self._flushed_at = 0.0
+        self._flushed = 0  # the number of commits in the last flush
+        self._expected = 0  # the number of waiting commits that ends the wait for callers; 0 outside that wait
         self._timer: asyncio.TimerHandle | None = None
+        self._context = contextvars.Context()  # a shared request must not inherit one caller's deadline
         self._requests = TaskSet("fdn-actor-commits")
 
-    async def commit(self, actor: str, request: bytes) -> bool:
-        """Store an encoded `CommitActor`. Returns False if the actor has another holder."""
-        if len(self._under_way) >= self.busy_from and len(request) <= _COMMIT_BYTES_MAX and self._is_upgraded():
-            answer: asyncio.Future[bool | None] = self._loop.create_future()
-            self._waiting.setdefault(partition_of(actor), []).append((actor, request, answer))
-            self._timer = self._timer or self._loop.call_later(_WAIT_S_MAX, self._on_overdue)
-            if (is_stored := await answer) is not None:
-                return is_stored
-        self._under_way.add(actor)
-        try:
-            return await self._ask_until_decided(actor, request) == b"\xc3"
-        finally:
-            self._on_ended((actor,))
+    def commit(self, actor: str, request: bytes) -> "asyncio.Future[bool]":
+        """Store an encoded `CommitActor`. The result is False if the actor has another holder."""
+        is_busy = self._expected or len(self._under_way) >= self.busy_from
+        if not is_busy or len(request) > _COMMIT_BYTES_MAX or not self._is_upgraded():
+            return self._send_alone(actor, request)
+        answer: asyncio.Future[bool] = self._loop.create_future()
+        self._waiting.append((actor, request, answer))
+        if len(self._waiting) == self._expected:
+            self._flush()
+        elif self._timer is None:
+            self._flush_within(_WAIT_S_MAX)
+        return answer
 
     def close(self) -> None:
         """End the requests. The activations must be cancelled too."""
         self._waiting.clear()
-        if self._timer is not None:
-            self._timer.cancel()
-        for request in list(self._requests):
+        self._flush()
+        for request in self._requests:
             request.cancel()
 
-    def _on_ended(self, actors: Iterable[str]) -> None:
-        self._under_way.difference_update(actors)
-        if self._waiting and len(self._under_way) < self.busy_from:
+    def _release(self, *ended: str) -> None:
+        """Note the actors whose commits have ended. Once few are under way, plan the next flush."""
+        self._under_way.difference_update(ended)
+        if self._expected or len(self._under_way) >= self.busy_from:
+            return
+        if self._flushed >= self.busy_from:
+            self._expected = len(self._waiting) + self._flushed
+            self._flush_within(min(self._loop.time() - self._flushed_at, _WAIT_S_MAX))
+        elif self._waiting:
             self._flush()
+
+    def _flush_within(self, seconds: float) -> None:
+        at = self._loop.time() + seconds
+        if self._timer is not None:
+            at = min(at, self._timer.when())
+            self._timer.cancel()
+        self._timer = self._loop.call_at(at, self._on_overdue, context=self._context)
 
     def _on_overdue(self) -> None:
         self._under_way.clear()
@@ -87,23 +109,54 @@ class CommitBatcher:
     def _flush(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        by_partition, self._waiting, self._timer = self._waiting, {}, None
+        self._timer = None
+        self._expected = 0
+        self._flushed = len(self._waiting)
+        self._flushed_at = self._loop.time()
+        by_partition: dict[int, list[_Waiting]] = {}
+        for each in self._waiting:
+            self._under_way.add(each[0])
+            by_partition.setdefault(partition_of(each[0]), []).append(each)
+        self._waiting.clear()
         for waiting in by_partition.values():
-            self._under_way.update(actor for actor, _, _ in waiting)
             for start in range(0, len(waiting), _COMMITS_MAX):
-                send = self._send(waiting[start : start + _COMMITS_MAX])
-                self._requests.spawn(send)
+                self._requests.spawn(self._send(waiting[start : start + _COMMITS_MAX]))
+
+    def _send_alone(self, actor: str, request: bytes) -> "asyncio.Task[bool]":
+        async def send() -> bool:
+            return await self._ask_until_decided(actor, request) == _STORED
+
+        self._under_way.add(actor)
+        task = self._requests.spawn(send())
+        task.add_done_callback(lambda _: self._release(actor), context=self._context)
+        return task
 
     async def _send(self, batch: list[_Waiting]) -> None:
         """Ask once. Each commit that this leaves undecided goes on alone, and meets its error there."""
-        answers: list[Any] = [None] * len(batch)
-        try:
+        answers: list[bool | None] = [None] * len(batch)
+        with contextlib.suppress(Error, msgspec.DecodeError):
             request = pack(CommitActors([msgspec.Raw(commit) for _, commit, _ in batch]))
             answers = _decode_answers(await self._ask(batch[0][0], request))
-        except Error:
-            pass
-        finally:
-            for (_, _, future), answer in zip(batch, answers, strict=True):
-                if not future.done():
-                    future.set_result(answer)
-            self._on_ended(actor for actor, _, _ in batch)
+        self._release(*(actor for actor, _, _ in batch))
+        for (actor, commit, future), answer in zip(batch, answers, strict=True):
+            if future.done():
+                continue
+            if answer is None:
+                _follow(future, self._send_alone(actor, commit))
+            else:
+                future.set_result(answer)
+
+
+def _follow(future: "asyncio.Future[bool]", task: "asyncio.Task[bool]") -> None:
+    """Give a future the outcome of a task, and the task the cancellation of the future."""
+
+    def on_done(_: object) -> None:
+        if task.cancelled() or future.done():
+            future.cancel()
+        elif (error := task.exception()) is not None:
+            future.set_exception(error)
+        else:
+            future.set_result(task.result())
+
+    task.add_done_callback(on_done)
+    future.add_done_callback(lambda _: task.cancel())

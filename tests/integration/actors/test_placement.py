@@ -23,3 +23,9 @@ def test_a_leader_gets_the_actors_of_its_partitions_up_to_its_share(weights, lea
     shares = {name: 4000 * weight / sum(weights.values()) for name, weight in weights.items()}
     assert collections.Counter(homes) == pytest.approx(shares, abs=100)
     assert sum(home == leaders[key % 8] for key, home in enumerate(homes)) == pytest.approx(4000 * near, abs=100)
+
+
+def test_a_leader_passes_on_the_actors_of_only_one_partition():
+    nodes = [ActorNode(name, name) for name in "abc"]
+    homes = {(home_near_leader(f"cart/{key}", nodes, [*"abcabcab"], key % 8), key % 8) for key in range(800)}
+    assert sorted(partition for home, partition in homes if home == "c") == [2, 5, 6, 7]
