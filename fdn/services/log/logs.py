@@ -117,7 +117,7 @@ class LogsPart(Part, Generic[Led]):
             self._late,
             self._send,
         )
-        self.watch.is_starved = self._requests.is_starved = kernel.control.is_starved
+        self.watch.is_starved = self._requests.is_starved = self._is_starved_crowd
         self._standing = StandingRequests(self._loop)
         self._gossiped = 0  # the serial in this node's record
         self._boot = random_bits(53)
@@ -406,6 +406,10 @@ class LogsPart(Part, Generic[Led]):
     def is_crowd(self) -> bool:
         """Whether the cluster has so many members that each must spare the others its messages."""
         return len(self.kernel.view().members) > _MANY
+
+    def _is_starved_crowd(self) -> bool:
+        """Whether repetitions and pings must slow down. Those of a small cluster add no load, and end its outages."""
+        return self.kernel.control.is_starved() and self.is_crowd()
 
     def _gossip(self) -> None:
         if self._is_started and not self._is_closed:

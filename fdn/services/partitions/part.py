@@ -105,7 +105,7 @@ class PartitionsPart(LogsPart[LedPartition]):
         self._asks = LeaderRequests(
             self._loop, kernel.rng, self.leader_of, self._send_ask, self.watch.doubt, late, self._send, _WINDOW_BYTES
         )
-        self._asks.is_starved = kernel.control.is_starved
+        self._asks.is_starved = self._is_starved_crowd
         self._is_new = True
         self._host = TenantHost(
             self._loop,

@@ -43,3 +43,15 @@ async def test_a_joiner_shows_a_huge_cluster_only_once_it_is_reachable(monkeypat
         assert len(late.reachable()) == 7
         own = [it.members.values() for it in views if late.id in it.members and it.members[late.id].me]
         assert {all(it.reachable for it in members) for members in own if len(members) > 4} == {True}
+
+
+@virtual
+async def test_a_small_cluster_on_a_starved_machine_repeats_a_lost_request_in_time(monkeypatch):
+    monkeypatch.setattr(ControlPlane, "is_starved", lambda self: True)
+    async with Cluster(1, app=app) as cluster:
+        await (await cluster[0].submit(double, 1)).result()
+        with monkeypatch.context() as lossy:
+            lossy.setattr(PartitionsPart, "_pass", lambda *_: None)
+            submitting = asyncio.create_task(cluster[0].submit(double, 2))
+            await asyncio.sleep(0.5)
+        assert await (await submitting).result() == 4
