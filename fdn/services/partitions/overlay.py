@@ -7,6 +7,8 @@ from typing import Final, Protocol
 __all__ = ("RowOverlay", "StoredRows")
 
 _HINTS_MAX: Final = 4096
+_GAPS_MAX: Final = 6  # between two releases; each costs a read, which is wasted on a random key
+_LAST: Final = "\U0010ffff"
 _INSERTS_MAX: Final = 64  # above which one sort is faster
 _READ_ROWS_MAX: Final = 4096
 
@@ -28,6 +30,8 @@ class RowOverlay:
         self._unsorted: set[str] = set()
         # From each key up to its value, all stored rows are hidden. The head of a queue has many such rows.
         self._hidden_until: dict[str, str] = {}
+        # Ranges in which only changed keys can be stored. Generated ids rise, so one range serves all new tasks.
+        self._gaps: list[tuple[str, str]] = []
 
     def apply(self, changes: Mapping[str, bytes | None], index: int) -> None:
         """Take changes that belong to the batch `index`."""
@@ -50,11 +54,20 @@ class RowOverlay:
         self._sorted = [key for key in self._sorted if key in kept]
         self._unsorted = {key for key in self._unsorted if key in kept}
         self._hidden_until.clear()
+        self._gaps.clear()
 
     def get(self, key: str) -> bytes | None:
         """Return a row's value."""
-        change = self._changes.get(key)
-        return self._stored.get(key) if change is None else change[1]
+        if (change := self._changes.get(key)) is not None:
+            return change[1]
+        for start, end in self._gaps:
+            if start <= key < end:
+                return None
+        value = self._stored.get(key)
+        if value is None and len(self._gaps) < _GAPS_MAX:
+            following = self._stored.scan(key, _LAST, 1, False)
+            self._gaps.append((key, following[0][0] if following else _LAST))
+        return value
 
     def scan(self, start: str, end: str, limit: int, reverse: bool = False) -> list[tuple[str, bytes]]:
         """Return the first or the last `limit` rows with `start <= key < end`."""

@@ -45,5 +45,13 @@ def test_taking_from_the_head_of_a_queue_does_not_read_the_taken_rows_again():
     assert stored.rows_read <= 3 * 300
 
 
+def test_rising_absent_keys_cost_one_look_at_the_disk():
+    stored, asked = Rows({"000": b"x", "999": b"y"}), []
+    stored.get = lambda key: asked.append(key) or dict.get(stored, key)
+    overlay = RowOverlay(stored)
+    assert [overlay.get(f"{n:03}") for n in range(1, 1000)] == [None] * 998 + [b"y"]
+    assert asked == ["001", "999"]
+
+
 def test_a_key_keeps_its_partition():
     assert [partition_of(key) for key in ("", "bill", "cart/user-7", "größe")] == [0, 5, 2, 4]

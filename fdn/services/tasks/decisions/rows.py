@@ -1,6 +1,8 @@
 """Collects the changes of many requests, so that one write commits them all. Pure."""
 
+import bisect
 import collections
+import itertools
 from collections.abc import Iterable
 from typing import Protocol
 
@@ -27,6 +29,7 @@ class PendingRows:
     def __init__(self, table: ReadableRows) -> None:
         self._table = table
         self._changes: dict[str, bytes | None] = {}
+        self._sorted: list[str] = []  # the keys that `_changes` had at the last scan
         # By index: whether a key is new, or was deleted from the table.
         self._marks = collections.defaultdict[str, dict[str, bool]](dict)
         self.size = 0
@@ -42,7 +45,11 @@ class PendingRows:
 
     def scan(self, start: str, end: str, limit: int) -> list[str]:
         """Return the first keys of rows from `start` up to `end`."""
-        changed = {key: value is not None for key, value in self._changes.items() if start <= key < end}
+        ordered = self._sorted
+        for key in itertools.islice(reversed(self._changes), len(self._changes) - len(ordered)):
+            bisect.insort(ordered, key)
+        keys = ordered[bisect.bisect_left(ordered, start) : bisect.bisect_left(ordered, end)]
+        changed = {key: self._changes[key] is not None for key in keys}
         return _merged(changed, in_steps(self._table.scan, start, end, limit + len(changed)), limit, False)
 
     def mark(self, index: str, position: str, is_set: bool) -> None:
@@ -67,6 +74,7 @@ class PendingRows:
             for key, is_set in marks.items():
                 changes[key] = b"" if is_set else None
         self._changes, self.size = {}, 0
+        self._sorted.clear()
         self._marks.clear()
         return changes
 
