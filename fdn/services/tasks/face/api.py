@@ -170,12 +170,13 @@ async def submit(  # type: ignore[misc]  # mypy matches no implementation with a
         Conflict: A task has this `id` and other arguments.
         Overloaded: The name has `tasks.unfinished_max` unfinished tasks, or a disk is full.
     """
+    has_id = "id" in options
     name, new = read_call(task, args, options, port.wall)
-    return await _stored(port, task, name, new)
+    return await _stored(port, task, name, new, has_id)
 
 
-async def _stored(port: Port, task: Callable[..., Any] | str, name: str, new: NewTask) -> TaskRun[Any]:
-    run: TaskRun[Any] = TaskRun(port, task, await TaskSender.of(port).submit(name, new))
+async def _stored(port: Port, task: Callable[..., Any] | str, name: str, new: NewTask, has_id: bool) -> TaskRun[Any]:
+    run: TaskRun[Any] = TaskRun(port, task, await TaskSender.of(port).submit(name, new, has_generated_id=not has_id))
     run.is_merged = run.id != new.id
     return run
 
@@ -238,7 +239,7 @@ class Tasks(NameControls):
         """
         name, definition = definition_of(task)
         new = new_task(name, definition, valid_arguments(args), kwargs or {}, self._port.wall, id=id, **options)
-        return await _stored(self._port, task, name, new)
+        return await _stored(self._port, task, name, new, id is not None)
 
     async def submit_many(
         self,

@@ -1,6 +1,12 @@
-"""Sends a face's requests for tasks: it repeats them over a failover, and batches those of concurrent callers."""
+"""Sends a face's requests for tasks: it repeats them over a failover, and batches those of concurrent callers.
+
+While a name's submitters ask for their results at once, the wait leaves together with the submission. The results then
+follow without a further round trip. Such an early wait may overtake its submission, so it covers only generated ids,
+for which no older task can answer. It counts only if it reports a success; any other end is read again.
+"""
 
 import asyncio
+import contextlib
 import functools
 import itertools
 import math
@@ -54,9 +60,11 @@ _POLLS_UNPACED: Final = 256
 _IDS_UNPACED: Final = 64
 _IDS_PER_END: Final = 4
 _PACE_S: Final = 0.02
+_EARLY_S: Final = 0.5  # of an early wait's first poll, which a node keeps open even if no caller wants the result
 _BATCH_BYTES_MAX: Final = 512 * 1024
 _NEED_UPGRADE: Final = (EnqueueTasks, PauseTasks, PutSchedule, ListGroup)  # version 0.2.0 lacks these requests
 _Waiters = dict[str, list["asyncio.Future[TaskEnd]"]]
+_Submission = tuple[NewTask, "asyncio.Future[str]", bool]  # with the stored id, and whether the id is generated
 
 
 class TaskSender:
@@ -64,7 +72,9 @@ class TaskSender:
 
     def __init__(self, port: Port) -> None:
         self._port = port
-        self._submissions: dict[str, list[tuple[NewTask, asyncio.Future[str]]]] = {}
+        self._submissions: dict[str, list[_Submission]] = {}
+        self._just_stored: dict[tuple[str, str], asyncio.Future[TaskEnd] | None] = {}  # early waits, by name and id
+        self._awaited_name = ""  # the last name whose submitters have all asked for their results at once
         self._waits: dict[str, _Waiters] = {}
         self._omitted_until = dict.fromkeys(_NEWER_FIELDS, -math.inf)
         self._background = TaskSet("fdn-tasks-send")
@@ -118,13 +128,13 @@ class TaskSender:
                     raise Conflict(error.message, hint=hint) from None
                 raise
 
-    async def submit(self, name: str, task: NewTask) -> str:
+    async def submit(self, name: str, task: NewTask, *, has_generated_id: bool = False) -> str:
         """Store one task, and return the id of the task that stands for it."""
         if self._port.blocks or len(task.packed) > INLINE_BYTES_MAX:
             return (await self.submit_all(name, [task]))[0]
         stored: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         is_first = name not in self._submissions
-        self._submissions.setdefault(name, []).append((task, stored))
+        self._submissions.setdefault(name, []).append((task, stored, has_generated_id))
         if is_first:  # only now, because an eager task factory runs the task at once
             self._background.spawn(self._send_submissions(name))
         return await stored
@@ -148,22 +158,20 @@ class TaskSender:
 
     async def wait(self, name: str, task_id: str, timeout_s: float | None) -> TaskEnd | None:
         """Return the end of a task, or None after `timeout_s`."""
-        if self._port.blocks or timeout_s is not None:
-            ends_at = self._port.steady() + (math.inf if timeout_s is None else timeout_s)
-            if self._port.blocks or ends_at < self._port.steady() + 1:  # a short wait still gets one answer
-                return next(iter(await self.poll(name, [task_id], ends_at)), None)
+        ends_at = math.inf if timeout_s is None else self._port.steady() + timeout_s
+        if self._port.blocks or (timeout_s is not None and timeout_s < 1):  # a short wait still gets one answer
+            return next(iter(await self.poll(name, [task_id], ends_at)), None)
+        early = self._just_stored.pop((name, task_id), None)
+        if early is not None and not (early.done() and early.exception()):
+            end = await (early if timeout_s is None else _within(early, timeout_s))
+            if end is None or end.state == "succeeded":
+                return end
         ended: asyncio.Future[TaskEnd] = asyncio.get_running_loop().create_future()
         is_first = name not in self._waits
         self._waits.setdefault(name, {}).setdefault(task_id, []).append(ended)
         if is_first:
             self._background.spawn(self._send_waits(name))
-        if timeout_s is None:
-            return await ended
-        try:
-            await asyncio.wait([ended], timeout=timeout_s)
-            return ended.result() if ended.done() else None
-        finally:
-            ended.cancel()
+        return await (ended if timeout_s is None else _within(ended, ends_at - self._port.steady()))
 
     async def poll(self, name: str, ids: list[str], ends_at: float, *, once: bool = False) -> list[TaskEnd]:
         """Return the first ends among `ids`. Return none at `ends_at`, or with `once` after one long poll."""
@@ -175,26 +183,47 @@ class TaskSender:
         waiting = self._submissions[name]
         try:
             while waiting:
-                _, end = next(_batches([task for task, _ in waiting[: PAGE_MAX + 1]]))
+                _, end = next(_batches([task for task, _, _ in waiting[: PAGE_MAX + 1]]))
                 if batch := [each for each in waiting[:end] if not each[1].done()]:
-                    await self._send_batch(name, batch)
+                    await self._send_with_waits(name, batch)
                 del waiting[:end]
         finally:
-            for _, stored in self._submissions.pop(name):
+            for _, stored, _ in self._submissions.pop(name):
                 stored.cancel()
 
-    async def _send_batch(self, name: str, batch: "list[tuple[NewTask, asyncio.Future[str]]]") -> None:
+    async def _send_with_waits(self, name: str, batch: list[_Submission]) -> None:
+        """Send a batch, with an early wait if the submitters of the previous batch would have used one."""
+        loop = asyncio.get_running_loop()
+        ids = [task.id for task, _, has_generated_id in batch if has_generated_id]
+        is_early = name == self._awaited_name and len(self._background) < _POLLS_UNPACED
+        waiters: _Waiters = {task_id: [loop.create_future()] for task_id in ids} if is_early else {}
+        self._just_stored.update({(name, task_id): waiters[task_id][0] if waiters else None for task_id in ids})
+        if waiters:
+            self._watch(name, waiters, is_early=True)
+        try:
+            await self._send_batch(name, batch)
+        finally:
+            if ids and not loop.is_closed():
+                loop.call_soon(self._drop_unused_waits, name, ids)  # the submitters run first
+
+    def _drop_unused_waits(self, name: str, ids: list[str]) -> None:
+        unused = [self._just_stored.pop((name, task_id)) for task_id in ids if (name, task_id) in self._just_stored]
+        self._awaited_name = "" if unused else name
+        for early in filter(None, unused):
+            early.cancel()  # which also keeps the error of a failed poll out of the log
+
+    async def _send_batch(self, name: str, batch: list[_Submission]) -> None:
         failure: Exception | None = None
         ids = [""] * len(batch)
         try:
-            ids = await self.ask(_submission(name, [task for task, _ in batch]))
+            ids = await self.ask(_submission(name, [task for task, _, _ in batch]))
         except Exception as error:
             failure = error
         if len(batch) > 1 and isinstance(failure, Conflict | BadRequest | Overloaded):  # find the refused tasks
             await self._send_batch(name, batch[: len(batch) // 2])
             await self._send_batch(name, batch[len(batch) // 2 :])
             return
-        for (_, stored), task_id in zip(batch, ids, strict=True):
+        for (_, stored, _), task_id in zip(batch, ids, strict=True):
             _settle(stored, failure or task_id)
 
     async def _send_waits(self, name: str) -> None:
@@ -204,27 +233,31 @@ class TaskSender:
         for start in range(0, len(waiting), PAGE_MAX):
             self._watch(name, dict(waiting[start : start + PAGE_MAX]))
 
-    def _watch(self, name: str, waiters: _Waiters) -> None:
+    def _watch(self, name: str, waiters: _Waiters, *, is_early: bool = False) -> None:
         """Poll for a batch of tasks until none of its callers waits any more."""
-        task = self._background.spawn(self._poll_for(name, waiters))
+        task = self._background.spawn(self._poll_for(name, waiters, is_early))
         futures = [future for each in waiters.values() for future in each]
-        left = len(futures)
 
-        def on_done(_: object) -> None:
-            nonlocal left
-            if not (left := left - 1):
+        def follow_one(_: object = None) -> None:
+            while futures and futures[-1].done():
+                futures.pop()
+            if futures:
+                futures[-1].add_done_callback(follow_one)
+            else:
                 task.cancel()
 
-        for future in futures:
-            future.add_done_callback(on_done)
+        follow_one()
 
-    async def _poll_for(self, name: str, waiters: _Waiters) -> None:
+    async def _poll_for(self, name: str, waiters: _Waiters, is_early: bool) -> None:
         failure: Exception = Error("the wait for a task's result was interrupted")
         try:
-            while ids := [task_id for task_id, each in waiters.items() if not all(it.done() for it in each)]:
-                for end in (ends := await self.poll(name, ids, math.inf, once=True)):
-                    for future in waiters.pop(end.id, ()):
-                        _settle(future, end)
+            if is_early:
+                with contextlib.suppress(Error):  # the further polls outlast an outage, or meet the error again
+                    request = AwaitTasks(name, list(waiters), _EARLY_S)
+                    _settle_ends(waiters, await self._port.ask_once(request, _EARLY_S + self._port.timeout_s))
+            while ids := [task_id for task_id, each in waiters.items() if not all(map(asyncio.Future.done, each))]:
+                ends = await self.poll(name, ids, math.inf, once=True)
+                _settle_ends(waiters, ends)
                 # Each poll makes the leader read all its tasks, so pause after one that has brought few ends.
                 if len(waiters) > _IDS_UNPACED + _IDS_PER_END * len(ends):
                     await asyncio.sleep(_PACE_S)
@@ -237,6 +270,20 @@ class TaskSender:
 
 def _submission(name: str, tasks: list[NewTask]) -> SubmitTasks:
     return (EnqueueTasks if any(task.needs_upgrade for task in tasks) else SubmitTasks)(name, tasks)
+
+
+async def _within(ended: "asyncio.Future[TaskEnd]", timeout_s: float) -> TaskEnd | None:
+    try:
+        await asyncio.wait([ended], timeout=timeout_s)
+        return ended.result() if ended.done() else None
+    finally:
+        ended.cancel()
+
+
+def _settle_ends(waiters: _Waiters, ends: list[TaskEnd]) -> None:
+    for end in ends:
+        for future in waiters.pop(end.id, ()):
+            _settle(future, end)
 
 
 def _settle(future: "asyncio.Future[Any]", outcome: object) -> None:

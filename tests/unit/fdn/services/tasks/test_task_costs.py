@@ -8,6 +8,7 @@ import fdn
 from fdn.services.partitions.led import LedPartition
 from fdn.services.partitions.tenant import partition_of
 from fdn.services.tasks import leader, messages
+from fdn.services.tasks.part import TasksPart
 from fdn.testing import Cluster, virtual
 
 app = fdn.App()
@@ -66,3 +67,49 @@ async def test_workflows_share_the_requests_for_their_steps_unless_the_leader_is
         runs = await asyncio.gather(*(cluster[0].submit(three_steps) for _ in range(20)))
         assert [(await it.result(), len(await it.steps())) for it in runs] == [("n1", 3)] * 20
     assert (kinds.count(messages.RecordRuns), kinds.count(messages.RecordSteps)) == ((1, 60) if is_older else (3, 0))
+
+
+@pytest.fixture
+def early_waits(monkeypatch):
+    """Let each wait that leaves with its submission overtake it, and list the ids of such waits."""
+    found, stored, send = [], set(), TasksPart._send
+
+    async def delayed(self, message, timeout_s=None):
+        if isinstance(message, messages.AddTasks):
+            await asyncio.sleep(0.1)
+            stored.update(it.id for it in message.tasks)
+        elif isinstance(message, messages.AwaitEnds):
+            found.extend(set(message.ids) - stored)
+        return await send(self, message, timeout_s)
+
+    monkeypatch.setattr(TasksPart, "_send", delayed)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("steps", "early"),
+    [("wait wait wait", [1, 2]), ("leave leave", []), ("wait leave leave wait", [1]), ("wait own_id wait", [2])],
+)
+@virtual
+async def test_a_wait_leaves_with_its_submission_only_while_submitters_wait(early_waits, steps, early):
+    async with Cluster(1, app=app) as cluster:
+        client, runs = cluster.client(), []
+        for step in steps.split():
+            runs.append(await client.submit(whose, **{"id": "mine"} if step == "own_id" else {}))
+            assert step == "leave" or await runs[-1].result() == "n1"
+        assert early_waits == [runs[it].id for it in early]
+
+
+@virtual
+async def test_an_early_wait_is_the_only_one_and_delays_no_submission(monkeypatch):
+    kinds, decode = [], leader._decode
+    monkeypatch.setattr(leader, "_decode", lambda it: kinds.append(type(decode(it))) or decode(it))
+    async with Cluster(1, app=app) as cluster:
+        client = cluster.client()
+        for _ in range(3):
+            await (await client.submit(whose)).result()
+        assert kinds.count(messages.AwaitEnds) == 3
+        run = await client.submit(whose, after=5)
+        with pytest.raises(fdn.DeadlineExceeded):
+            await run.result(2)
+        assert await run.result() == "n1"
