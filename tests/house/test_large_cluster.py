@@ -16,7 +16,25 @@ def test_a_small_cluster_forms_and_agrees(capsys, start):
     assert 0 < result["idle_pss_mb"] <= result["idle_rss_mb"]
 
 
-@pytest.mark.parametrize("arguments", ["--nodes 1", "--nodes 4 --kill 4", "--nodes 99999999", "--idle soon"])
+@pytest.mark.long
+def test_client_workers_end_every_task_although_half_of_them_are_killed(capsys):
+    cluster.run(["--workers", "6", "--tasks", "1000", "--settle", "0", "--idle", "100ms", "--json"])
+    result = json.loads(capsys.readouterr().out)  # six clients are too few to judge their memory
+    assert (result["failure"], result["killed"], result["tasks_lost"]) == ("", 3, 0)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "--workers 1",
+        "--workers 9 --features",
+        "--per-process 0",
+        "--nodes 1",
+        "--nodes 4 --kill 4",
+        "--nodes 99999999",
+        "--idle soon",
+    ],
+)
 def test_an_impossible_plan_is_a_usage_error(arguments):
     with pytest.raises(SystemExit, match="2"):
         cluster.run(arguments.split())

@@ -37,6 +37,10 @@ RUNS = {
         {"failure": "", "false_deaths": 0} | ones("formed_s idle_cpu killed agreed_s"),
         {"killed": 0, "failure": "too slow", "false_deaths": 1},
     ),
+    "soaks.cluster_clients": (
+        {"failure": "", "false_deaths": 0, "tasks_lost": 0} | ones("killed interrupted_runs idle_client_kb"),
+        {"killed": 0, "interrupted_runs": 0, "tasks_lost": 1, "idle_client_kb": 201},
+    ),
     "soaks.code": (
         {"modules": 6, "rows_compared": 9, "shares": [1, 2, 3], "shares_after_kill": [3, 3], "wrong_builds": []}
         | {"equal_on_three": True, "equal_after_kill": True},

@@ -6,6 +6,9 @@ from the kill until every survivor sees exactly the survivors. `idle_cpu` is the
 
 With `--features`, three nodes store, each in its own process, and every node is a worker of 50 task names. The kill
 comes when a fifth of `--tasks` has ended. `tasks_lost` counts those without the right result at the end.
+
+With `--workers`, three nodes store, and clients run those tasks. `idle_client_kb` and `idle_client_cpu` are the memory
+and the percent of a core that one idle client costs its node. `task_cpu_ms` is the nodes' processor time for one task.
 """
 
 import argparse
@@ -33,8 +36,9 @@ from fdn.errors import Error
 from fdn.hosting.processes import prefork
 from fdn.values.durations import to_seconds
 from tools.runs import MEASURED, NONE, SOME, RunParser, Targets, report, say
-from tools.soaks import cluster_nodes
-from tools.soaks.cluster_nodes import TASK_NAMES, Crowd
+from tools.soaks import cluster_clients, cluster_nodes
+from tools.soaks.cluster_nodes import Crowd
+from tools.soaks.cluster_tasks import run_tasks
 
 __all__ = ("run", "verdict")
 
@@ -42,8 +46,9 @@ _ROOT: Final = Path(__file__).parents[2]
 _POLL_S: Final = 0.25
 _PROCESS_BYTES: Final = 32e6  # not shared with other processes
 _NODE_BYTES: Final = 4e6  # of each further node in a process
-_STORING: Final = 3  # nodes with a data directory, for --features
-_WAVE: Final = 100  # tasks in one submission
+_WORKER_BYTES: Final = 1e6
+_WORKERS_PER_PROCESS: Final = 50
+_STORING: Final = 3  # nodes with a data directory, for --features and --workers
 _EVENTS: Final = 50
 _FEATURE_S: Final = 60.0
 _FIGURES: Final = (
@@ -119,7 +124,9 @@ def _spares(folder: Path, count: int) -> Iterator[list[socket.socket]]:
 def _settings(folder: Path, number: int, seed: str, options: argparse.Namespace) -> dict[str, Any]:
     settings: dict[str, Any] = {"name": f"n{number}", "bind": "tcp://127.0.0.1:0", "join": [seed] * bool(seed)}
     settings |= {"preset": options.preset, "topology": options.topology, "join_timeout_s": options.join_timeout}
-    if options.features:
+    if options.workers:
+        settings["expect"] = _STORING
+    if options.features or options.workers:
         settings |= {"data_dir": str(folder / f"n{number}")} if number < _STORING else {"stateless": True}
     if options.features and not number:
         settings["parts"] = {"dashboard": {"listen": "127.0.0.1:0"}}
@@ -142,20 +149,31 @@ def run(arguments: Sequence[str]) -> int:
     """Print the result. Returns 1 if a time limit was missed, a feature failed, or a living node was declared dead."""
     options = _parse(arguments)
     result = {key: getattr(options, key) for key in ("nodes", "per_process", "fork", "topology", "preset")}
-    result |= {"killed": options.kill, "load_average": round(psutil.getloadavg()[0], 1), **dict.fromkeys(_FIGURES)}
+    result |= {"killed": options.kill, "load_average": round(psutil.getloadavg()[0], 1)}
+    result |= {"workers": options.workers} if options.workers else dict.fromkeys(_FIGURES)
     hosts: list[_Host] = []
     former = signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     with tempfile.TemporaryDirectory(prefix="fdn-crowd-") as scratch:
         (folder := (options.folder or Path(scratch)).absolute()).mkdir(parents=True, exist_ok=True)
         try:
-            _measure(folder, hosts, options, result)
+            (_measure_clients if options.workers else _measure)(folder, hosts, options, result)
             result["failure"] = "living nodes were declared dead" if result["false_deaths"] else ""
         except (AssertionError, OSError, Error, psutil.NoSuchProcess) as error:
             result["failure"] = str(error) or type(error).__name__
         finally:
             _kill(hosts)
             signal.signal(signal.SIGTERM, former)
-    return report(options.json, result, verdict(result))
+    return report(options.json, result, (cluster_clients.verdict if options.workers else verdict)(result))
+
+
+def _measure_clients(folder: Path, hosts: list[_Host], options: argparse.Namespace, result: dict[str, Any]) -> None:
+    hosts.append(seed := _Host(folder, range(1), "", options))
+    _wait("the first node's start", lambda: seed.sees(1), 60.0)
+    hosts.extend(_Host(folder, range(it, it + 1), seed.report()["endpoint"], options) for it in range(1, _STORING))
+    _wait_agreed("formation", hosts, options.timeout)
+    nodes = {host.report()["endpoint"]: host.process for host in hosts}
+    asyncio.run(cluster_clients.measure(nodes, folder, _environment(folder), options, result))
+    result["false_deaths"] = sum(host.report().get("dead", 0) for host in hosts)
 
 
 def _measure(folder: Path, hosts: list[_Host], options: argparse.Namespace, result: dict[str, Any]) -> None:
@@ -192,41 +210,9 @@ def _measure(folder: Path, hosts: list[_Host], options: argparse.Namespace, resu
         result["agreed_s"] = round(time.monotonic() - began, 1)
 
     if options.features:
-        asyncio.run(_run_tasks(seed, kill, options, result))
+        asyncio.run(run_tasks(seed.report()["endpoint"], kill, options, result))
     else:
         kill()
-
-
-async def _run_tasks(
-    seed: _Host, kill: Callable[[], None], options: argparse.Namespace, result: dict[str, Any]
-) -> None:
-    """Run the tasks, and call `kill` in their midst."""
-    ended, under_way = 0, asyncio.Event()
-
-    async def run_wave(first: int, name: str) -> None:
-        nonlocal ended
-        numbers = range(first, min(first + _WAVE, options.tasks))
-        async with window:
-            ids = await client.tasks.submit_many(name, [(number,) for number in numbers])
-            squares = await client.tasks.group(name, ids).results(options.timeout)
-        ended += sum(square == number * number for number, square in zip(numbers, squares, strict=True))
-        result["tasks_lost"] = options.tasks - ended
-        if ended >= options.tasks / 5:
-            under_way.set()
-
-    async def kill_later() -> None:
-        await under_way.wait()
-        result["tasks_before_kill"] = ended
-        await asyncio.to_thread(kill)
-
-    _say(f"running {options.tasks} tasks")
-    result["tasks_lost"], began, window = options.tasks, time.monotonic(), asyncio.Semaphore(len(TASK_NAMES))
-    async with fdn.Client(seed.report()["endpoint"], timeout=_FEATURE_S) as client, asyncio.timeout(options.timeout):
-        killing = asyncio.create_task(kill_later())
-        await asyncio.gather(*map(run_wave, range(0, options.tasks, _WAVE), itertools.cycle(TASK_NAMES)))
-        result["tasks_s"] = round(time.monotonic() - began, 1)
-        assert not result["tasks_lost"], "tasks have ended with wrong results"
-        await killing
 
 
 async def _try_features(seed: _Host, count: int, result: dict[str, Any]) -> None:
@@ -316,13 +302,15 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
 
     parser = RunParser("soak cluster", __doc__)
     parser.option("--nodes", 200, "number of nodes")
-    parser.option("--per-process", 1, "nodes in each process", least=1)
-    parser.add_argument("--kill", type=int, metavar="N", help="number of nodes to kill, in whole processes (a quarter)")
+    parser.option("--workers", 0, "run this many client workers on three nodes, in place of --nodes", least=0)
+    parser.add_argument("--per-process", type=int, metavar="N", help="nodes (1) or workers (50) in each process")
+    victims = "nodes (a quarter) or workers (a tenth) to kill, in whole processes"
+    parser.add_argument("--kill", type=int, metavar="N", help=victims)
     parser.option("--topology", "auto", "of the cluster", choices=("auto", "hyparview", "full-mesh"))
     parser.option("--preset", "lan", "of the failure detector", choices=("local", "lan", "wan"))
     parser.option("--fork", False, "fork the processes from one import, as `fdn up` does")
     parser.option("--features", False, "try tasks, streams, configuration and the dashboard")
-    parser.option("--tasks", 20_000, "tasks that run during the kill, with --features", least=1)
+    parser.option("--tasks", 20_000, "tasks that run during the kill, with --features or --workers", least=1)
     parser.option("--settle", "10s", "pause before the idle measurement", type=duration)
     parser.option("--idle", "10s", "length of the idle measurement", type=duration)
     parser.option("--timeout", "100s", "limit for the formation, and for the tasks", type=duration)
@@ -330,6 +318,28 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.option("--join-timeout", "100s", "the nodes' join_timeout_s", type=duration)
     parser.new_folder()
     options = parser.parse_args(arguments)
+    if options.per_process is None:
+        options.per_process = max(1, min(_WORKERS_PER_PROCESS, options.workers // 2))
+    if options.per_process < 1:
+        parser.error(f"--per-process {options.per_process} is too small; expected at least 1")
+    (_plan_workers if options.workers else _plan_nodes)(parser, options)
+    return options
+
+
+def _plan_workers(parser: RunParser, options: argparse.Namespace) -> None:
+    options.nodes = _STORING
+    if options.kill is None:
+        options.kill = max(1, options.workers // 10)
+    if options.features or options.fork:
+        parser.error("--features and --fork concern members; omit them with --workers")
+    if options.kill < 1 or max(options.kill, options.per_process) >= options.workers:
+        parser.error(f"cannot kill {options.kill} of {options.workers} workers: one process must die, and one survive")
+    needed = options.workers * (_PROCESS_BYTES / options.per_process + _WORKER_BYTES)
+    if needed > psutil.virtual_memory().available:
+        parser.error(f"{options.workers} workers need {needed / 1e9:.1f} GB of free memory")
+
+
+def _plan_nodes(parser: RunParser, options: argparse.Namespace) -> None:
     if options.kill is None:
         options.kill = max(1, options.nodes // 4)
     spared = _STORING if options.features else 1
@@ -340,4 +350,3 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     needed = options.nodes * (_PROCESS_BYTES / options.per_process + _NODE_BYTES * (options.per_process > 1))
     if needed > psutil.virtual_memory().available:
         parser.error(f"{options.nodes} nodes need {needed / 1e9:.1f} GB of free memory")
-    return options

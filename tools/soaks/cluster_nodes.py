@@ -11,7 +11,7 @@ from typing import Any, Final
 import fdn
 from fdn.hosting.own_process import settle_process
 
-__all__ = ("TASK_NAMES", "Crowd", "app", "level", "square")
+__all__ = ("TASK_NAMES", "Crowd", "app", "level")
 
 TASK_NAMES: Final = tuple(f"square{number}" for number in range(50))
 _TASK_S: Final = 0.2
@@ -28,14 +28,17 @@ class Crowd(fdn.Config):
     level: int = 0
 
 
-async def square(number: int) -> int:
-    """The task that the soak submits. It lasts a moment, so that a kill interrupts some runs."""
-    await asyncio.sleep(_TASK_S)
-    return number * number
+def _declare(name: str) -> None:
+    """Give each name a function of its own, because `Client.work` finds the name by the function."""
+
+    @app.task(name=name)
+    async def square(number: int) -> int:
+        await asyncio.sleep(_TASK_S)  # so that a kill interrupts some runs
+        return number * number
 
 
 for _name in TASK_NAMES:
-    app.task(name=_name)(square)
+    _declare(_name)
 
 
 @app.service("level")
