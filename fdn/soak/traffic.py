@@ -233,9 +233,9 @@ class SoakTraffic:
             while True:
                 try:
                     return await attempt()
-                except (Denied, *final):
-                    raise
                 except Error as error:
+                    if isinstance(error, (Denied, *final)):
+                        raise
                     self.last_error = error
                 await asyncio.sleep(_PAUSE_S)
 
