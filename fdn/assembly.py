@@ -688,6 +688,11 @@ class Assembly:
 
     # -- checks against misuse
 
+    async def _refuse_send(self, *_: Any) -> Any:
+        """Stands for `call`, `cast` and `publish` while the node does not run."""
+        self._check_running()
+        raise AssertionError("unreachable: a running node sends")
+
     def _check_running(self) -> None:
         self._guard.check()
         if self._state != "running" or get_ident() != self._thread:

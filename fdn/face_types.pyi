@@ -44,7 +44,7 @@ from fdn.coordination.locks.lease import LeaseState
 from fdn.coordination.quorum import QuorumRow
 from fdn.coordination.requests.messages import LineShown
 from fdn.events.delivery.classes import DeliveryClass
-from fdn.events.handler_options import OrderedBy
+from fdn.events.handler_options import SubscribeOptions
 from fdn.handlers.draining import DrainReport
 from fdn.messages.blob import Blob
 from fdn.messages.interceptors import Interceptor
@@ -104,7 +104,7 @@ from fdn.services.tuning.requests import TuningStatus
 from fdn.services.workflows.decorator import H as H__
 from fdn.settings import Settings
 from fdn.settings.policy import Policy
-from fdn.sync import BlockingDurableSubscription, ClientStream, ClientSubscription
+from fdn.sync import BlockingDurableSubscription, ClientStream, ClientSubscription, NodeStream
 from fdn.values.durations import Duration
 from fdn.values.moments import Moment as Moment_
 from fdn.verbs.members import NodeStats
@@ -980,6 +980,21 @@ class BlockingNodeVerbs:
         """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
     def stats(self) -> NodeStats:
         """Counters of every component."""
+    def stream(
+        self,
+        target: str,
+        payload: Any = ...,
+        *,
+        items: Items | None = ...,
+        returns: TypeForm[T__] | None = ...,
+        timeout: Duration | None = ...,
+        key: Key | None = ...,
+        priority: int | None = ...,
+        when_full: WhenFull | None = ...,
+        match: str | None = ...,
+        headers: Mapping[str, str] | None = ...,
+    ) -> NodeStream[T__]:
+        """Call an async generator handler, and iterate over its items."""
     @property
     def streams(self) -> BlockingStreamAdmin:
         """Manages the cluster's durable streams: `node.streams`. Changes need a majority of the consensus voters."""
@@ -1364,11 +1379,7 @@ class BlockingClientVerbs:
         handler: Callable[[ClientEvent[Decoded]], Any] | None = ...,
         *,
         payload: TypeForm[Decoded] | None = ...,
-        queue: str = ...,
-        concurrency: int = ...,
-        ordered_by: OrderedBy | None = ...,
-        retries: int | None = ...,
-        timeout: Duration | None = ...,
+        **options: Unpack[SubscribeOptions],
     ) -> ClientSubscription[Decoded]:
         """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`."""
     @overload
@@ -1378,14 +1389,10 @@ class BlockingClientVerbs:
         handler: Callable[[DurableEvent[Decoded]], Any] | None = ...,
         *,
         payload: TypeForm[Decoded] | None = ...,
-        queue: str = ...,
-        concurrency: int = ...,
-        ordered_by: OrderedBy | None = ...,
-        retries: int | None = ...,
-        timeout: Duration | None = ...,
         durable: str,
         since: Moment | None = ...,
         backoff: Duration | None = ...,
+        **options: Unpack[SubscribeOptions],
     ) -> BlockingDurableSubscription[Decoded]:
         """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`."""
     @property

@@ -7,14 +7,14 @@ import functools
 import os
 import time
 from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, Unpack, cast, overload
 
 from fdn.client.decoded import Decoded
 from fdn.client.driver import Driver, converter
 from fdn.client.scopes import meta_of, remaining_s
 from fdn.client.verbs import node_timeout_s, resolved
 from fdn.errors import Error
-from fdn.events.handler_options import OrderedBy, check_concurrency
+from fdn.events.handler_options import OrderedBy, SubscribeOptions, check_concurrency
 from fdn.faces import add_handles
 from fdn.messages.rerun_pauses import subscription_retries
 from fdn.shared_verbs import SharedVerbs
@@ -242,11 +242,7 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         handler: Callable[[ClientEvent[Decoded]], Any] | None = None,
         *,
         payload: TypeForm[Decoded] | None = None,
-        queue: str = "",
-        concurrency: int = 1,
-        ordered_by: OrderedBy | None = None,
-        retries: int | None = None,
-        timeout: Duration | None = None,
+        **options: Unpack[SubscribeOptions],
     ) -> ClientSubscription[Decoded]: ...
 
     @overload
@@ -256,14 +252,10 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         handler: Callable[[DurableEvent[Decoded]], Any] | None = None,
         *,
         payload: TypeForm[Decoded] | None = None,
-        queue: str = "",
-        concurrency: int = 1,
-        ordered_by: OrderedBy | None = None,
-        retries: int | None = None,
-        timeout: Duration | None = None,
         durable: str,
         since: Moment | None = None,
         backoff: Duration | None = None,
+        **options: Unpack[SubscribeOptions],
     ) -> DurableSubscription[Decoded]: ...
 
     async def subscribe(

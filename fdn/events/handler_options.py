@@ -2,15 +2,26 @@
 
 from collections.abc import Callable, Hashable, Mapping
 from contextvars import ContextVar
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypedDict
 
 from fdn.errors import ConfigError
+from fdn.values.durations import Duration
 
-__all__ = ("OrderedBy", "check_concurrency", "field_of", "own_subscription_var")
+__all__ = ("OrderedBy", "SubscribeOptions", "check_concurrency", "field_of", "own_subscription_var")
 
 OrderedBy: TypeAlias = str | Callable[..., Hashable]
 # The subscription whose handler runs this code, or has started its task. Such code cannot wait for the handlers' end.
 own_subscription_var: Final[ContextVar[object]] = ContextVar("fdn_own_subscription", default=None)
+
+
+class SubscribeOptions(TypedDict, total=False):
+    """The options of `subscribe` that all four classes share, and that do not change the type of its result."""
+
+    queue: str
+    concurrency: int
+    ordered_by: OrderedBy | None
+    retries: int | None
+    timeout: Duration | None
 
 
 def check_concurrency(handler: object, concurrency: int, ordered_by: OrderedBy | None) -> None:

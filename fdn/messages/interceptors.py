@@ -22,6 +22,7 @@ __all__ = (
     "RunKind",
     "Send",
     "compose_dispatch",
+    "compose_one_way",
     "compose_send",
     "sees_messages",
 )
@@ -140,6 +141,17 @@ def compose_send(interceptors: Sequence[Interceptor], last: Send) -> Send:
     for interceptor in reversed(interceptors):
         chain = _around_send(interceptor, chain)
     return chain
+
+
+def compose_one_way(
+    interceptors: Sequence[Interceptor], send: Callable[..., Any], send_with: Callable[..., Any]
+) -> Send:
+    """Put the interceptors before a cast or an event. A message without options leaves through the faster `send`."""
+
+    def last(out: Outgoing) -> Any:
+        return send(out.target, out.payload) if out.options is None else send_with(out.target, out.payload, out.options)
+
+    return compose_send(interceptors, last)
 
 
 def compose_dispatch(interceptors: Sequence[Interceptor], last: Dispatch) -> Dispatch:

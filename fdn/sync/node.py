@@ -20,7 +20,7 @@ from fdn.app import App
 from fdn.calls.retry import Retry
 from fdn.client.verbs import resolved
 from fdn.errors import Error
-from fdn.events.handler_options import OrderedBy, check_concurrency
+from fdn.events.handler_options import OrderedBy, SubscribeOptions, check_concurrency
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event
 from fdn.exits import run_loop
@@ -30,7 +30,6 @@ from fdn.parts import resolve
 from fdn.registry.check import Looking
 from fdn.runner.clock import outside_the_loop
 from fdn.runner.lending import holding_var, wait_in_slices
-from fdn.runtime.data.send_options import Key
 from fdn.runtime.diagnostics.call_site import call_site
 from fdn.settings import Settings
 from fdn.settings.policy import Policy
@@ -38,7 +37,7 @@ from fdn.sync.blocking import Blocking, Run, add_blocking_forms, at_once, blocki
 from fdn.sync.node_streams import NodeStream, NodeSubscription, aside
 from fdn.values.durations import Duration
 from fdn.verbs.config import SectionHandles
-from fdn.verbs.options import T, WhenFull
+from fdn.verbs.options import T
 from fdn.verbs.work import MapProgress
 
 if TYPE_CHECKING:
@@ -183,25 +182,6 @@ class Node(BlockingNodeVerbs):
         """Fetch a blob into a file. `progress` runs on the node's thread. See `fdn.Blob.save`."""
         self._do(lambda: blob.save(path, progress, hold))
 
-    def stream(
-        self,
-        target: str,
-        payload: Any = None,
-        *,
-        items: Iterable[Any] | AsyncIterable[Any] | None = None,
-        returns: "TypeForm[T] | None" = None,
-        timeout: Duration | None = None,
-        key: Key | None = None,
-        priority: int | None = None,
-        when_full: WhenFull | None = None,
-        match: str | None = None,
-        headers: Mapping[str, str] | None = None,
-    ) -> "NodeStream[T]":
-        """Iterate over the streamed reply of a generator. See `fdn.Node.stream`."""
-        options: dict[str, Any] = {"returns": returns, "timeout": timeout, "key": key, "priority": priority}
-        options |= {"items": self._items(items), "when_full": when_full, "match": match, "headers": headers}
-        return NodeStream(self, self._do(lambda: resolved(self._node.stream(target, payload, **options))))
-
     @blocking_proxy
     def proxy(self, protocol: Any, name: str, **options: Unpack[_ProxyOptions]) -> Any:
         """Blocking form of `fdn.Node.proxy`.
@@ -218,13 +198,9 @@ class Node(BlockingNodeVerbs):
         handler: Callable[["Event[T] | Gap"], Any] | None = None,
         *,
         payload: "TypeForm[T] | None" = None,
-        queue: str = "",
         policy: str = "wait",
         queue_max: int | None = None,
-        concurrency: int = 1,
-        ordered_by: OrderedBy | None = None,
-        retries: int | None = None,
-        timeout: Duration | None = None,
+        **options: Unpack[SubscribeOptions],
     ) -> "NodeSubscription[T]": ...
 
     @overload
@@ -234,16 +210,12 @@ class Node(BlockingNodeVerbs):
         handler: Callable[["DurableEvent[T]"], Any] | None = None,
         *,
         payload: "TypeForm[T] | None" = None,
-        queue: str = "",
         policy: str = "wait",
         queue_max: int | None = None,
-        concurrency: int = 1,
-        ordered_by: OrderedBy | None = None,
-        retries: int | None = None,
-        timeout: Duration | None = None,
         durable: str,
         since: "Moment | None" = None,
         backoff: Duration | None = None,
+        **options: Unpack[SubscribeOptions],
     ) -> "BlockingDurableSubscription[T]": ...
 
     def subscribe(
@@ -404,6 +376,8 @@ class Node(BlockingNodeVerbs):
             options["items"] = self._items(options["items"])
         if name in async_node.HANDLES:
             return at_once(verb(self, *arguments, **options))  # over this object's own port
+        if name == "stream":
+            return NodeStream(self, self._do(lambda: resolved(verb(self._node, *arguments, **options))))
         if name in _ANY_THREAD:
             return blocking_form(self._do, verb(self._node, *arguments, **options))
         return call_blocking(self._do, verb, self._node, *arguments, **options)

@@ -2,8 +2,8 @@
 
 import asyncio
 import collections
-import concurrent.futures
 import contextlib
+import contextvars
 import functools
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
@@ -17,6 +17,7 @@ from fdn.events.handler_options import OrderedBy
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription, meta_to_forward
 from fdn.messages.receipt import Receipt
+from fdn.runner.on_thread import on_thread
 from fdn.runner.threads import WorkerThreads
 from fdn.sync.readers import BlockingReader, BlockingStream
 from fdn.values.durations import Duration, to_seconds
@@ -179,20 +180,8 @@ async def aside(items: Iterator[Any]) -> AsyncIterator[Any]:
     """Iterate on a thread of its own: the loop's end would wait for one of its threads that an iterator blocks."""
     workers = WorkerThreads("fdn-sync-items")
     try:
-        while True:
-            read: concurrent.futures.Future[Any] = concurrent.futures.Future()
-            workers.submit(functools.partial(_read, items, read))
-            item = await asyncio.wrap_future(read)
-            if item is _END:
-                return
+        context = contextvars.Context()  # one for all steps, because a block may enclose a generator's `yield`
+        while (item := await on_thread(workers, context.run, next, items, _END)) is not _END:
             yield item
     finally:
         workers.end()
-
-
-def _read(items: Iterator[Any], read: "concurrent.futures.Future[Any]") -> None:
-    if read.set_running_or_notify_cancel():
-        try:
-            read.set_result(next(items, _END))
-        except Exception as error:
-            read.set_exception(error)

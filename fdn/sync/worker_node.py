@@ -1,14 +1,14 @@
 """`fdn.sync.Node` inside a worker process. Its node does each verb, with the worker's trace, deadline and headers."""
 
+import operator
 import time
 from collections.abc import Callable
-from typing import Any, Final, NoReturn, cast
+from typing import Any, Final, NoReturn
 
 from fdn.errors import Error
 from fdn.node import HANDLES
-from fdn.port import Port
 from fdn.sync.node import Node
-from fdn.warnings.log import WarningLog
+from fdn.sync.port import BlockingPort
 from fdn.workers.child import NodeProxy
 
 __all__ = ("WorkerNode",)
@@ -33,37 +33,14 @@ class _Member:
         return self._proxy._act(self._path, *args, **kwargs)
 
 
-class _WorkerPort(Port):
-    """Passes the requests of handles to the node's port. Its coroutines never suspend."""
-
-    def __init__(self, port: _Member, timeout_s: float) -> None:
-        super().__init__(cast(WarningLog, port.warnings))
-        self._port = port
-        self._timeout_s = timeout_s
-
-    async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
-        return self._port.send(name, payload, timeout_s)
-
-    async def call(self, target: str, payload: Any, returns: Any, timeout_s: float | None = None) -> Any:
-        return self._port.call(target, payload, returns, timeout_s)
-
-    async def sleep(self, seconds: float) -> None:
-        time.sleep(seconds)  # noqa: ASYNC251
-
-    def wall(self) -> float:
-        return time.time()
-
-    @property
-    def timeout_s(self) -> float:
-        return self._timeout_s
-
-
 class WorkerNode(Node):
     """Has the verbs that send, `kv`, and the handles of the parts. A verb that holds something on the node raises."""
 
     def __init__(self, proxy: NodeProxy, timeout_s: float) -> None:
         self._proxy = proxy
-        vars(self).update(config=proxy.config, _port=_WorkerPort(_Member(proxy, "_port"), timeout_s))
+        port: Any = _Member(proxy, "_port")  # its requests block by themselves
+        vars(port).update(wall=time.time, steady=time.monotonic, timeout_s=timeout_s)  # these need no visit to the node
+        vars(self).update(config=proxy.config, _port=BlockingPort(operator.call, port))
 
     def __repr__(self) -> str:
         return f"<blocking node {self._proxy.name} in a worker process>"

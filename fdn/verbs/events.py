@@ -2,16 +2,17 @@
 
 from collections.abc import Awaitable, Callable, Mapping
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, Literal, overload
+from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 
 from fdn.errors import ConfigError
 from fdn.events.delivery.classes import DeliveryClass, Promise, promise
+from fdn.events.handler_options import SubscribeOptions
 from fdn.events.handlers import OrderedBy
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription
 from fdn.handlers.injection import given
 from fdn.handlers.pools import handler_pool
-from fdn.messages.interceptors import Outgoing, compose_send
+from fdn.messages.interceptors import Outgoing, compose_one_way, compose_send
 from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decoder_for, signature_of
 from fdn.messages.published import Published
@@ -33,6 +34,15 @@ if TYPE_CHECKING:
 __all__ = ("EventVerbs",)
 
 _SOCKET_PAUSE_S = 0.001
+
+
+class _NodeSubscribeOptions(SubscribeOptions, total=False):
+    queue_max: int | None
+    processes: int | str
+    threads: int
+    memory: int | str | None
+    recycle_after: int | None
+    handler_timeout: Duration | None
 
 
 class EventVerbs(WorkVerbs):
@@ -191,18 +201,8 @@ class EventVerbs(WorkVerbs):
         handler: Callable[..., Any] | None = None,
         *,
         payload: "TypeForm[T] | None" = None,
-        queue: str = "",
         policy: Literal["wait"] = "wait",
-        queue_max: int | None = None,
-        concurrency: int = 1,
-        ordered_by: OrderedBy | None = None,
-        retries: int | None = None,
-        timeout: Duration | None = None,
-        processes: int | str = 0,
-        threads: int = 0,
-        memory: int | str | None = None,
-        recycle_after: int | None = None,
-        handler_timeout: Duration | None = None,
+        **options: Unpack[_NodeSubscribeOptions],
     ) -> Subscription[Event[T]]: ...
 
     @overload
@@ -212,18 +212,8 @@ class EventVerbs(WorkVerbs):
         handler: Callable[..., Any] | None = None,
         *,
         payload: "TypeForm[T] | None" = None,
-        queue: str = "",
         policy: str,
-        queue_max: int | None = None,
-        concurrency: int = 1,
-        ordered_by: OrderedBy | None = None,
-        retries: int | None = None,
-        timeout: Duration | None = None,
-        processes: int | str = 0,
-        threads: int = 0,
-        memory: int | str | None = None,
-        recycle_after: int | None = None,
-        handler_timeout: Duration | None = None,
+        **options: Unpack[_NodeSubscribeOptions],
     ) -> Subscription[Event[T] | Gap]: ...
 
     @overload
@@ -233,21 +223,11 @@ class EventVerbs(WorkVerbs):
         handler: Callable[..., Any] | None = None,
         *,
         payload: "TypeForm[T] | None" = None,
-        queue: str = "",
         policy: str = "wait",
-        queue_max: int | None = None,
-        concurrency: int = 1,
-        ordered_by: OrderedBy | None = None,
-        retries: int | None = None,
-        timeout: Duration | None = None,
         durable: str,
         since: "Moment | None" = None,
         backoff: Duration | None = None,
-        processes: int | str = 0,
-        threads: int = 0,
-        memory: int | str | None = None,
-        recycle_after: int | None = None,
-        handler_timeout: Duration | None = None,
+        **options: Unpack[_NodeSubscribeOptions],
     ) -> "DurableSubscription[T]": ...
 
     async def subscribe(
@@ -385,18 +365,11 @@ class EventVerbs(WorkVerbs):
         if self.settings.events.parallelism > 1:
             self._publish = lambda subject, payload: publish_with(subject, payload, NO_OPTIONS)
         if self._interceptors:
-            self._send_event = compose_send(
-                self._interceptors,
-                lambda out: (
-                    publish_with(out.target, out.payload, out.options)
-                    if out.options is not None
-                    else publish(out.target, out.payload)
-                ),
-            )
+            self._send_event = compose_one_way(self._interceptors, publish, publish_with)
             self._publish = self._publish_with = self._send_publish
 
     def _shut_events(self) -> None:
-        self._publish = self._publish_with = self._refuse_publish
+        self._publish = self._publish_with = self._refuse_send
 
     def _publish_as(
         self,
@@ -437,7 +410,3 @@ class EventVerbs(WorkVerbs):
             options = NO_OPTIONS
         sent: int = await self._send_event(Outgoing(subject, payload, False, None, is_event=True, options=options))
         return sent
-
-    async def _refuse_publish(self, subject: str, payload: Any, options: SendOptions | None = None) -> int:
-        self._check_running()
-        raise AssertionError("unreachable: a running node publishes")

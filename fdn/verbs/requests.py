@@ -16,7 +16,7 @@ from fdn.calls.streams import Stream
 from fdn.client.decoded import UNTYPED
 from fdn.errors import BadRequest
 from fdn.events.delivery.classes import DeliveryClass, Promise, promise
-from fdn.messages.interceptors import Outgoing, compose_send
+from fdn.messages.interceptors import Outgoing, compose_one_way, compose_send
 from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decode, decoder_for
 from fdn.registry.matching import match_of
@@ -311,20 +311,12 @@ class RequestVerbs(Assembly):
         if self.settings.data.parallelism > 1:
             self._cast = lambda target, payload: cast_with(target, payload, NO_OPTIONS)
         if self._interceptors:
-            self._send = compose_send(
-                self._interceptors,
-                lambda out: (
-                    cast_with(out.target, out.payload, out.options)
-                    if out.options is not None
-                    else cast(out.target, out.payload)
-                ),
-            )
+            self._send = compose_one_way(self._interceptors, cast, cast_with)
             self._cast = self._cast_with = self._send_cast
             self._call = self._send_call
 
     def _shut_requests(self) -> None:
-        self._cast = self._cast_with = self._refuse_cast
-        self._call = self._refuse_call
+        self._cast = self._cast_with = self._call = self._refuse_send
 
     def _cast_as(
         self,
@@ -423,11 +415,3 @@ class RequestVerbs(Assembly):
             finally:
                 call.close()
                 await call.wait_closed()
-
-    async def _refuse_cast(self, target: str, payload: Any, options: SendOptions | None = None) -> None:
-        self._check_running()
-        raise AssertionError("unreachable: a running node casts")
-
-    async def _refuse_call(self, target: str, *_: Any) -> Any:
-        self._check_running()
-        raise AssertionError("unreachable: a running node calls")

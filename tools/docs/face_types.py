@@ -36,6 +36,7 @@ _RENAMED: Final = {"__aenter__": "__enter__", "__aexit__": "__exit__", "__aiter_
 _TWINS: Final = {  # classes whose blocking forms are written by hand
     "ClientStream": "ClientStream",
     "ClientSubscription": "ClientSubscription",
+    "Stream": "NodeStream",
     "DurableSubscription": "BlockingDurableSubscription",
 }
 _ATTRIBUTES: Final = (property, functools.cached_property)

@@ -2,7 +2,6 @@
 
 import asyncio
 import concurrent.futures
-import contextvars
 import functools
 import inspect
 import threading
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 from fdn.background import as_future
 from fdn.client.port import ClientPort
 from fdn.errors import ConfigError
+from fdn.runner.on_thread import on_thread
 from fdn.runner.threads import WorkerThreads
 from fdn.services.streams.consumers.clients import client_subscription
 from fdn.services.streams.consumers.event import DurableEvent
@@ -157,7 +157,7 @@ class _ThreadedPort(ClientPort):
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
         steps = self.client._verbs.ask_if_open(name, payload, timeout_s)
-        return await _on_thread(self._threads, self.client._do, steps)
+        return await on_thread(self._threads, self.client._do, steps)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -166,21 +166,4 @@ class _ThreadedPort(ClientPort):
 def _threaded(handler: Any, threads: WorkerThreads) -> Callable[..., Awaitable[Any]] | None:
     if handler is not None and (inspect.iscoroutinefunction(handler) or not callable(handler)):
         raise ConfigError(f"handler={handler!r}", hint="pass a plain function: it runs on a thread")
-    return None if handler is None else functools.partial(_on_thread, threads, handler)
-
-
-async def _on_thread(threads: WorkerThreads, function: Callable[..., Any], *arguments: Any) -> Any:
-    done: concurrent.futures.Future[tuple[Any, BaseException | None]] = concurrent.futures.Future()
-
-    def run() -> None:
-        if done.set_running_or_notify_cancel():
-            try:
-                done.set_result((function(*arguments), None))
-            except BaseException as error:  # as a value, because a future refuses StopIteration
-                done.set_result((None, error))
-
-    threads.submit(functools.partial(contextvars.copy_context().run, run))
-    result, error = await asyncio.wrap_future(done)
-    if error is not None:
-        raise error
-    return result
+    return None if handler is None else functools.partial(on_thread, threads, handler)

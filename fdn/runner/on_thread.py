@@ -1,0 +1,30 @@
+"""Awaits a blocking function on `WorkerThreads`, for whose threads the end of a loop does not wait."""
+
+import asyncio
+import concurrent.futures
+import contextvars
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from fdn.runner.threads import WorkerThreads
+
+__all__ = ("on_thread",)
+
+
+async def on_thread(threads: WorkerThreads, function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call `function` in a copy of the caller's context, and return its result."""
+    done: concurrent.futures.Future[tuple[Any, BaseException | None]] = concurrent.futures.Future()
+
+    def run() -> None:
+        if done.set_running_or_notify_cancel():
+            try:
+                done.set_result((function(*arguments), None))
+            except BaseException as error:  # as a value, because a future refuses StopIteration
+                done.set_result((None, error))
+
+    threads.submit(functools.partial(contextvars.copy_context().run, run))
+    result, error = await asyncio.wrap_future(done)
+    if error is not None:
+        raise error
+    return result
