@@ -13,7 +13,7 @@ import blake3
 
 import fdn
 from fdn.app import App
-from fdn.bench.nodes import CLUSTER, run_loop
+from fdn.bench.nodes import CLUSTER
 from fdn.bench.serving import serve
 from fdn.bench.worker import orders_on_loop
 from fdn.node import Node
@@ -54,22 +54,19 @@ def _write(path: Path, size: int) -> None:
         file.writelines(piece[: size - start] for start in range(0, size, _MIB))
 
 
-def taker(endpoint: str, join: str, shared: bool) -> None:
+async def taker(endpoint: str, join: str, shared: bool) -> None:
     """Join the holder, and fetch as ordered: `make`, then `take`."""
     made: list[fdn.Blob] = []
 
-    async def main() -> None:
-        async with Node(settings=_settings("taker", endpoint, shared, join)) as node:
+    async with Node(settings=_settings("taker", endpoint, shared, join)) as node:
 
-            async def carry_out(order: dict[str, Any]) -> dict[str, Any]:
-                if order["order"] == "make":
-                    made.append(await node.call("bench.make", order["size"], returns=fdn.Blob, timeout=_TIMEOUT_S))
-                    return {"size": made[-1].size}
-                return await _take(made[-1], order["cuts"])
+        async def carry_out(order: dict[str, Any]) -> dict[str, Any]:
+            if order["order"] == "make":
+                made.append(await node.call("bench.make", order["size"], returns=fdn.Blob, timeout=_TIMEOUT_S))
+                return {"size": made[-1].size}
+            return await _take(made[-1], order["cuts"])
 
-            await orders_on_loop({}, carry_out)
-
-    run_loop(main)
+        await orders_on_loop({}, carry_out)
 
 
 async def _take(blob: fdn.Blob, cuts: int) -> dict[str, Any]:

@@ -15,7 +15,6 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from fdn.bench.kv_nodes import all_vote, settings_of
-from fdn.bench.nodes import run_loop
 from fdn.bench.worker import BenchProcess, orders_on_loop
 from fdn.errors import BadRequest, Error
 from fdn.node import Node
@@ -79,19 +78,13 @@ def _trials(members: list[BenchProcess], trials: int, watch_s: float, say: Calla
     }
 
 
-def member(join: str, voters: int, data_dir: str) -> None:
+async def member(join: str, voters: int, data_dir: str) -> None:
     """Run one node until there are no more orders."""
-
-    async def run() -> None:
-        async with Node(
-            settings=settings_of(
-                "tcp://127.0.0.1:0", join, voters, data_dir=data_dir, expect=voters if voters > 1 else 0
-            )
-        ) as node:
-            orders = _Orders(node)
-            await orders_on_loop({"endpoint": node.endpoint}, lambda it: getattr(orders, it.pop("order"))(**it))
-
-    run_loop(run)
+    async with Node(
+        settings=settings_of("tcp://127.0.0.1:0", join, voters, data_dir=data_dir, expect=voters if voters > 1 else 0)
+    ) as node:
+        orders = _Orders(node)
+        await orders_on_loop({"endpoint": node.endpoint}, lambda it: getattr(orders, it.pop("order"))(**it))
 
 
 class _Orders:

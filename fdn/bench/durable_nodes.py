@@ -8,7 +8,7 @@ import msgspec
 
 from fdn.bench.jetstream import timed_publishing
 from fdn.bench.kv_nodes import all_vote, settings_of
-from fdn.bench.nodes import CLUSTER, run_loop
+from fdn.bench.nodes import CLUSTER
 from fdn.bench.worker import orders_on_loop
 from fdn.client.client import Client
 from fdn.node import Node
@@ -81,12 +81,8 @@ class StreamLoad:
         return {"sent": sum(answer["parts"]["streaming"]["messages"] for answer in answers)}
 
 
-def publisher(endpoint: str, join: str, voters: int) -> None:
+async def publisher(endpoint: str, join: str, voters: int) -> None:
     """Join the storing nodes, and carry out orders."""
-
-    async def run() -> None:
-        async with Node(settings=settings_of(endpoint, join, voters, calls=CallSettings(timeout_s=_TIMEOUT_S))) as node:
-            await all_vote(node, voters)
-            await orders_on_loop({"endpoint": node.endpoint}, StreamLoad(node).carry_out)
-
-    run_loop(run)
+    async with Node(settings=settings_of(endpoint, join, voters, calls=CallSettings(timeout_s=_TIMEOUT_S))) as node:
+        await all_vote(node, voters)
+        await orders_on_loop({"endpoint": node.endpoint}, StreamLoad(node).carry_out)

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from fdn.background import cancel
 from fdn.bench.kv_nodes import all_vote, settings_of
-from fdn.bench.nodes import run_loop
 from fdn.bench.worker import orders_on_loop
 from fdn.errors import Error
 from fdn.node import Node
@@ -68,63 +67,53 @@ class _GatedTransport(ZmqTransport):
         return through
 
 
-def voter(endpoint: str, join: str, voters: int, data_dir: str) -> None:
+async def voter(endpoint: str, join: str, voters: int, data_dir: str) -> None:
     """Run a voter, and report when it learned of which leader."""
+    gate = _Gate()
+    settings = settings_of(endpoint, join, voters, data_dir=data_dir, expect=voters)
+    async with Node(settings=settings, transport=lambda loop, limits, _: _GatedTransport(loop, limits, gate)) as node:
+        changes: list[LeaderChanged] = []
 
-    async def run() -> None:
-        gate = _Gate()
-        settings = settings_of(endpoint, join, voters, data_dir=data_dir, expect=voters)
-        async with Node(
-            settings=settings, transport=lambda loop, limits, _: _GatedTransport(loop, limits, gate)
-        ) as node:
-            changes: list[LeaderChanged] = []
+        async def listen() -> None:
+            async for fact in node.facts():
+                if isinstance(fact, LeaderChanged):
+                    changes.append(fact)  # noqa: PERF401 - a comprehension would show them in the end only
 
-            async def listen() -> None:
-                async for fact in node.facts():
-                    if isinstance(fact, LeaderChanged):
-                        changes.append(fact)  # noqa: PERF401 - a comprehension would show them in the end only
+        async def carry_out(order: dict[str, Any]) -> Mapping[str, Any]:
+            if order["order"] == "shut":
+                gate.is_shut = order["shut"]
+            return {"changes": [(it.at, it.leader, it.term) for it in changes if it.at > order.get("since", 0.0)]}
 
-            async def carry_out(order: dict[str, Any]) -> Mapping[str, Any]:
-                if order["order"] == "shut":
-                    gate.is_shut = order["shut"]
-                return {"changes": [(it.at, it.leader, it.term) for it in changes if it.at > order.get("since", 0.0)]}
-
-            listening = asyncio.create_task(listen())
-            await orders_on_loop({"endpoint": node.endpoint, "node": node.id}, carry_out)
-            listening.cancel()
-
-    run_loop(run)
+        listening = asyncio.create_task(listen())
+        await orders_on_loop({"endpoint": node.endpoint, "node": node.id}, carry_out)
+        listening.cancel()
 
 
-def writer(endpoint: str, join: str, voters: int) -> None:
+async def writer(endpoint: str, join: str, voters: int) -> None:
     """Write without a pause, and answer how long nothing was acknowledged."""
+    async with Node(settings=settings_of(endpoint, join, voters)) as node:
+        await all_vote(node, voters)
+        answered: list[float] = []
 
-    async def run() -> None:
-        async with Node(settings=settings_of(endpoint, join, voters)) as node:
-            await all_vote(node, voters)
-            answered: list[float] = []
+        async def write(number: int) -> None:
+            while True:
+                with contextlib.suppress(Error):
+                    await node.kv.put(f"bench/{number}", b"x" * 100, timeout=_TIMEOUT_S)
+                    answered.append(time.monotonic())
 
-            async def write(number: int) -> None:
-                while True:
-                    with contextlib.suppress(Error):
-                        await node.kv.put(f"bench/{number}", b"x" * 100, timeout=_TIMEOUT_S)
-                        answered.append(time.monotonic())
+        async def carry_out(order: dict[str, Any]) -> Mapping[str, Any]:
+            match order["order"]:
+                case "settle":
+                    await all_vote(node, voters)
+                    answered.clear()
+                    return {"leader": next(it.node for it in node.members() if _leads(it))}
+                case "gap":
+                    return gap_after(answered, order["since"])
+            return {}
 
-            async def carry_out(order: dict[str, Any]) -> Mapping[str, Any]:
-                match order["order"]:
-                    case "settle":
-                        await all_vote(node, voters)
-                        answered.clear()
-                        return {"leader": next(it.node for it in node.members() if _leads(it))}
-                    case "gap":
-                        return gap_after(answered, order["since"])
-                return {}
-
-            writing = [asyncio.create_task(write(number)) for number in range(_WRITERS)]
-            await orders_on_loop({}, carry_out)
-            cancel(*writing)
-
-    run_loop(run)
+        writing = [asyncio.create_task(write(number)) for number in range(_WRITERS)]
+        await orders_on_loop({}, carry_out)
+        cancel(*writing)
 
 
 def _leads(member: Any) -> bool:

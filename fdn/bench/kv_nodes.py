@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from fdn.bench.figures import latency
-from fdn.bench.nodes import CLUSTER, run_loop
+from fdn.bench.nodes import CLUSTER
 from fdn.bench.serving import serve
 from fdn.bench.worker import orders_on_loop
 from fdn.node import Node
@@ -30,15 +30,11 @@ def voter(endpoint: str, join: str, voters: int, data_dir: str) -> None:
     serve(settings=settings)
 
 
-def writer(endpoint: str, join: str, voters: int) -> None:
+async def writer(endpoint: str, join: str, voters: int) -> None:
     """Join the voters, and write as ordered, once all of them vote."""
-
-    async def run() -> None:
-        async with Node(settings=settings_of(endpoint, join, voters)) as node:
-            await all_vote(node, voters)
-            await orders_on_loop({}, lambda order: _WORK[order.pop("order")](node, **order))
-
-    run_loop(run)
+    async with Node(settings=settings_of(endpoint, join, voters)) as node:
+        await all_vote(node, voters)
+        await orders_on_loop({}, lambda order: _WORK[order.pop("order")](node, **order))
 
 
 async def all_vote(node: Node, voters: int) -> None:

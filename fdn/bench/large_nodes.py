@@ -5,7 +5,7 @@ import sys
 from typing import Any, Final
 
 from fdn.app import App
-from fdn.bench.nodes import CLUSTER, run_loop
+from fdn.bench.nodes import CLUSTER
 from fdn.bench.serving import await_count, serve
 from fdn.bench.worker import orders_on_loop, until
 from fdn.node import Node
@@ -39,14 +39,10 @@ def receiver(endpoint: str, advertise: str = "", lanes: int = 1) -> None:
     serve(app, settings=_settings("receiver", endpoint, advertise, lanes))
 
 
-def sender(endpoint: str, join: str, advertise: str = "", lanes: int = 1, shared: bool = True) -> None:
+async def sender(endpoint: str, join: str, advertise: str = "", lanes: int = 1, shared: bool = True) -> None:
     """Join the receiver, and send to it as ordered: through shared memory if `shared`."""
-
-    async def main() -> None:
-        async with Node(settings=_settings("sender", endpoint, advertise, lanes, join, shared=shared)) as node:
-            await orders_on_loop({}, lambda order: _send(node, **order))
-
-    run_loop(main)
+    async with Node(settings=_settings("sender", endpoint, advertise, lanes, join, shared=shared)) as node:
+        await orders_on_loop({}, lambda order: _send(node, **order))
 
 
 def _settings(name: str, endpoint: str, advertise: str, lanes: int, *join: str, shared: bool = True) -> Settings:

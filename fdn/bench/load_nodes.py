@@ -9,7 +9,7 @@ from typing import Any, Final
 from fdn.app import App
 from fdn.background import cancel_all
 from fdn.bench.kv_nodes import settings_of
-from fdn.bench.nodes import CLUSTER, run_loop
+from fdn.bench.nodes import CLUSTER
 from fdn.bench.open_loop import offer, poisson
 from fdn.bench.serving import closed_loop
 from fdn.bench.worker import orders_on_loop
@@ -23,7 +23,7 @@ __all__ = ("member",)
 _LOOK_S: Final = 0.01
 
 
-def member(endpoint: str, name: str, seed: int, join: str = "", voters: int = 0, data_dir: str = "") -> None:
+async def member(endpoint: str, name: str, seed: int, join: str = "", voters: int = 0, data_dir: str = "") -> None:
     """Join, serve, and call as ordered; if there are to be voters, vote as well."""
     app = App("bench")
 
@@ -35,16 +35,13 @@ def member(endpoint: str, name: str, seed: int, join: str = "", voters: int = 0,
     def bulk(data: memoryview) -> None:
         """Counted by the sender: it is held up by what has not been taken here."""
 
-    async def main() -> None:
-        if voters:
-            settings = settings_of(endpoint, join, voters, name=name, data_dir=data_dir, expect=voters)
-        else:
-            settings = Settings(name=name, cluster=CLUSTER, bind=endpoint, join=(join,) if join else ())
-        async with Node(app, settings=settings) as node:
-            calls = _Calls(node, random.Random(seed))
-            await orders_on_loop({"endpoint": node.endpoint}, lambda order: getattr(calls, order.pop("order"))(**order))
-
-    run_loop(main)
+    if voters:
+        settings = settings_of(endpoint, join, voters, name=name, data_dir=data_dir, expect=voters)
+    else:
+        settings = Settings(name=name, cluster=CLUSTER, bind=endpoint, join=(join,) if join else ())
+    async with Node(app, settings=settings) as node:
+        calls = _Calls(node, random.Random(seed))
+        await orders_on_loop({"endpoint": node.endpoint}, lambda order: getattr(calls, order.pop("order"))(**order))
 
 
 class _Calls:

@@ -7,47 +7,29 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from fdn.bench.figures import latency
-from fdn.bench.nodes import CLUSTER, run_loop
+from fdn.bench.kv_nodes import all_vote, settings_of
+from fdn.bench.nodes import CLUSTER
 from fdn.bench.worker import exchange, orders_on_loop
 from fdn.coordination.locks.lock import Lock
 from fdn.node import Node
-from fdn.settings import ConsensusSettings, Settings
 from fdn.sync import Client
 
 __all__ = ("holder", "member")
 
-_FORMED_S: Final = 30.0
-_LOOK_S: Final = 0.05
 _WAIT_S: Final = 60.0
 
 
-def member(join: str, voters: int) -> None:
+async def member(join: str, voters: int) -> None:
     """Join the voters, and do as ordered, once all of them vote."""
-
-    async def run() -> None:
-        settings = Settings(
-            cluster=CLUSTER,
-            bind="tcp://127.0.0.1:0",
-            join=(join,),
-            consensus=ConsensusSettings(voters_target=voters, learners_target=0),
-        )
-        async with Node(settings=settings) as node:
-            async with asyncio.timeout(_FORMED_S):
-                while _voting(node) < voters:  # noqa: ASYNC110 - nothing tells that others vote
-                    await asyncio.sleep(_LOOK_S)
-            await orders_on_loop({}, lambda order: _WORK[order.pop("order")](node, **order))
-
-    run_loop(run)
+    async with Node(settings=settings_of("tcp://127.0.0.1:0", join, voters)) as node:
+        await all_vote(node, voters)
+        await orders_on_loop({}, lambda order: _WORK[order.pop("order")](node, **order))
 
 
 def holder(join: str, ttl: float) -> None:
     """Take a lock as a client, and keep it until this process is killed."""
     with Client(join, cluster=CLUSTER) as client, client.lock("death", ttl=ttl):
         exchange({})
-
-
-def _voting(node: Node) -> int:
-    return sum(it.standing is not None and it.standing.role in ("leader", "voter") for it in node.members())
 
 
 async def _alone(node: Node, seconds: float) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from typing import Any, Final
 from fdn.app import App
 from fdn.background import TaskSet
 from fdn.bench.metronome import Metronome
-from fdn.bench.nodes import CLUSTER, run_loop
+from fdn.bench.nodes import CLUSTER
 from fdn.bench.serving import await_count, serve
 from fdn.bench.worker import orders_on_loop
 from fdn.errors import Error
@@ -69,16 +69,12 @@ def receiver(endpoint: str, name: str, join: str = "") -> None:
     serve(app, settings=settings)
 
 
-def sender(endpoint: str, join: str) -> None:
+async def sender(endpoint: str, join: str) -> None:
     """Join the receiver, and send as ordered."""
-
-    async def main() -> None:
-        settings = Settings(name="sender", cluster=CLUSTER, bind=endpoint, join=(join,), shared=_OVER_TCP)
-        async with Node(settings=settings) as node:
-            source = _Source(node)
-            await orders_on_loop({}, lambda order: source.run(**order))
-
-    run_loop(main)
+    settings = Settings(name="sender", cluster=CLUSTER, bind=endpoint, join=(join,), shared=_OVER_TCP)
+    async with Node(settings=settings) as node:
+        source = _Source(node)
+        await orders_on_loop({}, lambda order: source.run(**order))
 
 
 class _Source:

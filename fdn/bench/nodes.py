@@ -8,15 +8,14 @@ import asyncio
 import functools
 import sys
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
 import msgspec
 
 from fdn.app import App
 from fdn.bench.figures import latency
-from fdn.bench.worker import exchange, orders_on_loop, until
-from fdn.hosting.own_process import settle_process
+from fdn.bench.worker import exchange, orders_on_loop, run_loop, until
 from fdn.node import Node
 from fdn.settings import DataSettings, Settings
 
@@ -96,12 +95,6 @@ def sender(endpoint: str, join: str, latency: str = "sleep", key_file: str = "")
             await orders_on_loop({}, lambda order: _WORK[order.pop("order")](node, **order))
 
     run_loop(run)
-
-
-def run_loop(main: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    """Run a worker's node as `fdn node run` runs one."""
-    settle_process()
-    asyncio.run(main())
 
 
 async def _cast(node: Node, handler: str, size: int, seconds: float, count: int | None) -> dict[str, Any]:

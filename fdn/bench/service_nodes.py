@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from fdn.app import App
-from fdn.bench.nodes import CLUSTER, run_loop
+from fdn.bench.nodes import CLUSTER
 from fdn.bench.open_loop import offer, poisson
 from fdn.bench.worker import orders_on_loop
 from fdn.handlers.services import idempotent
@@ -23,7 +23,7 @@ SLICE_S: Final = 0.25  # answers are counted in such parts of the time
 _WORK: Final = "bench.work"
 
 
-def instance(endpoint: str, name: str, work_s: float, workers: int, join: str = "") -> None:
+async def instance(endpoint: str, name: str, work_s: float, workers: int, join: str = "") -> None:
     """Serve until there are no more orders; each call takes a worker for `work_s`, which an order may change.
 
     It waits in place of working, so that instances do not take the processor from one another.
@@ -44,21 +44,14 @@ def instance(endpoint: str, name: str, work_s: float, workers: int, join: str = 
         now["work_s"] = order["work_s"]
         return {"begun": begun}
 
-    async def main() -> None:
-        async with Node(app, settings=_settings(name, endpoint, join)) as node:
-            await orders_on_loop({"endpoint": node.endpoint}, on_order)
-
-    run_loop(main)
+    async with Node(app, settings=_settings(name, endpoint, join)) as node:
+        await orders_on_loop({"endpoint": node.endpoint}, on_order)
 
 
-def caller(endpoint: str, join: str) -> None:
+async def caller(endpoint: str, join: str) -> None:
     """Join the instances, and call them as ordered."""
-
-    async def main() -> None:
-        async with Node(settings=_settings("caller", endpoint, join)) as node:
-            await orders_on_loop({}, lambda order: _calls(node, **order))
-
-    run_loop(main)
+    async with Node(settings=_settings("caller", endpoint, join)) as node:
+        await orders_on_loop({}, lambda order: _calls(node, **order))
 
 
 def _settings(name: str, endpoint: str, join: str) -> Settings:

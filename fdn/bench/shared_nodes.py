@@ -13,7 +13,7 @@ import numpy as np
 
 from fdn.app import App
 from fdn.bench.figures import latency
-from fdn.bench.nodes import CLUSTER, run_loop
+from fdn.bench.nodes import CLUSTER
 from fdn.bench.serving import serve
 from fdn.bench.worker import orders_on_loop
 from fdn.node import Node
@@ -50,15 +50,11 @@ def receiver(endpoint: str) -> None:
     serve(app, settings=Settings(name="receiver", cluster=CLUSTER, bind=endpoint))
 
 
-def sender(endpoint: str, join: str) -> None:
+async def sender(endpoint: str, join: str) -> None:
     """Join the receiver, and pass memory as ordered."""
-
-    async def main() -> None:
-        async with Node(settings=Settings(name="sender", cluster=CLUSTER, bind=endpoint, join=(join,))) as node:
-            work: dict[str, Callable[..., Awaitable[dict[str, Any]]]] = {"pass": _pass, "handles": _handles}
-            await orders_on_loop({}, lambda order: work[order.pop("order")](node, **order))
-
-    run_loop(main)
+    async with Node(settings=Settings(name="sender", cluster=CLUSTER, bind=endpoint, join=(join,))) as node:
+        work: dict[str, Callable[..., Awaitable[dict[str, Any]]]] = {"pass": _pass, "handles": _handles}
+        await orders_on_loop({}, lambda order: work[order.pop("order")](node, **order))
 
 
 async def _pass(node: Node, size: int, count: int, again: bool) -> dict[str, Any]:

@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from fdn.bench.nodes import run_loop
 from fdn.bench.worker import orders_on_loop
 from fdn.hosting.processes.leash import die_with
 from fdn.node import Node
@@ -23,20 +22,17 @@ _LOOK_AROUND_S: Final = 0.1  # at all members of all nodes: ten times as often w
 _AT_ONCE: Final = 4  # nodes of this process that are starting: more keep those that run from answering in time
 
 
-def host(settings: Mapping[str, Any]) -> None:
+async def host(settings: Mapping[str, Any]) -> None:
     """Start nodes, watch what they know, and stop them, as ordered. `settings` are those of every node."""
     die_with(os.getppid())  # a measurement that is killed must not leave a cluster behind
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
-    async def main() -> None:
-        nodes = _Nodes(settings)
-        try:
-            await orders_on_loop({}, lambda order: getattr(nodes, order.pop("order"))(**order))
-        finally:
-            await nodes.stop()
-
-    run_loop(main)
+    nodes = _Nodes(settings)
+    try:
+        await orders_on_loop({}, lambda order: getattr(nodes, order.pop("order"))(**order))
+    finally:
+        await nodes.stop()
 
 
 class _Nodes:

@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn.app import App
-from fdn.bench.nodes import CLUSTER, run_loop
+from fdn.bench.nodes import CLUSTER
 from fdn.bench.serving import serve
 from fdn.bench.worker import orders_on_loop, until
 from fdn.handlers.handler_tasks import loop_pass
@@ -53,27 +53,23 @@ def server(endpoint: str) -> None:
     serve(app, settings=Settings(name="server", cluster=CLUSTER, bind=endpoint))
 
 
-def client(endpoint: str, join: str) -> None:
+async def client(endpoint: str, join: str) -> None:
     """Join the server, and read its streams, or send it one, as ordered."""
+    settings = Settings(name="client", cluster=CLUSTER, bind=endpoint, join=(join,))
+    async with Node(settings=settings) as node:
+        work = {"iterator": _by_iterator, "callback": _by_callback, "function": _by_function, "request": _request}
 
-    async def main() -> None:
-        settings = Settings(name="client", cluster=CLUSTER, bind=endpoint, join=(join,))
-        async with Node(settings=settings) as node:
-            work = {"iterator": _by_iterator, "callback": _by_callback, "function": _by_function, "request": _request}
+        async def carry_out(order: dict[str, Any]) -> dict[str, Any]:
+            kind = order.pop("order")
+            used_s, started = time.process_time(), time.perf_counter()
+            count = await work[kind](node, **order)
+            return {
+                "items": count,
+                "elapsed_s": time.perf_counter() - started,
+                "used_s": time.process_time() - used_s,
+            }
 
-            async def carry_out(order: dict[str, Any]) -> dict[str, Any]:
-                kind = order.pop("order")
-                used_s, started = time.process_time(), time.perf_counter()
-                count = await work[kind](node, **order)
-                return {
-                    "items": count,
-                    "elapsed_s": time.perf_counter() - started,
-                    "used_s": time.process_time() - used_s,
-                }
-
-            await orders_on_loop({}, carry_out)
-
-    run_loop(main)
+        await orders_on_loop({}, carry_out)
 
 
 async def _by_iterator(node: Node, size: int, seconds: float, count: int | None) -> int:

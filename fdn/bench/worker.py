@@ -14,13 +14,13 @@ import select
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.errors import Error
 from fdn.hosting.processes.launcher import launch
 
-__all__ = ("ROLES", "BenchProcess", "exchange", "main", "orders", "orders_on_loop", "until")
+__all__ = ("ROLES", "BenchProcess", "exchange", "main", "orders", "orders_on_loop", "run_loop", "until")
 
 # Role -> where it lives: a function of its arguments and of `exchange`.
 ROLES: Final[Mapping[str, str]] = {
@@ -189,10 +189,20 @@ def _spans(limit: int, seconds: float, step: int) -> Iterator[range]:
             return
 
 
+def run_loop(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    """Run a worker's node as `fdn node run` runs one."""
+    from fdn.hosting.own_process import settle_process  # a role with bare pyzmq does not load it
+
+    settle_process()
+    asyncio.run(work())
+
+
 def main() -> None:
-    """One worker: role and arguments are on the command line."""
+    """One worker: role and arguments are on the command line. An `async def` role gets a node's loop."""
     module, _, function = ROLES[sys.argv[1]].partition(":")
-    getattr(importlib.import_module(module), function)(**json.loads(sys.argv[2]))
+    work = getattr(importlib.import_module(module), function)(**json.loads(sys.argv[2]))
+    if isinstance(work, Coroutine):
+        run_loop(lambda: work)
 
 
 if __name__ == "__main__":

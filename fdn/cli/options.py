@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from fdn._dataclass import dataclass
-from fdn.cli.output import Column, Output, Printer, note
+from fdn.cli.output import Column, Output, Printer, note, printable
 from fdn.errors import ConfigError, Unreachable
 from fdn.values.durations import NO_LIMIT_S
 from fdn.values.text import unquote
@@ -108,6 +108,13 @@ class Invocation:
     def emit(self, data: object, *columns: Column) -> None:
         """Print the result; see `Printer.emit`."""
         self.printer.emit(data, columns)
+
+    def report(self, text: str, /, **facts: object) -> None:
+        """Print the result of an action: `facts` for a program, or else `text`, which may come from the network."""
+        if self.is_json:
+            self.emit(facts)
+        else:
+            click.echo(printable(text))
 
     @property
     def contexts(self) -> "ContextStore":

@@ -9,7 +9,7 @@ import msgspec
 from fdn.cli.confirmation import confirm
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
-from fdn.cli.gathered import clock, echo
+from fdn.cli.gathered import clock
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, jsonable, note, printable
 from fdn.services.actors.requests import ListActors, MoveActor, ShowActor, StopActor
@@ -100,7 +100,7 @@ def move(invocation: Invocation, /, actor: tuple[str, ...], to: str) -> None:
     name, key = _split(actor)
     with connected(invocation) as client:
         node = ask(client, MoveActor(name, key, to))
-    _report(invocation, f"{name}/{key} runs on {node}", name=name, key=key, node=node)
+    invocation.report(f"{name}/{key} runs on {node}", name=name, key=key, node=node)
 
 
 @examples("fdn actor stop cart/user-7", "fdn actor stop cart/user-7 --delete --yes")
@@ -121,7 +121,7 @@ def stop(invocation: Invocation, /, actor: tuple[str, ...], delete: bool, yes: b
         confirm(f"Delete the state and the alarms of {name}/{key}?", yes)
     with connected(invocation) as client:
         ask(client, StopActor(name, key, delete))
-    _report(invocation, f"{name}/{key} is {'deleted' if delete else 'put away'}", name=name, key=key, deleted=delete)
+    invocation.report(f"{name}/{key} is {'deleted' if delete else 'put away'}", name=name, key=key, deleted=delete)
 
 
 def _split(words: tuple[str, ...]) -> tuple[str, str]:
@@ -137,10 +137,3 @@ def _row(info: msgspec.Struct, without: str = "") -> dict[str, Any]:
 
 def _as_json(value: Any) -> str:
     return json.dumps(jsonable(value), ensure_ascii=False, default=str)
-
-
-def _report(invocation: Invocation, text: str, **facts: object) -> None:
-    if invocation.is_json:
-        invocation.emit(facts)
-    else:
-        echo(text)

@@ -63,10 +63,7 @@ def resume(invocation: Invocation, /, ids: Sequence[str], name: str, every: bool
         else:
             chosen = [(it.name, it.id) for it in tasks]
         count = sum(client.tasks.run(*each).resume(**how) for each in chosen)
-    if invocation.is_json:
-        invocation.emit({"resumed": count})
-    else:
-        echo(f"{count} workflow{'s' * (count != 1)} resumed")
+    invocation.report(f"{count} workflow{'s' * (count != 1)} resumed", resumed=count)
 
 
 def _is_parked(task: TaskInfo, is_undo: bool) -> bool:
@@ -144,10 +141,7 @@ def send_signal(
         run.signal(signal, value, id=options["signal_id"], start=start, reopen=options["reopen"])
     if awaited and signal not in awaited:
         note(printable(f"note: the workflow waits for {', '.join(awaited)}; it keeps {signal} for later"))
-    if invocation.is_json:
-        invocation.emit({"id": run.id, "name": run.name, "signal": signal})
-    else:
-        echo(f"{signal} is stored for {run.name} {run.id}")
+    invocation.report(f"{signal} is stored for {run.name} {run.id}", id=run.id, name=run.name, signal=signal)
 
 
 @examples("fdn task update cart-7 add tea", "fdn task update cart-7 add item=tea count=2 --id click-12")

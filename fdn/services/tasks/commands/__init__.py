@@ -394,10 +394,8 @@ def submit(
             if sys.stderr.isatty():
                 note(f"waiting for the task {task.id}; Ctrl-C ends only the wait")
             write_value(invocation, task.result())
-        elif invocation.is_json:
-            invocation.emit({"id": task.id, "name": task.name})
         else:
-            echo(task.id)
+            invocation.report(task.id, id=task.id, name=task.name)
 
 
 def arguments_of(
@@ -541,10 +539,7 @@ def _change(
                 amount = f"more than {_SAMPLE_MAX}" if len(sample) > _SAMPLE_MAX else len(sample)
                 confirm(f"Cancel {amount} task{'s' * (len(sample) > 1)}?", yes)
             count = getattr(client.tasks, f"{verb}_all")(**filters) if sample else 0
-    if invocation.is_json:
-        invocation.emit({done: count})
-    else:
-        echo(f"{count} task{'s' * (count != 1)} {done}")
+    invocation.report(f"{count} task{'s' * (count != 1)} {done}", **{done: count})
     if kept:
         states = ", ".join(kept)
         raise Conflict(f"not {done}: {states}", hint=f"a task can be {done} while it is {' or '.join(possible)}")
@@ -574,7 +569,4 @@ def forget(invocation: Invocation, /, name: str, yes: bool) -> None:
         check_name(client, name)
         confirm(f"Delete the schedule and the finished tasks of {name}?", yes)
         client.tasks.forget(name)
-    if invocation.is_json:
-        invocation.emit({"forgotten": name})
-    else:
-        echo(f"{name} is forgotten")
+    invocation.report(f"{name} is forgotten", forgotten=name)

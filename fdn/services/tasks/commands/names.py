@@ -8,7 +8,6 @@ import click
 
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.gathered import echo
 from fdn.cli.options import Invocation, long_duration, output_options, target_options
 from fdn.cli.output import Column, note
 from fdn.errors import NotFound
@@ -27,13 +26,6 @@ from fdn.services.tasks.requests import STATES
 __all__ = ("group", "pause", "schedule", "schedules", "submit_many", "unschedule")
 
 
-def _say(invocation: Invocation, text: str, **facts: Any) -> None:
-    if invocation.is_json:
-        invocation.emit(facts)
-    else:
-        echo(text)
-
-
 @examples("fdn task pause send_mail")
 @command.command("pause")
 @output_options
@@ -48,7 +40,7 @@ def pause(invocation: Invocation, /, name: str) -> None:
     with connected(invocation) as client:
         check_name(client, name)
         client.tasks.pause(name)
-    _say(invocation, f"{name} is paused", paused=name)
+    invocation.report(f"{name} is paused", paused=name)
 
 
 @examples(
@@ -70,7 +62,7 @@ def schedule(invocation: Invocation, /, name: str, words: Sequence[str], schedul
     with connected(invocation) as client:
         args, kwargs = arguments_of(client, name, words)
         client.tasks.schedule(name, args, kwargs, id=schedule_id, **times)
-    _say(invocation, f"{name} has the schedule {schedule_id}", name=name, id=schedule_id)
+    invocation.report(f"{name} has the schedule {schedule_id}", name=name, id=schedule_id)
 
 
 @examples("fdn task unschedule report acme")
@@ -85,7 +77,7 @@ def unschedule(invocation: Invocation, /, name: str, schedule_id: str) -> None:
     with connected(invocation) as client:
         if not client.tasks.unschedule(name, schedule_id):
             raise NotFound(f"{name} has no schedule {schedule_id!r}", hint="`fdn task schedules` lists them")
-    _say(invocation, f"the schedule {schedule_id} is deleted", deleted=schedule_id)
+    invocation.report(f"the schedule {schedule_id} is deleted", deleted=schedule_id)
 
 
 @examples("fdn task schedules", "fdn task schedules report --json")
@@ -132,7 +124,7 @@ def submit_many(invocation: Invocation, /, name: str, group_name: str, file: Tex
         values = (it if takes_text and not it.startswith(("[", '"')) else value_of(it) for it in lines)
         ids = client.tasks.submit_many(name, (it if isinstance(it, list) else [it] for it in values), group=group_name)
         note_if_no_node(client, name)
-    _say(invocation, f"the group {group_name} has {len(ids):,} task{'s' * (len(ids) != 1)}", ids=ids)
+    invocation.report(f"the group {group_name} has {len(ids):,} task{'s' * (len(ids) != 1)}", ids=ids)
 
 
 @examples("fdn task group add sums", "fdn task group add sums --retry")
