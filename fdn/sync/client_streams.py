@@ -33,7 +33,10 @@ class ClientService(streams.BaseService):
         self.withdraw()
 
     def withdraw(self) -> None:
-        """Stop accepting calls, and let running calls finish. Repeated calls are harmless."""
+        """Stop accepting calls. Repeated calls are harmless.
+
+        Running handlers go on, but their callers get `Unreachable`. The running tasks of a worker finish as usual.
+        """
         self._client._now(self._client._core.withdraw, self._service)
 
     def close(self) -> None:

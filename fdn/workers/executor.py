@@ -10,7 +10,7 @@ import threading
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from fdn.background import as_future
+from fdn.background import start_task
 from fdn.errors import Cancelled, Error
 from fdn.workers.limits import PoolLimits, cores
 from fdn.workers.spreading import FunctionRoute, ItemFailure, RegisteredFunction, registered
@@ -170,7 +170,7 @@ class NodeExecutor(concurrent.futures.Executor):
                 del self._tasks[future]
                 self._settled.notify_all()
 
-        task = as_future(work(begin))
+        task = start_task(work(begin))
         with self._lock:
             self._tasks[future] = task
         task.add_done_callback(settle)

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from fdn.background import as_future
+from fdn.background import start_task
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
 from fdn.runner.place import Place
@@ -63,7 +63,7 @@ class PoolHost:
         async def close_both() -> None:
             subscription.close = close
             await close()
-            self._keep(as_future(self._close(handler.pool, wait=True)))
+            self._keep(start_task(self._close(handler.pool, wait=True)))
 
         subscription.close = close_both
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sized
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.background import as_future
+from fdn.background import start_task
 from fdn.errors import BadRequest
 from fdn.values.units import format_duration
 from fdn.workers.spreading import FunctionRoute, ItemFailure, registered
@@ -119,7 +119,7 @@ class MapRun:
             self._route = FunctionRoute(self._node, self._function)
             self._route.on_slots = self._wake
             if isinstance(self._items, AsyncIterator):
-                self._pump = as_future(self._read_async(self._items))
+                self._pump = start_task(self._read_async(self._items))
         self._start(items)
         while True:
             candidates = itertools.islice(self._chunks, 1 if self._is_ordered else None)
@@ -146,7 +146,7 @@ class MapRun:
         assert self._route is not None
         if items:
             calls = [self._function.call((item,), {}) for item in items]
-            self._chunks.append(chunk := as_future(self._route.run(calls)))
+            self._chunks.append(chunk := start_task(self._route.run(calls)))
             self._running += 1
             chunk.add_done_callback(self._on_chunk_done)
             items.clear()

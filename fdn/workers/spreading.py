@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from fdn.background import as_future, cancel, done_within, start_task
+from fdn.background import cancel, done_within, start_task
 from fdn.errors import (
     BadRequest,
     Cancelled,
@@ -159,7 +159,7 @@ class FunctionRoute:
 
     async def _run_halves(self, calls: Sequence[Call]) -> list[Any]:
         middle = len(calls) // 2
-        halves = [as_future(self.run(half)) for half in (calls[:middle], calls[middle:]) if half]
+        halves = [start_task(self.run(half)) for half in (calls[:middle], calls[middle:]) if half]
         try:
             return [outcome for half in await asyncio.gather(*halves) for outcome in half]
         finally:

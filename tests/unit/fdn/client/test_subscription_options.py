@@ -150,3 +150,33 @@ def test_blocking_classes_run_events_on_several_threads(is_client):
         node.serve("take", lambda n: casts.put(n), threads=0)
         face.cast_many("take", [1, 2])
         assert [casts.get(timeout=60) for _ in range(2)] == [1, 2]
+
+
+@virtual
+async def test_a_durable_subscription_of_a_client_takes_the_options():
+    begun = []
+
+    async def handle(event):
+        begun.append(event.payload["key"])
+        await asyncio.sleep(10)
+
+    async with Cluster(1, streams={"a": {"subjects": "a"}}) as cluster, cluster.client() as client:
+        await client.subscribe("a", handle, durable="group", concurrency=3, ordered_by="key")
+        for key in (1, 1, 2):
+            await client.publish("a", {"key": key})
+        await asyncio.sleep(3)
+        assert begun == [1, 2]
+
+
+@virtual
+async def test_a_drain_ends_when_its_node_is_lost(caplog):
+    async with Cluster(2) as cluster, cluster.client(0, timeout=60) as client:
+        events = await client.subscribe("a")
+        cluster.partition([cluster[0]], [cluster[1]])  # the drain waits for the other member
+        draining = asyncio.create_task(events.drain())
+        await asyncio.sleep(0.1)
+        cluster.kill(0)
+        await draining
+        await client.flush()
+        assert "the drain of a has lost its connection" in caplog.text
+        assert [event async for event in events] == []
