@@ -52,6 +52,9 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         queue: The consumer group, or empty.
     """
 
+    pattern: str = ""
+    queue: str = ""
+
     def __init__(
         self,
         node: "Node",

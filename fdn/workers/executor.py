@@ -7,7 +7,7 @@ import contextlib
 import functools
 import logging
 import threading
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from fdn.background import start_task
@@ -26,7 +26,8 @@ _log = logging.getLogger("fdn.workers")
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 Job = tuple[Callable[..., Any], Sequence[Any], Mapping[str, Any]]
-Work = Callable[[Callable[[], bool]], Awaitable[Any]]  # takes the function that marks its future as running
+# Work takes the function that marks its future as running.
+Work = Callable[[Callable[[], bool]], Coroutine[Any, Any, Any]]
 
 
 class _ExecutorFuture(concurrent.futures.Future[_T]):
