@@ -285,7 +285,7 @@ _HOMES: Final = {
     "ClientStream": "fdn.client.streams",
     "ClientSubscription": "fdn.client.streams",
     "ClusterAnswers": "fdn.runtime.control.ask_all",
-    "Compacted": "fdn.coordination.key_value.kv",
+    "Compacted": "fdn.coordination.key_value.verbs",
     "Compare": "fdn.consensus.machine.commands",
     "Context": "fdn.scopes.context",
     "Counter": "fdn.coordination.key_value.counter",

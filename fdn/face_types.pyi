@@ -8,6 +8,7 @@ import builtins
 import os
 import random
 import uuid
+from builtins import list as list_
 from collections.abc import (
     AsyncIterable,
     AsyncIterator,
@@ -34,11 +35,10 @@ from fdn.calls.stream_calls import Items
 from fdn.client.decoded import Decoded
 from fdn.client.inbox import ClientEvent
 from fdn.client.kv import ClientChange, ClientRow, ClientTxnResult
-from fdn.client.kv import T as T____
 from fdn.consensus.machine import Add, Compare, Delete, Get, Guard, KeyChange, KeyValue, Put, TxnResult
-from fdn.coordination.key_value.kv import Consistency, Guarding
-from fdn.coordination.key_value.kv import T as T___
 from fdn.coordination.key_value.rows import Storable
+from fdn.coordination.key_value.verbs import Consistency, Guarding
+from fdn.coordination.key_value.verbs import T as T___
 from fdn.coordination.locks.election import Leader
 from fdn.coordination.locks.lease import LeaseState
 from fdn.coordination.quorum import QuorumRow
@@ -758,7 +758,8 @@ class BlockingNodeVerbs:
         """Stop accepting work, and finish the running work within `drain_timeout_s`."""
     def election(
         self, name: str, *, value: bytes | str = ..., ttl: Duration | None = ..., timeout: Duration | None = ...
-    ) -> BlockingElection: ...
+    ) -> BlockingElection:
+        """Return a leader election. `async with` waits for the leadership."""
     @property
     def endpoint(self) -> str:
         """The coordination endpoint, which other nodes join and clients connect to."""
@@ -1143,7 +1144,8 @@ class BlockingClientVerbs:
         """Return a cluster-wide atomic counter."""
     def election(
         self, name: str, *, value: bytes | str = ..., ttl: Duration | None = ..., timeout: Duration | None = ...
-    ) -> BlockingElection: ...
+    ) -> BlockingElection:
+        """Return a leader election. `async with` waits for the leadership."""
     @property
     def eventual(self) -> BlockingEventual:
         """CRDT counters, sets and maps, which stay writable during a partition."""
@@ -1522,7 +1524,7 @@ class BlockingKv:
     ) -> T___ | None:
         """Return the row of `key`, or None."""
     def age(self, *, timeout: Duration | None = ...) -> float:
-        """Return the maximum staleness of `local` reads on this node, in seconds; infinity if unknown."""
+        """Return the maximum staleness of `local` reads at the node, in seconds; infinity if unknown."""
     @overload
     def list(
         self,
@@ -1589,7 +1591,7 @@ class BlockingKv:
     def delete(
         self, key: str, *, prefix: bool = ..., guard: Guarding | None = ..., timeout: Duration | None = ...
     ) -> int:
-        """Delete `key`, or with `prefix` all keys that begin with it. Return the number of deleted keys."""
+        """Delete `key`, or with `prefix` all keys that begin with it."""
     def cas(
         self,
         key: str,
@@ -1604,9 +1606,9 @@ class BlockingKv:
         """Compare and set: write `key` only if it is unchanged. Return the new revision."""
     def txn(
         self,
-        when: Sequence[Compare | Mapping[str, Any]] = ...,
-        then: Sequence[Put | Delete | Get | Add | Mapping[str, Any]] = ...,
-        otherwise: Sequence[Put | Delete | Get | Add | Mapping[str, Any]] = ...,
+        when: Iterable[Compare | Mapping[str, Any]] = ...,
+        then: Iterable[Put | Delete | Get | Add | Mapping[str, Any]] = ...,
+        otherwise: Iterable[Put | Delete | Get | Add | Mapping[str, Any]] = ...,
         *,
         ttl: Duration | None = ...,
         guard: Guarding | None = ...,
@@ -2047,20 +2049,20 @@ class BlockingClientKv:
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
     ) -> ClientRow | None:
-        """Return the row of `key`, or None. See `fdn.Kv.get`."""
+        """Return the row of `key`, or None."""
     @overload
     def get(
         self,
         key: str,
         *,
-        returns: TypeForm[T____],
+        returns: TypeForm[T___],
         consistency: Consistency = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> T____ | None:
-        """Return the row of `key`, or None. See `fdn.Kv.get`."""
+    ) -> T___ | None:
+        """Return the row of `key`, or None."""
     def age(self, *, timeout: Duration | None = ...) -> float:
-        """Return the maximum staleness of `local` reads at the connected node, in seconds; infinity if unknown."""
+        """Return the maximum staleness of `local` reads at the node, in seconds; infinity if unknown."""
     @overload
     def list(
         self,
@@ -2072,8 +2074,8 @@ class BlockingClientKv:
         consistency: Consistency = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> builtins.list[ClientRow]:
-        """Return a list of the rows whose keys begin with `prefix`. See `fdn.Kv.list`."""
+    ) -> list_[ClientRow]:
+        """Return the rows whose keys begin with `prefix`, in code point order."""
     @overload
     def list(
         self,
@@ -2081,52 +2083,53 @@ class BlockingClientKv:
         *,
         start: str = ...,
         limit: int = ...,
-        returns: TypeForm[T____],
+        returns: TypeForm[T___],
         consistency: Consistency = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> dict[str, T____]:
-        """Return a list of the rows whose keys begin with `prefix`. See `fdn.Kv.list`."""
+    ) -> dict[str, T___]:
+        """Return the rows whose keys begin with `prefix`, in code point order."""
     def put(
         self,
         key: str,
         value: Storable,
         *,
         ttl: Duration | None = ...,
+        ephemeral: bool = ...,
         guard: Guarding | None = ...,
         timeout: Duration | None = ...,
     ) -> int:
-        """Set `key`, and return the revision of the change. See `fdn.Kv.put`."""
+        """Set `key`, and return the revision of the change once a majority has stored it."""
     @overload
     def update(
         self,
         key: str,
-        kind: TypeForm[T____],
-        function: Callable[[T____ | None], T____ | Awaitable[T____]],
+        kind: TypeForm[T___],
+        function: Callable[[T___ | None], T___ | Awaitable[T___]],
         *,
         default: None = ...,
         ttl: Duration | None = ...,
         guard: Guarding | None = ...,
         timeout: Duration | None = ...,
-    ) -> T____:
-        """Replace the value of `key` atomically with `function(value)`, and return it. See `fdn.Kv.update`."""
+    ) -> T___:
+        """Replace the value of `key` atomically with `function(value)`, and return the new value."""
     @overload
     def update(
         self,
         key: str,
-        kind: TypeForm[T____],
-        function: Callable[[T____], T____ | Awaitable[T____]],
+        kind: TypeForm[T___],
+        function: Callable[[T___], T___ | Awaitable[T___]],
         *,
-        default: T____,
+        default: T___,
         ttl: Duration | None = ...,
         guard: Guarding | None = ...,
         timeout: Duration | None = ...,
-    ) -> T____:
-        """Replace the value of `key` atomically with `function(value)`, and return it. See `fdn.Kv.update`."""
+    ) -> T___:
+        """Replace the value of `key` atomically with `function(value)`, and return the new value."""
     def delete(
         self, key: str, *, prefix: bool = ..., guard: Guarding | None = ..., timeout: Duration | None = ...
     ) -> int:
-        """Delete `key`, or with `prefix` all keys that begin with it. Return the revision of the change."""
+        """Delete `key`, or with `prefix` all keys that begin with it."""
     def cas(
         self,
         key: str,
@@ -2138,7 +2141,7 @@ class BlockingClientKv:
         guard: Guarding | None = ...,
         timeout: Duration | None = ...,
     ) -> int:
-        """Compare and set `key`. Return the new revision, or raise `Conflict`. See `fdn.Kv.cas`."""
+        """Compare and set: write `key` only if it is unchanged. Return the new revision."""
     def txn(
         self,
         when: Iterable[Compare | Mapping[str, Any]] = ...,
@@ -2149,13 +2152,13 @@ class BlockingClientKv:
         guard: Guarding | None = ...,
         timeout: Duration | None = ...,
     ) -> ClientTxnResult:
-        """Run a transaction. Its result has `succeeded`, `rows`, `count` and `revision`. See `fdn.Kv.txn`."""
+        """Run an atomic transaction. Conditions and operations may also be dicts, as `fdn kv txn` takes them."""
     def watch(self, key: str = ..., *, prefix: bool = ..., since: int = ...) -> Generator[ClientChange]:
-        """Iterate over the changes of a key or prefix. The watch survives reconnects. See `fdn.Kv.watch`."""
+        """Iterate over the changes of a key or prefix."""
     def wait(
         self, key: str, wanted: Callable[[ClientRow | None], bool], *, timeout: Duration | None = ...
     ) -> ClientRow | None:
-        """Return the row of `key` as soon as `wanted(row)` is true. See `fdn.Kv.wait`."""
+        """Return the row of `key` as soon as `wanted(row)` is true. The row of a missing key is None."""
 
 class BlockingLiveConfig(Generic[_C_]):
     now: _C_

@@ -81,7 +81,7 @@ class SharedVerbs:
     def election(
         self, name: str, *, value: bytes | str = b"", ttl: Duration | None = None, timeout: Duration | None = None
     ) -> Election:
-        """Return a leader election. `async with` waits for the leadership. On a client, `observe` polls every 250 ms.
+        """Return a leader election. `async with` waits for the leadership.
 
         Args:
             name: The cluster-wide name.

@@ -13,9 +13,10 @@ from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, Output, Printer, note, printable, write_raw
-from fdn.coordination.key_value.paging import Pager, is_oversized
+from fdn.coordination.key_value.paging import pages
 from fdn.coordination.key_value.rows import ttl_seconds, warn_of_ignored_fields
-from fdn.errors import BadRequest, Conflict, Error, NotFound, Unreachable
+from fdn.errors import BadRequest, Conflict, NotFound, Unreachable
+from fdn.reasons import reason_of
 
 __all__ = ("command", "shown_value", "write_value")
 
@@ -117,7 +118,7 @@ def delete(invocation: Invocation, /, key: str, prefix: bool) -> None:
     try:
         done = _txn(invocation, {"then": [{"op": "delete", "key": key, "prefix": prefix}]})
     except BadRequest as error:
-        if not is_oversized(error) or "count" not in error.facts:
+        if reason_of(error) != "too_large" or "count" not in error.facts:
             raise
         done = dict(error.facts)
     deleted = done["count"] if "count" in done else len(done["rows"][0])  # older nodes do not count
@@ -135,18 +136,15 @@ def delete(invocation: Invocation, /, key: str, prefix: bool) -> None:
 @click.pass_obj
 def ls(invocation: Invocation, /, prefix: str, consistency: str) -> None:
     """List all keys, or those that begin with PREFIX."""
-    rows: list[dict[str, Any]] = []
+    from fdn.sync.blocking import at_once
+
+    async def read(wanted: dict[str, Any]) -> Any:
+        options = {"consistency": consistency, "timeout_s": invocation.timeout_s * _SHARE}
+        return ask(client, "fdn.kv.get", wanted | options)
+
     with connected(invocation) as client:
-        wanted = {"key": prefix, "prefix": True, "consistency": consistency, "timeout_s": invocation.timeout_s * _SHARE}
-        pager = Pager()
-        while pager.size:
-            try:
-                page = ask(client, "fdn.kv.get", wanted | {"start": pager.start, "limit": pager.size})["rows"]
-            except Error as error:
-                pager.on_error(error)
-            else:
-                rows += pager.on_rows(page, prefix)
-    invocation.emit([_shown(row) for row in rows], *_ROWS)
+        rows = [_shown(row) for page in at_once(pages(read, prefix)) for row in page["rows"]]
+    invocation.emit(rows, *_ROWS)
 
 
 @examples("fdn kv watch", "fdn kv watch jobs/ --json", "fdn kv watch --since 17")

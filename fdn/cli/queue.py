@@ -11,8 +11,8 @@ from fdn.cli.claim_commands import run_held, runs, time_limit
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
-from fdn.cli.output import Column, note
-from fdn.coordination.job_queue.failed_items import TRIES, describe_second_move, failed_queue
+from fdn.cli.output import Column
+from fdn.coordination.job_queue.failed_items import TRIES, failed_queue
 from fdn.errors import Denied
 
 if TYPE_CHECKING:
@@ -123,19 +123,8 @@ def run(
 @click.pass_obj
 def retry(invocation: Invocation, /, name: str) -> None:
     """Move the items of queue NAME.failed back to queue NAME, with fresh tries."""
-    failed, moved = failed_queue(name), 0
     with connected(invocation) as client:
-        waiting = sum(line["items"] for line in ask(client, "fdn.line.look", {"kind": "queue", "name": failed}))
-        while moved < waiting and (item := client.claim("queue", failed, waits=False, tries=0)).acquire():
-            done = False
-            try:
-                ask(client, "fdn.line.push", {"kind": "queue", "name": name, "value": item.value})
-                done = True
-            finally:
-                item.release(done=done)
-            if item.attempt > 1:
-                note(f"note: {describe_second_move(name, item.value)}")
-            moved += 1
+        moved = client.queue(name).retry_failed()
     invocation.emit({"name": name, "items": moved})
 
 

@@ -2,31 +2,29 @@
 
 from __future__ import annotations  # evaluating them would slow the start of a script
 
-import contextlib
 import functools
-import os
-import time
 from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, cast, overload
 
 from fdn.client.decoded import Decoded
 from fdn.client.driver import Driver, converter
 from fdn.client.scopes import meta_of, remaining_s
 from fdn.client.verbs import node_timeout_s, resolved
-from fdn.errors import Error
 from fdn.events.handler_options import OrderedBy, SubscribeOptions, check_concurrency
 from fdn.faces import add_handles
 from fdn.messages.rerun_pauses import subscription_retries
 from fdn.shared_verbs import SharedVerbs
-from fdn.values.durations import TTL_S_MAX, Duration, to_seconds
+from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
     from fdn.calls.retry import Retry
     from fdn.client.claim_service import ClientClaimService
-    from fdn.client.claims import ClaimSteps
-    from fdn.client.held import ClientClaim  # noqa: F401  # a base class names it
+    from fdn.client.held import (
+        Acquisition,
+        ClientClaim,  # noqa: F401  # a base class names it
+    )
     from fdn.client.inbox import ClientEvent
     from fdn.client.kv import ClientKv
     from fdn.client.port import ClientPort
@@ -44,7 +42,6 @@ __all__ = ("AgreeingDriver", "ClientVerbs")
 
 _Claim = TypeVar("_Claim")
 _T = TypeVar("_T")
-_TTL_S: Final = 15.0
 
 
 class AgreeingDriver(Driver, Generic[_Claim]):
@@ -54,7 +51,6 @@ class AgreeingDriver(Driver, Generic[_Claim]):
 
     if TYPE_CHECKING:
         _do: Callable[[Steps[Any]], Any]
-        _spawn: Callable[[Steps[None]], None]  # runs a verb in the background
         _in_background: Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
 
         def call(
@@ -62,13 +58,9 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         ) -> Any:
             """Call a service. Each client implements this method."""
 
-    def _held(self, steps: ClaimSteps, timeout: Duration | None) -> _Claim:
-        """Wrap the steps in this client's claim class."""
+    def _held(self, use: Acquisition, timeout: Duration | None) -> _Claim:
+        """Return this client's form of a claim."""
         raise NotImplementedError
-
-    def _in_our_way(self, thing: _T) -> _T:
-        """Adapt a coroutine, an async iterator or an object with coroutines to this client's way of waiting."""
-        return thing
 
     def lock(
         self,
@@ -102,7 +94,9 @@ class AgreeingDriver(Driver, Generic[_Claim]):
             timeout: The longest wait for the lock. None uses the client's timeout.
             **fields: The fields of the system request `fdn.line.enter`. A queue also takes `tries`.
         """
-        return self._held(self._claim_steps(kind, name, ttl, fields), timeout)
+        from fdn.client.held import Acquisition
+
+        return self._held(Acquisition(self._port, kind=kind, name=name, ttl=ttl, **fields), timeout)
 
     @functools.cached_property
     def _port(self) -> ClientPort:
@@ -136,36 +130,14 @@ class AgreeingDriver(Driver, Generic[_Claim]):
     def _claim_service(self) -> ClientClaimService:
         from fdn.client.claim_service import ClientClaimService
 
-        return ClientClaimService(self)
+        return ClientClaimService(self._port)
 
     @functools.cached_property
     def _store(self) -> Any:
         """The store with coroutines on both clients, as counters and latches expect it."""
         from fdn.client.kv import ClientKv
 
-        return ClientKv(lambda steps: resolved(self._do(steps)), self._verbs, self._clock)
-
-    def _claim_steps(self, kind: str, name: str, ttl: Duration | None, fields: dict[str, Any]) -> ClaimSteps:
-        from fdn.client.claims import ClaimSteps
-
-        ttl_s = _TTL_S if ttl is None else to_seconds("ttl", ttl, longest=TTL_S_MAX)
-        clock = self._clock if self._in_memory else _since_boot
-        return ClaimSteps(self._verbs, clock, f"{os.uname().nodename} pid {self._pid}", kind, name, ttl_s, fields)
-
-    async def _acquire(self, steps: ClaimSteps, timeout: float | None) -> bool:
-        """Open a session, keep renewing it, and wait for a turn. A failure leaves nothing behind."""
-        steps.in_use, opened, got = True, False, False
-        try:
-            await resolved(self._do(steps.open(timeout)))
-            opened = True
-            self._spawn(steps.keep())
-            got = await resolved(self._do(steps.enter(timeout)))
-        finally:
-            steps.in_use = got
-            if opened and not got:
-                with contextlib.suppress(Error):  # the session expires by itself
-                    await resolved(self._do(steps.leave(False, timeout and min(timeout, self.timeout))))
-        return bool(got)
+        return ClientKv(self._port)
 
 
 class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
@@ -319,9 +291,7 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
     @functools.cached_property
     def kv(self) -> ClientKv:
         """The cluster's key-value store: `client.kv.put("color", "red")`."""
-        from fdn.client.kv import ClientKv
-
-        return ClientKv(self._do, self._verbs, self._clock, self._in_our_way, self._BLOCKS)
+        return cast("ClientKv", self._store)
 
     def once(
         self,
@@ -365,8 +335,3 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
 
 
 add_handles(ClientVerbs, functools.cached_property)
-
-
-def _since_boot() -> float:
-    """Seconds of a clock that goes on while the machine sleeps, where there is one."""
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))

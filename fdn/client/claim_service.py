@@ -1,165 +1,84 @@
-"""Runs a node's semaphores, elections, barriers and queues over a client's system requests.
+"""A client's way to consensus for its claims, so that it returns the same classes as a node.
 
-Clients therefore return the same classes as nodes. On a blocking client these coroutines never suspend.
+A lock that is acquired and released loads no msgspec. Only a look at a line needs the classes of consensus.
 """
 
-import contextlib
-import logging
-from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.client.claims import ClaimSteps
-from fdn.client.verbs import Steps, resolved
-from fdn.consensus.claims import Claim, ClaimKind, Enter, LineOperation, Push, Resize
-from fdn.coordination.locks.claims import IDLE_S, Hold, lost, outlasts
-from fdn.coordination.locks.lease import LeaseState
-from fdn.coordination.requests.messages import LineShown
-from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable
+from fdn.client.claims import ClientTicket
+from fdn.client.lease import TTL_S, ClientLease, ask_consensus
+from fdn.client.port import ClientPort
+from fdn.client.signals import Signal
+from fdn.coordination.locks.claims import ClaimService
+from fdn.coordination.locks.ticket import ClaimWanted
+from fdn.errors import BadRequest
 
 if TYPE_CHECKING:
-    from fdn.client.agreement import AgreeingDriver
+    from fdn.consensus.claims import Push, Resize
+    from fdn.coordination.requests.messages import LineIs, LineShown
+    from fdn.port import Repetition
 
-__all__ = ("ClientClaimService", "ClientHold")
+__all__ = ("ClientClaimService",)
 
-_log = logging.getLogger(__name__)
-_POLL_S: Final = 0.25  # between two looks of an observer
+_POLL_S: Final = 0.25  # between two looks through a node before 0.4.0, which cannot wait for a line
+_LIMIT_S_MIN: Final = 0.1
 
 
-class ClientClaimService:
-    """A client's implementation of `fdn.coordination.locks.claims.ClaimService`. Each hold has its own session."""
+class ClientClaimService(ClaimService):
+    """The claims of one client."""
 
-    def __init__(self, client: "AgreeingDriver[Any]") -> None:
-        self._client = client
+    WAIT_S = 5.0
+    ENDS_WITH_CLIENT = True  # otherwise a renewal reopens a closed client
+    port: ClientPort
+    changed: Signal | None = None  # if set, it fires for each of the leases
+    _old_connection = -1  # the number of the last connection to a node that cannot wait for a line
 
-    async def enter(
-        self, wanted: Enter, *, ttl: float | None = None, delay: float = 0.0, timeout: float | None = None
-    ) -> Hold | None:
-        """Wait for a turn. Return None if `wanted` must not wait and is not free."""
-        if timeout is not None and timeout < 0:
-            raise BadRequest(f"timeout={timeout}", hint="expected seconds, 0 or more")
-        names = ("size", "permits", "shared", "first", "waits", "party", "value")
-        fields = {name: getattr(wanted, name) for name in names} | {"delay": delay}
-        if wanted.kind is ClaimKind.QUEUE:
-            fields["tries"] = 0  # `Queue` counts them
-        steps = self._client._claim_steps(wanted.kind.value, wanted.name, ttl, fields)
-        steps.ends_with_client = True
-        return ClientHold(self._client, steps) if await self._client._acquire(steps, timeout) else None
+    async def ask(self, verb: str, repetition: "Repetition", timeout: float | None = None, **fields: Any) -> Any:
+        """Send `fdn.line.VERB`."""
+        return await ask_consensus(self.port, f"fdn.line.{verb}", repetition, timeout, **fields)
 
-    async def do(self, operation: LineOperation, timeout: float | None = None) -> Any:
-        """Add a queue item, or resize a semaphore."""
+    async def _open(self, wanted: ClaimWanted, ttl: float | None, delay: float, ends_at: float) -> ClientTicket:
+        limit_s = max(ends_at - self.port.steady(), _LIMIT_S_MIN)
+        lease = await ClientLease.open(self.port, TTL_S if ttl is None else ttl, delay, limit_s, self.changed)
+        return ClientTicket(self, wanted, lease, limit_s)
+
+    def is_ending(self) -> bool:
+        return self.port.is_closed()
+
+    async def do(self, operation: "Push | Resize", timeout: float | None = None) -> Any:
+        from fdn.consensus.claims import Push
+
         if isinstance(operation, Push):
-            return await self._ask("push", ClaimKind.QUEUE, operation.name, timeout, value=operation.value)
-        assert isinstance(operation, Resize)
-        return await self._ask("resize", ClaimKind.SEMAPHORE, operation.name, timeout, size=operation.size)
+            return await self.ask("push", "never", timeout, kind="queue", name=operation.name, value=operation.value)
+        return await self.ask("resize", "never", timeout, kind="semaphore", name=operation.name, size=operation.size)
 
     async def postpone(self, name: str, value: bytes) -> None:
-        """Copy a queue's item to its dead-letter queue, from which workers take it up again."""
-        await self._ask("postpone", ClaimKind.QUEUE, name, value=value)
+        await self.ask("postpone", "never", kind="queue", name=name, value=value)
 
-    async def next_item(self, wanted: Enter, ttl: float | None) -> Hold | None:
-        """Wait for a queue's item, through outages. Returns None when the client is closed."""
-        verbs, problem = self._client._verbs, ""
-        while True:
+    async def look(self, kind: str, name: str = "", timeout: float | None = None) -> "tuple[LineShown, ...]":
+        return tuple(map(_line_of, await self.ask("look", "read", timeout, kind=kind, name=name)))
+
+    async def poll_line(self, wanted: ClaimWanted, until: str, number: int, wait_s: float) -> "LineIs":
+        from fdn.coordination.requests.messages import LineIs
+
+        if self._old_connection != self.port.client.connections:
+            fields = {"kind": wanted.kind, "name": wanted.name, "claim": number, "until": until, "wait_s": wait_s}
             try:
-                return await self.enter(wanted, ttl=ttl, timeout=IDLE_S)
-            except Error as error:
-                if verbs.closed or error.facts.get("closed"):
-                    return None
-                if not outlasts(error) or (isinstance(error, Unreachable) and not verbs.core.reconnects):
-                    raise
-                if not isinstance(error, DeadlineExceeded) and problem != (problem := type(error).__name__):
-                    _log.warning("the worker of queue %r waits: %s", wanted.name, error)
-            await resolved(self._client._do(verbs.sleep(_POLL_S)))
-            if verbs.closed:
-                return None
-
-    async def look(self, kind: ClaimKind, name: str = "") -> tuple[LineShown, ...]:
-        """Read the holders and waiters."""
-        return tuple(map(_line_of, await self._ask("look", kind, name)))
-
-    async def watch(self, kind: ClaimKind, name: str) -> AsyncIterator[LineShown | None]:
-        """Poll the holders and waiters, through outages."""
-        while True:
-            try:
-                lines = await self.look(kind, name)
-            except Error as error:
-                if not self._client._verbs.outlasts(error):
-                    raise
-            else:
-                yield lines[0] if lines else None
-            await resolved(self._client._do(self._client._verbs.pause_watch(_POLL_S)))
-
-    async def wait_left(self, kind: ClaimKind, name: str, token: int, *, timeout: float | None = None) -> None:
-        """Wait until no holder has `token`."""
-        ends_at = self._client._clock() + (self._client.timeout if timeout is None else timeout)
-        while inside := [one for line in await self.look(kind, name) for one in line.holders if one.token == token]:
-            wait_s = min(ends_at - self._client._clock(), self._client.timeout / 2)
-            if wait_s <= 0:
-                raise DeadlineExceeded(
-                    f"{kind} {name!r}: {len(inside)} participants did not leave in time",
-                    hint=f"wait longer, or list them with `fdn {kind} ls`",
-                )
-            await self._ask("wait", kind, name, claim=inside[0].number, until="gone", wait_s=wait_s)
-
-    async def _ask(self, verb: str, kind: ClaimKind, name: str, timeout: float | None = None, **fields: Any) -> Any:
-        return await self._client._ask_node(f"fdn.line.{verb}", {"kind": kind.value, "name": name, **fields}, timeout)
+                found = await self.ask("wait", "read", wait_s + self.port.timeout_s, **fields)
+                return LineIs(found["met"], lines=tuple(map(_line_of, found["lines"])))
+            except BadRequest:
+                self._old_connection = self.port.client.connections
+        elif number >= 0:
+            await self.port.client._finish(self.port.client._verbs.pause_watch(min(wait_s, _POLL_S)))
+        lines = await self.look(wanted.kind, wanted.name)
+        has_left = all(holder.token != number for line in lines for holder in line.holders)
+        return LineIs(until == "changed" or has_left, lines=lines)
 
 
-class ClientHold(Hold):
-    """A `Hold` on a client's session."""
-
-    def __init__(self, client: "AgreeingDriver[Any]", steps: ClaimSteps) -> None:
-        self.name, self.token, self.value, self.attempt = steps.name, steps.token, steps.value, steps.attempt
-        self._kind = ClaimKind(steps.kind)
-        self._client = client
-        self._steps = steps
-        self._was_held: bool | None = None
-
-    @property
-    def state(self) -> LeaseState:
-        """The state of the session's lease."""
-        return self._steps.state
-
-    async def states(self) -> AsyncIterator[LeaseState]:
-        """Yield the current state of the lease and each change."""
-        told = None
-        while told is not LeaseState.EXPIRED:
-            if self.state is not told:
-                told = self.state
-                yield told
-            else:
-                await resolved(self._client._do(self._steps.wait_lost(min(_POLL_S, self._steps.left_s))))
-
-    async def release(self, *, done: bool = True) -> bool:
-        """Release the hold, and close its session."""
-        if self._was_held is None:
-            self._was_held = bool(await resolved(self._client._do(self._steps.leave(done, None))))
-        return self._was_held
-
-    async def proclaim(self, value: bytes | str) -> None:
-        """Change the holder's published value."""
-        if not await resolved(self._client._do(self._steps.tell(value))):
-            raise lost(self._kind, self.name)
-        self.value = value.encode() if isinstance(value, str) else value
-
-    def _note_worker(self) -> None:
-        """A client has no drain."""
-
-    def _is_released(self) -> bool:
-        return not self._steps.in_use
-
-    def _leave(self, done: bool) -> Any:
-        def leave() -> Steps[None]:
-            with contextlib.suppress(Error):  # the session expires by itself
-                if not self._client._verbs.closed:
-                    yield from self._steps.leave(done, None)
-
-        if self._steps.in_use:
-            self._client._spawn(leave())
-
-
-def _line_of(shown: dict[str, Any]) -> LineShown:
+def _line_of(shown: dict[str, Any]) -> "LineShown":
     """Convert an answer to `fdn.line.look`. It holds no session numbers, so claim numbers stand in for them."""
+    from fdn.consensus.claims import Claim, ClaimKind
+    from fdn.coordination.requests.messages import LineShown
 
     def claims(rows: list[dict[str, Any]]) -> tuple[Claim, ...]:
         kept = ("token", "value", "permits", "shared", "party", "asked_ms")
@@ -172,6 +91,6 @@ def _line_of(shown: dict[str, Any]) -> LineShown:
         holders=claims(shown["holders"]),
         waiting=claims(shown["waiting"]),
         owners={row["claim"]: row["owner"] for row in (*shown["holders"], *shown["waiting"])},
-        changed=0,
+        changed=shown.get("changed", 0),
         **{key: shown[key] for key in ("name", "size", "held", "waits", "items")},
     )

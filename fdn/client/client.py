@@ -46,9 +46,8 @@ if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
     from fdn.calls.retry import Retry
-    from fdn.client.claims import ClaimSteps
     from fdn.client.handlers import Handler
-    from fdn.client.held import ClientClaim
+    from fdn.client.held import Acquisition, ClientClaim
     from fdn.client.job_tasks import JobTasks
     from fdn.messages.published import Published
 
@@ -356,13 +355,10 @@ class Client(ClientVerbs):
 
         return subscribe_durably(self, pattern, handler, **options)
 
-    def _held(self, steps: ClaimSteps, timeout: Duration | None) -> ClientClaim:
+    def _held(self, use: Acquisition, timeout: Duration | None) -> ClientClaim:
         from fdn.client.held import ClientClaim
 
-        return ClientClaim(self, steps, timeout)
-
-    def _spawn(self, steps: Steps[None]) -> None:
-        self._in_background(lambda: self._do(steps))
+        return ClientClaim(use, timeout)
 
     def _in_background(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         task = start_task(work(), self._bind(), name="fdn-client")

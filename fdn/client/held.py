@@ -1,17 +1,29 @@
-"""Locks of clients: the part that both clients share, and the asyncio form."""
+"""`client.lock` and `client.claim`: the released form in which one object is both a lock and its hold.
 
+This adapter adds no rule of its own: `ClaimService` waits and holds, and `Queue` counts the tries of an item.
+"""
+
+import functools
+import math
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
-from fdn.client.claims import ClaimSteps
+from fdn.client.claim_service import ClientClaimService
+from fdn.client.claims import ClientTicket
+from fdn.client.port import ClientPort
+from fdn.client.signals import Signal
+from fdn.client.verbs import Steps
+from fdn.coordination.locks.blocks import BlockPlace, OpenBlocks, block_place
+from fdn.coordination.locks.claims import Hold
 from fdn.coordination.locks.lease import LeaseState
-from fdn.values.durations import Duration, to_seconds
+from fdn.coordination.locks.ticket import ClaimWanted
+from fdn.errors import BadRequest, Conflict, Error
+from fdn.values.durations import TTL_S_MAX, Duration, to_seconds
 
 if TYPE_CHECKING:
-    from fdn.client.agreement import AgreeingDriver
     from fdn.coordination.requests.messages import LineShown
 
-__all__ = ("BaseClaim", "ClientClaim")
+__all__ = ("Acquisition", "BaseClaim", "ClientClaim")
 
 
 class _Fence(NamedTuple):
@@ -20,98 +32,164 @@ class _Fence(NamedTuple):
     token: int
 
 
+class Acquisition(ClientClaimService):
+    """One use of a `ClientClaim`, which shows the latest ticket.
+
+    Args:
+        fields: The fields of `fdn.line.enter`, `ttl` and `delay`. A queue also takes `tries` and `objection`.
+    """
+
+    ENDS_WITH_CLIENT = False
+    ticket: ClientTicket | None = None
+    in_use = False  # from its reservation to its release
+
+    def __init__(self, port: ClientPort, **fields: Any) -> None:
+        super().__init__(port)
+        self.again = functools.partial(Acquisition, port, **fields)
+        self.changed = Signal()
+        self._ttl = to_seconds("ttl", fields.pop("ttl"), longest=TTL_S_MAX)
+        self._delay = to_seconds("delay", fields.pop("delay", 0.0), longest=TTL_S_MAX, required=True)
+        self._queue = None
+        if fields["kind"] == "queue":
+            from fdn.coordination.job_queue.queue import Queue
+
+            options = {key: fields.pop(key) for key in ("tries", "objection") if key in fields}
+            self._queue = Queue(self, fields["name"], ttl=self._ttl, **options)
+        if unknown := [key for key in fields if key not in ClaimWanted._fields]:
+            raise BadRequest(f"a claim has no field `{unknown[0]}`", hint=f"expected {', '.join(ClaimWanted._fields)}")
+        self.wanted = ClaimWanted(**fields)
+
+    async def acquire(self, timeout: float | None, waits: bool = True) -> bool:
+        """Wait for a turn. Return False if the claim must not wait."""
+        wanted = self.wanted if waits else self.wanted._replace(waits=False)
+        take = functools.partial(self.enter, wanted, self._ttl, self._delay, timeout and max(timeout, 0.0))
+        hold: Any = None
+        try:
+            hold = await (take() if self._queue is None else self._queue._next_item(take))
+        finally:
+            self.in_use = hold is not None
+        if hold is not None:
+            self.ticket = hold._ticket  # a queue may go back to an item that it has skipped
+        return self.in_use
+
+    async def release(self, done: bool, timeout: float | None) -> bool:
+        """Release the claim, or end its wait. Return whether this call has ended a hold."""
+        ticket, self.in_use = self.ticket, False
+        if ticket is None or ticket._was_held is not None or (not ticket.token and ticket.lease.lease.is_over):
+            return False
+        try:
+            if self._queue is not None and not done:
+                await self._queue._fail(Hold(ticket))
+        finally:
+            was_held = await ticket.release(done, timeout)
+        return was_held
+
+    def losing(self, timeout: Duration | None) -> Steps[bool]:
+        """Wait for the end of the claim. Return False after `timeout`."""
+        ends_at = math.inf if timeout is None else self.port.steady() + to_seconds("timeout", timeout)
+        while self.ticket is None or self.ticket.state is not LeaseState.EXPIRED:
+            if (left_s := ends_at - self.port.steady()) <= 0:
+                return False
+            change_s = math.inf if self.ticket is None else self.ticket.lease.next_change_s() or 0.0
+            yield from self.port.client._verbs.sleep(min(left_s, change_s), self.changed)
+        return True
+
+    async def _open(self, wanted: ClaimWanted, ttl: float | None, delay: float, ends_at: float) -> ClientTicket:
+        self.ticket = await super()._open(wanted, ttl, delay, ends_at)
+        return self.ticket
+
+
 class BaseClaim:
     """The state of a client's lock."""
 
-    def __init__(self, client: "AgreeingDriver[Any]", steps: ClaimSteps, timeout: Duration | None) -> None:
-        self._client = client
-        self._steps = steps
+    def __init__(self, use: Acquisition, timeout: Duration | None) -> None:
+        self._use = use
         self._timeout = to_seconds("timeout", timeout)
         self._tried = False  # `try_acquire` holds the lock for the next block
-        self._blocks: dict[object, list[ClaimSteps]] = {}  # by task or thread
+        self._blocks = OpenBlocks[Acquisition]()
 
     def __repr__(self) -> str:
-        state = f"token={self.token} {self.state}" if self._steps.in_use and self.token else "not held"
-        return f"<{self._steps.kind} {self.name!r} {state}>"
+        state = f"token={self.token} {self.state}" if self._use.in_use and self.token else "not held"
+        return f"<{self._use.wanted} {state}>"
 
     @property
     def name(self) -> str:
         """The name of the lock."""
-        return self._steps.name
+        return self._use.wanted.name
 
     @property
     def token(self) -> int:
         """The fencing token. It exceeds the token of every earlier holder that this holder excludes."""
-        return self._steps.token
+        return (self._use.ticket or ClientTicket).token
 
     @property
     def guard(self) -> Any:
         """The fencing condition that `kv.put(..., guard=lock)` sends with a write."""
-        return _Fence(self._steps.kind, self.name, self.token)
+        return _Fence(self._use.wanted.kind, self.name, self.token)
 
     @property
     def value(self) -> Any:
         """The queue item, or the value that the holder has published."""
-        return self._steps.value
+        return (self._use.ticket or ClientTicket).value
 
     @property
     def attempt(self) -> int:
         """The number of deliveries of a queue item, including this delivery."""
-        return self._steps.attempt
+        return (self._use.ticket or ClientTicket).attempt
 
     @property
     def state(self) -> LeaseState:
         """`safe`, `jeopardy` (renewals get no answer) or `expired` (lost or released)."""
-        return self._steps.state
+        return self._use.ticket.state if self._use.ticket else LeaseState.EXPIRED
 
     @property
     def heard_at(self) -> float:
         """The send time of the last confirmed renewal, in seconds since this machine started."""
-        return self._steps.heard_at
+        return self._use.ticket.lease.lease.sent_at if self._use.ticket else 0.0
 
     def _reserve(self) -> Self:
         """Return this object for one acquisition, or a copy if another acquisition uses it."""
-        steps, is_busy = self._steps.unused(), self._steps.in_use
-        steps.in_use = True
+        is_busy = self._use.in_use
+        use = self._use.again() if is_busy or self._use.ticket else self._use
+        use.in_use = True
         if is_busy:
-            return type(self)(self._client, steps, self._timeout)
-        self._steps, self._tried = steps, False
+            return type(self)(use, self._timeout)
+        self._use, self._tried = use, False
         return self
 
     async def _acquire(self, timeout: Duration | None) -> bool:
         limit = self._timeout if timeout is None else to_seconds("timeout", timeout)
-        steps = self._reserve()._steps
-        if got := await self._client._acquire(steps, limit):
-            self._steps = steps
+        use = self._reserve()._use
+        if got := await use.acquire(limit):
+            self._use = use
         return got
 
     async def _try_acquire(self) -> Self | None:
-        claim = type(self)(self._client, self._reserve()._steps, self._timeout)
-        claim._steps.never_wait()
-        claim._tried = await self._client._acquire(claim._steps, None)
+        claim = type(self)(self._reserve()._use, self._timeout)
+        claim._tried = await claim._use.acquire(None, waits=False)
         return claim if claim._tried else None
 
-    async def _enter(self, user: object) -> Self:
+    async def _enter(self, place: BlockPlace) -> Self:
         claim = self
-        if not (self._tried and self._steps.in_use):
+        if not (self._tried and self._use.in_use):
             claim = self._reserve()
-            await self._client._acquire(claim._steps, self._timeout)
+            await claim._use.acquire(self._timeout)
         self._tried = False
-        self._blocks.setdefault(user, []).append(claim._steps)
+        self._blocks.add(place, claim._use)
         return claim
 
-    def _exit(self, user: object, error: BaseException | None) -> Any:
-        if user not in self._blocks:  # a fixture or an exit stack may end the block elsewhere
-            user = next(iter(self._blocks), user)
-        *outer, steps = self._blocks.pop(user, [self._steps])
-        if outer:
-            self._blocks[user] = outer
-        return self._client._do(steps.end(error, self._timeout))
+    async def _exit(self, place: BlockPlace, error: BaseException | None) -> None:
+        """Release the block's hold. A failure or loss is raised, or becomes a note of the block's own error."""
+        try:
+            if not await (self._blocks.pop(place) or self._use).release(error is None, self._timeout):
+                raise Conflict("the lock was lost meanwhile", hint="another holder may have acquired it", reason="lost")
+        except Error as problem:
+            if error is None:
+                raise
+            error.add_note(str(problem))
 
     async def _look(self) -> "LineShown | None":
-        from fdn.consensus.claims import ClaimKind
-
-        return next(iter(await self._client._claim_service.look(ClaimKind(self._steps.kind), self.name)), None)
+        return next(iter(await self._use.look(self._use.wanted.kind, self.name)), None)
 
 
 class ClientClaim(BaseClaim):
@@ -121,13 +199,12 @@ class ClientClaim(BaseClaim):
     """
 
     async def __aenter__(self) -> "ClientClaim":
-        claim: ClientClaim = await self._enter(_task())
-        return claim
+        return await self._enter(block_place(_task()))
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await self._exit(_task(), error)
+        await self._exit(block_place(_task()), error)
 
     async def acquire(self, timeout: Duration | None = None) -> bool:
         """Wait for the lock, and return True. A claim with `waits=False` returns False instead of waiting.
@@ -137,21 +214,19 @@ class ClientClaim(BaseClaim):
             Conflict: Other users give this name different parameters.
             NoQuorum: No majority of the voters is reachable.
         """
-        return bool(await self._acquire(timeout))
+        return await self._acquire(timeout)
 
     async def try_acquire(self) -> "ClientClaim | None":
         """Take the lock without waiting, or return None. Use the result in `async with`, or release it."""
-        claim: ClientClaim | None = await self._try_acquire()
-        return claim
+        return await self._try_acquire()
 
     async def look(self) -> "LineShown | None":
         """Return the holders and waiters, or None if the lock is unused."""
-        shown: LineShown | None = await self._look()
-        return shown
+        return await self._look()
 
     async def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Return True as soon as the lock is lost or released, or False after `timeout`."""
-        return bool(await self._client._do(self._steps.wait_lost(to_seconds("timeout", timeout))))
+        return await self._use.port.client._finish(self._use.losing(timeout))
 
     async def release(self, *, done: bool = True) -> bool:
         """Release the lock. Return False if it was already lost. `done=False` returns an item to its queue.
@@ -159,11 +234,11 @@ class ClientClaim(BaseClaim):
         Raises:
             Error: The cluster did not answer. The lock becomes free when its lease expires.
         """
-        return bool(await self._client._do(self._steps.leave(done, self._timeout)))
+        return await self._use.release(done, self._timeout)
 
     async def aclose(self) -> None:
         """Release the lock if it is held. An unreleased item returns to its queue."""
-        if self._steps.in_use:
+        if self._use.in_use:
             await self.release(done=False)
 
 

@@ -16,11 +16,10 @@ from fdn.consensus.machine import Delete, KeyValue, Machine, Operation, Put, Txn
 from fdn.consensus.machine.commands import RefillQueue, SkipRevisions
 from fdn.coordination.key_value.desired import DesiredRows
 from fdn.coordination.key_value.expiry import with_expiry
-from fdn.coordination.key_value.paging import Pager
+from fdn.coordination.key_value.paging import pages
 from fdn.coordination.key_value.rows import EXPIRIES
-from fdn.coordination.requests.messages import Answer
-from fdn.coordination.requests.requester import settle
-from fdn.errors import Conflict, Error, NoQuorum
+from fdn.coordination.requests.awaiting import carry_out
+from fdn.errors import Conflict, NoQuorum
 from fdn.keys.acts import owners_of
 from fdn.keys.authorized import Authorized
 from fdn.runtime.parts.backup_hooks import KEYS, BackupRecord, BackupRow, BackupRun, PartBackup, paged
@@ -114,23 +113,16 @@ class _StoreWriter(PartBackup):
         """Carry operations out, several at a time and in any order."""
 
         async def do(some: list[Operation]) -> None:
-            requester, loop = (await self.kernel.consensus.member()).requester, asyncio.get_running_loop()
-            futures: list[asyncio.Future[Answer]] = [loop.create_future() for _ in some]
-            for operation, future in zip(some, futures, strict=True):
-                requester.do(operation, _TIMEOUT_S, _settler(future))
-            await asyncio.gather(*futures)
+            requester = (await self.kernel.consensus.member()).requester
+            await asyncio.gather(*(carry_out(requester, operation, _TIMEOUT_S) for operation in some))
 
         remaining = iter(operations)
         while some := list(itertools.islice(remaining, _UNDER_WAY_MAX)):
             await self.kernel.host.run(do(some))
 
     async def _put(self, rows: Iterable[BackupRow]) -> None:
-        pages = paged(rows, _OPERATIONS_MAX)
-        await self._do(Txn(then=tuple(Put(key, value or b"") for key, value in page)) for page in pages)
-
-
-def _settler(future: "asyncio.Future[Answer]") -> Callable[[Answer | Error], None]:
-    return lambda answer: settle(future, answer)
+        groups = paged(rows, _OPERATIONS_MAX)
+        await self._do(Txn(then=tuple(Put(key, value or b"") for key, value in group)) for group in groups)
 
 
 class RowsBackup(_StoreWriter):
@@ -239,8 +231,8 @@ class ConsensusBackup(_StoreWriter):
             await self._do([SkipRevisions(self.run.floor)])
         if KEYS in names:
             async for keys in self._present():
-                pages = paged(((key, None) for key in keys), _OPERATIONS_MAX)
-                await self._do(Txn(then=tuple(Delete(key) for key, _ in page)) for page in pages)
+                groups = paged(((key, None) for key in keys), _OPERATIONS_MAX)
+                await self._do(Txn(then=tuple(Delete(key) for key, _ in group)) for group in groups)
 
     async def restore(self, record: BackupRecord) -> None:
         kind, _, name = record.name.partition("/")
@@ -286,14 +278,11 @@ class ConsensusBackup(_StoreWriter):
 
     async def _present(self) -> AsyncIterator[list[str]]:
         """Yield the lasting keys of this cluster that the restore selects, in pages."""
-        pager, kernel = Pager(), self.kernel
-        while pager.size:
-            wanted = {"key": "", "prefix": True, "start": pager.start, "limit": pager.size, "timeout_s": _TIMEOUT_S}
-            try:
-                rows = (await kernel.host.run(kernel.consensus.ask_store("fdn.kv.get", wanted)))["rows"]
-            except Error as error:
-                pager.on_error(error)
-                continue
-            pager.on_page(len(rows), rows[-1]["key"] if rows else "")
-            keys = (row["key"] for row in rows if not row["session"])
+
+        async def read(wanted: dict[str, Any]) -> Any:
+            asking = self.kernel.consensus.ask_store("fdn.kv.get", wanted | {"timeout_s": _TIMEOUT_S})
+            return await self.kernel.host.run(asking)
+
+        async for page in pages(read, ""):
+            keys = (row["key"] for row in page["rows"] if not row["session"])
             yield [key for key in keys if _is_plain(key) and self.run.wants(f"{KEYS}/{key}")]

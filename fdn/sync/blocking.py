@@ -10,6 +10,7 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeAlias, TypeVar, cast, overload
 
 from fdn.client.verbs import resolved
+from fdn.coordination.locks.blocks import OpenBlocks, block_place
 from fdn.faces import add_lazily
 from fdn.handle import Handle
 
@@ -92,7 +93,7 @@ class Blocking:
     def __init__(self, run: Run, handle: Any) -> None:
         self._run = functools.partial(_in_turn, threading.Lock(), run) if handle._NEEDS_TURNS else run
         self._handle = handle
-        self._entered: dict[int, list[Any]] = {}  # by thread
+        self._entered: OpenBlocks[Any] = OpenBlocks()
 
     def __getattr__(self, name: str) -> Any:
         if name == "close" and not hasattr(self._handle, name):
@@ -114,17 +115,14 @@ class Blocking:
         return f"<blocking {self._handle!r}>"
 
     def __enter__(self) -> Any:
-        # A lock pairs `__aenter__` and `__aexit__` by task, and a thread has none. Its hold needs no pairing.
+        # A lock cannot see this thread's `with` statement, so the pairing happens here.
         is_claim = hasattr(self._handle, "acquire")
         entered = self.acquire() if is_claim else self.__aenter__()
-        self._entered.setdefault(threading.get_ident(), []).append(entered if is_claim else self)
+        self._entered.add(block_place(threading.get_ident()), entered if is_claim else self)
         return entered
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: object) -> None:
-        entered = self._entered[threading.get_ident()]
-        if len(entered) == 1:
-            del self._entered[threading.get_ident()]
-        entered.pop().__aexit__(kind, error, traceback)
+        (self._entered.pop(block_place(threading.get_ident())) or self).__aexit__(kind, error, traceback)
 
     def __iter__(self) -> Iterator[Any]:
         return _items(self._run, aiter(self._handle))

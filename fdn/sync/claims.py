@@ -5,7 +5,9 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self, cast
 
 from fdn.client.held import BaseClaim
-from fdn.values.durations import Duration, to_seconds
+from fdn.coordination.locks.blocks import block_place
+from fdn.sync.blocking import at_once
+from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
     from fdn.coordination.requests.messages import LineShown
@@ -22,12 +24,12 @@ class ClientClaim(BaseClaim):
     """
 
     def __enter__(self) -> "ClientClaim":
-        return cast("ClientClaim", self._client._in_our_way(self._enter(threading.get_ident())))
+        return cast("ClientClaim", at_once(self._enter(block_place(threading.get_ident()))))
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._exit(threading.get_ident(), error)
+        at_once(self._exit(block_place(threading.get_ident()), error))
 
     def acquire(self, timeout: Duration | None = None) -> bool:
         """Wait for the lock, and return True. A claim with `waits=False` returns False instead of waiting.
@@ -37,19 +39,19 @@ class ClientClaim(BaseClaim):
             Conflict: Other users give this name different parameters.
             NoQuorum: No majority of the voters is reachable.
         """
-        return bool(self._client._in_our_way(self._acquire(timeout)))
+        return bool(at_once(self._acquire(timeout)))
 
     def try_acquire(self) -> "ClientClaim | None":
         """Take the lock without waiting, or return None. Use the result in `with`, or release it."""
-        return cast("ClientClaim | None", self._client._in_our_way(self._try_acquire()))
+        return cast("ClientClaim | None", at_once(self._try_acquire()))
 
     def look(self) -> "LineShown | None":
         """Return the holders and waiters, or None if the lock is unused."""
-        return cast("LineShown | None", self._client._in_our_way(self._look()))
+        return cast("LineShown | None", at_once(self._look()))
 
     def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Return True as soon as the lock is lost or released, or False after `timeout`."""
-        return bool(self._client._do(self._steps.wait_lost(to_seconds("timeout", timeout))))
+        return bool(self._use.port.client._do(self._use.losing(timeout)))
 
     def release(self, *, done: bool = True) -> bool:
         """Release the lock. Return False if it was already lost. `done=False` returns an item to its queue.
@@ -57,11 +59,11 @@ class ClientClaim(BaseClaim):
         Raises:
             Error: The cluster did not answer. The lock becomes free when its lease expires.
         """
-        return bool(self._client._do(self._steps.leave(done, self._timeout)))
+        return bool(at_once(self._use.release(done, self._timeout)))
 
     def close(self) -> None:
         """Release the lock if it is held. An unreleased item returns to its queue."""
-        if self._steps.in_use:
+        if self._use.in_use:
             self.release(done=False)
 
     def _reserve(self) -> Self:

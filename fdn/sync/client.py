@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
     from fdn.calls.retry import Retry
-    from fdn.client.claims import ClaimSteps
+    from fdn.client.held import Acquisition
     from fdn.face_types import BlockingClientVerbs
     from fdn.messages.published import Published
     from fdn.sync.claims import ClientClaim
@@ -237,9 +237,6 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         """Blocking form of `fdn.Client.proxy`. `fdn.sync.Node.proxy` describes its types."""
         return self._proxy(protocol, name, retry, timeout, match)
 
-    def _in_our_way(self, thing: Any) -> Any:
-        return at_once(thing)
-
     def _forward(self, name: str, verb: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         return at_once(verb(self, *arguments, **options))
 
@@ -250,13 +247,10 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
 
         return subscribe_client(self, pattern, handler, **options)
 
-    def _held(self, steps: ClaimSteps, timeout: Duration | None) -> ClientClaim:
+    def _held(self, use: Acquisition, timeout: Duration | None) -> ClientClaim:
         from fdn.sync.claims import ClientClaim
 
-        return ClientClaim(self, steps, timeout)
-
-    def _spawn(self, steps: Steps[None]) -> None:
-        threading.Thread(target=self._do, args=(steps,), name="fdn-lock", daemon=True).start()
+        return ClientClaim(use, timeout)
 
     def _in_background(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         threading.Thread(target=run_at_once, args=(work,), name="fdn-client", daemon=True).start()

@@ -10,9 +10,10 @@ from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
     from fdn.coordination.key_value.kv import Kv
-    from fdn.coordination.locks.claims import MemberClaimService
     from fdn.coordination.locks.lock import Lock
+    from fdn.coordination.locks.node_claims import NodeClaimService
     from fdn.coordination.requests.bridge import Bridge
+    from fdn.verbs.port import NodePort
 
 __all__ = ("AgreementVerbs",)
 
@@ -21,13 +22,14 @@ class AgreementVerbs(SharedVerbs, Assembly):
     """A node as far as it takes part in consensus. Nothing of that is imported before it is used."""
 
     __slots__ = ()
+    _port: "NodePort"  # of `MemberVerbs`
 
     @functools.cached_property
     def kv(self) -> "Kv":
         """The cluster's linearizable key-value store."""
         from fdn.coordination.key_value.kv import Kv
 
-        return Kv(self._bridge, self._check_running, self.settings.calls.timeout_s, self._warnings)
+        return Kv(self._port, self._bridge, self._check_running)
 
     def lock(
         self, name: str, *, ttl: Duration | None = None, delay: Duration = 0.0, timeout: Duration | None = None
@@ -41,10 +43,10 @@ class AgreementVerbs(SharedVerbs, Assembly):
             delay: The lock delay: the time for which the lock stays unavailable after its lease expires.
             timeout: The longest wait. None uses `calls.timeout_s`.
         """
-        from fdn.consensus.claims import ClaimKind, Enter
         from fdn.coordination.locks.lock import Lock
+        from fdn.coordination.locks.ticket import ClaimWanted
 
-        return Lock(self._claim_service, Enter(ClaimKind.LOCK, name), ttl=ttl, delay=delay, timeout=timeout)
+        return Lock(self._claim_service, ClaimWanted("lock", name), ttl=ttl, delay=delay, timeout=timeout)
 
     async def once(
         self,
@@ -86,8 +88,8 @@ class AgreementVerbs(SharedVerbs, Assembly):
         return Bridge(self._host, self._consensus, self._loop, self._data.links)
 
     @functools.cached_property
-    def _claim_service(self) -> "MemberClaimService":
-        from fdn.coordination.locks.claims import MemberClaimService
+    def _claim_service(self) -> "NodeClaimService":
+        from fdn.coordination.locks.node_claims import NodeClaimService
 
-        timeout_s, own = self.settings.calls.timeout_s, self.settings.consensus
-        return MemberClaimService(self._bridge, self._check_running, timeout_s, own.session_ttl_s, own.hold_warn_s)
+        own = self.settings.consensus
+        return NodeClaimService(self._port, self._bridge, self._check_running, own.session_ttl_s, own.hold_warn_s)

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 import fdn
+from tools.docs.face_types import bound_variables
 
 __all__ = ("FieldEntry", "entries", "fields_of", "members_of", "page")
 
@@ -132,7 +133,10 @@ def _class(name: str, cls: type) -> Iterator[str]:
             code = (field, default) if is_enum else (field, annotation, default)
             yield "| " + " | ".join(map(_cell, [*(each and f"`{each}`" for each in code), text])) + " |"
     for attribute, member in members_of(cls).items():
-        yield f"\n### `{_call(f'{name}.{attribute}', member)}`\n\n{_prose(inspect.getdoc(member) or '')}"
+        call = _call(f"{name}.{attribute}", member)
+        for variable, kind in bound_variables(cls).items():
+            call = re.sub(rf"\b{variable}\b", kind, call)
+        yield f"\n### `{call}`\n\n{_prose(inspect.getdoc(member) or '')}"
 
 
 def _call(name: str, member: Any) -> str:

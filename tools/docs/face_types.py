@@ -23,7 +23,7 @@ import fdn.types
 from fdn.client.agreement import ClientVerbs
 from fdn.handle import Handle
 
-__all__ = ("PATH", "TYPES_PATH", "stub", "types_stub")
+__all__ = ("PATH", "TYPES_PATH", "bound_variables", "stub", "types_stub")
 
 PATH: Final = "fdn/face_types.pyi"
 TYPES_PATH: Final = "fdn/types.pyi"
@@ -71,6 +71,15 @@ def types_stub() -> str:
     return _formatted("\n".join([head, *imports, f"__all__ = {tuple(classes)!r}"]))
 
 
+def bound_variables(kind: type) -> dict[str, str]:
+    """Return the source of the types that a handle gives its generic base, by the names of the base's variables."""
+    variables = [it.__name__ for it in getattr(kind.__base__, "__parameters__", ())]
+    if not variables or not issubclass(kind, Handle):
+        return {}
+    base: Any = ast.parse(inspect.getsource(kind)).body[0].bases[0]  # type: ignore[attr-defined]
+    return dict(zip(variables, map(ast.unparse, getattr(base.slice, "elts", [base.slice])), strict=True))
+
+
 def _formatted(text: str) -> str:
     for command in (("check", "--select", "F401,I,UP,RUF022", "--fix"), ("format",)):
         ruff = [sys.executable, "-m", "ruff", *command, "--quiet", "--stdin-filename", PATH, "-"]
@@ -83,6 +92,7 @@ class _StubWriter:
         self.handles: list[type] = []
         self._origins: dict[str, tuple[str, str]] = {}  # module and name, by the name in the stub
         self._shadowed: set[str] = set()  # the members of the current class
+        self._bound: dict[str, str] = {}  # the types of its base's variables
 
     def imports(self) -> Iterator[str]:
         for alias, (module, name) in self._origins.items():
@@ -120,6 +130,8 @@ class _StubWriter:
         }
         fields = {key: found for base in bases for key, found in _fields(base).items()}
         self._shadowed = {*members, *fields}
+        self._bound = {}
+        self._bound = {key: self._type(ast.Constant(it), kind.__module__) for key, it in bound_variables(kind).items()}
         lines = [f"{key}: {self._type(node, module, blocks=True)}" for key, (node, module) in fields.items()]
         for key, member in members.items():
             if _RENAMED.get(key) not in members:
@@ -191,7 +203,7 @@ class _StubWriter:
                     return self._generator(spell(items[0], blocks=True))
                 return f"{spell(node.value, blocks=blocks)}[{spell(node.slice)}]"
             case ast.Name():
-                return self._class_or_name(module, node.id, blocks, takes_handles)
+                return self._bound.get(node.id) or self._class_or_name(module, node.id, blocks, takes_handles)
         return ast.unparse(node) if node else self._imported("typing", "Any")
 
     def _class_or_name(self, module: str, name: str, blocks: bool, takes_handles: bool) -> str:

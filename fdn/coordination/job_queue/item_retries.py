@@ -7,6 +7,7 @@ members of every version apply the same log. A node that dies between two steps 
 
 import asyncio
 import contextvars
+import functools
 import hashlib
 import logging
 import urllib.parse
@@ -15,29 +16,29 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import start_task
+from fdn.background import cancel_all, start_task
 from fdn.consensus.claims import ClaimKind, Enter, Leave, Push
-from fdn.consensus.machine import ABSENT, Compare, Delete, Failure, Get, Operation, Operator, Property, Put, Txn
+from fdn.consensus.machine import ABSENT, Compare, Delete, Get, Operation, Operator, Property, Put, Txn
 from fdn.coordination.job_queue.failed_items import CHECK_S, describe_second_move, failed_queue
-from fdn.coordination.requests.messages import Answer, LineFor, LineIs, QuestionKind
-from fdn.coordination.requests.requester import Requester, error_of, settle
+from fdn.coordination.requests.awaiting import answer_to, carry_out
+from fdn.coordination.requests.messages import LineFor, LineIs, QuestionKind
+from fdn.coordination.requests.requester import Requester
 from fdn.errors import Error
+from fdn.values.backoff import Backoff
 
 __all__ = ("ItemRetries",)
 
 _log = logging.getLogger("fdn.coordination.item_retries")
 _PREFIX: Final = "fdn.queues/"
-_PAUSE_S: Final = 10.0  # before the first retry
-_PAUSE_S_MAX: Final = 300.0
+_PAUSES: Final = Backoff(10.0, 300.0)
 _QUIET_S: Final = 600.0  # without a failed item, after which the pauses begin anew
 _SETTLE_S: Final = 3600.0  # an operation on a held item must not end with an unknown outcome
 _QUEUES_MAX: Final = 4096  # whose last check is remembered
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class _Schedule(msgspec.Struct, frozen=True):
     at: float = 0.0  # seconds since 1970: of the next retry, or of the last one if no item waits
-    pause_s: float = _PAUSE_S
+    pause_s: float = _PAUSES.first_s
     waits: bool = False
 
 
@@ -46,6 +47,7 @@ class ItemRetries:
 
     def __init__(self, requester: Requester, loop: asyncio.AbstractEventLoop, wall: Callable[[], float]) -> None:
         self._requester = requester
+        self._ask = functools.partial(answer_to, requester)
         self._loop = loop
         self._wall = wall
         self._checked_at: dict[str, float] = {}
@@ -74,15 +76,13 @@ class ItemRetries:
 
     async def close(self) -> None:
         """End the running retries. Their held items return when the node's session ends."""
-        for task in self._running.values():
-            task.cancel()
-        await asyncio.gather(*self._running.values(), return_exceptions=True)
+        await cancel_all(*self._running.values())
 
     async def _schedule(self, name: str, value: bytes, timeout_s: float) -> None:
         while True:
             schedule, revision = await self._read(name, timeout_s)
             if not schedule.waits:
-                pause_s = schedule.pause_s if self._wall() < schedule.at + _QUIET_S else _PAUSE_S
+                pause_s = schedule.pause_s if self._wall() < schedule.at + _QUIET_S else _PAUSES.first_s
                 schedule = _Schedule(self._wall() + pause_s, pause_s, waits=True)
             if await self._replace(name, revision, schedule, Put(_mark(name, value), b""), timeout_s=timeout_s):
                 return
@@ -90,12 +90,12 @@ class ItemRetries:
     async def _check(self, name: str) -> None:
         try:
             schedule, revision = await self._read(name, CHECK_S)
-            now, pause_s = self._wall(), min(2 * schedule.pause_s, _PAUSE_S_MAX)
+            now, pause_s = self._wall(), _PAUSES.after(schedule.pause_s)
             if not schedule.waits:
                 if revision != ABSENT and now > schedule.at + _QUIET_S:
                     await self._replace(name, revision, None)
                 return
-            is_due = not now < schedule.at <= now + 2 * _PAUSE_S_MAX  # a later time comes from a wrong clock
+            is_due = not now < schedule.at <= now + 2 * _PAUSES.max_s  # a later time comes from a wrong clock
             following = _Schedule(now + pause_s, pause_s, waits=True)
             if is_due and (revision := await self._replace(name, revision, following)):
                 await self._retry(name)
@@ -146,16 +146,7 @@ class ItemRetries:
         return int(result.revision) if result.succeeded else 0
 
     async def _do(self, operation: Operation, timeout_s: float) -> Any:
-        answered: asyncio.Future[Answer] = self._loop.create_future()
-        self._requester.do(operation, timeout_s, lambda answer: settle(answered, answer))
-        if isinstance(result := (await answered).result, Failure):
-            raise error_of(result)
-        return result
-
-    async def _ask(self, about: QuestionKind, question: Get | LineFor, timeout_s: float) -> Answer:
-        answered: asyncio.Future[Answer] = self._loop.create_future()
-        self._requester.ask(about, _encode(question), timeout_s, lambda answer: settle(answered, answer))
-        return await answered
+        return (await carry_out(self._requester, operation, timeout_s)).result
 
 
 def _key(name: str) -> str:

@@ -2,9 +2,9 @@
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import cast
+from typing import Final, cast
 
-from fdn.consensus.claims import ClaimKind, Enter, Push
+from fdn.consensus.claims import Push
 from fdn.coordination.job_queue.failed_items import (
     TRIES,
     describe_second_move,
@@ -13,16 +13,20 @@ from fdn.coordination.job_queue.failed_items import (
     valid_tries,
 )
 from fdn.coordination.locks.claimable import Claimable
-from fdn.coordination.locks.claims import ClaimService, Hold, outlasts
+from fdn.coordination.locks.claims import ClaimService, Hold
 from fdn.coordination.locks.lease import LeaseState
-from fdn.errors import BadRequest, Conflict, Denied, Error, NoQuorum, NotFound
+from fdn.coordination.locks.ticket import ClaimWanted
+from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error, NoQuorum, NotFound
 from fdn.failures import printable
+from fdn.repetition import repeat
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.raw_values import bytes_of
 
 __all__ = ("Queue",)
 
 _log = logging.getLogger("fdn.coordination.queue")
+_IDLE_S: Final = 3600.0  # after which an idle worker stands in line anew
+_AGAIN_S: Final = 0.2
 
 
 class Queue(Claimable):
@@ -51,9 +55,11 @@ class Queue(Claimable):
         ttl: Duration | None = None,
         timeout: Duration | None = None,
         tries: int = TRIES,
+        objection: Callable[[bytes], str] = lambda value: "",
     ) -> None:
-        super().__init__(claim_service, Enter(ClaimKind.QUEUE, name), ttl=ttl, timeout=timeout)
+        super().__init__(claim_service, ClaimWanted("queue", name), ttl=ttl, timeout=timeout)
         self._tries = valid_tries(tries)
+        self._objection = objection  # returns why an item must be set aside for good, without a try
 
     async def __aiter__(self) -> AsyncIterator[Hold]:
         """Yield each item, and wait through idle times and outages. The iteration ends when the node drains.
@@ -61,7 +67,7 @@ class Queue(Claimable):
         Asking for the next item finishes the last one, unless it is released. An unreleased item returns to the queue
         when the loop ends by `break` or an exception.
         """
-        while (hold := await self._next_item(self._wait_for_item, outlasts)) is not None:
+        while (hold := await self._next_item(self._wait_for_item, self._outlasts)) is not None:
             error: BaseException | None = None
             try:
                 yield hold
@@ -69,7 +75,7 @@ class Queue(Claimable):
                 error = ending
                 raise
             finally:
-                if not hold._is_released():
+                if not hold._ticket.is_released:
                     try:
                         await self.end(hold, error)
                     except Conflict as loss:
@@ -97,9 +103,15 @@ class Queue(Claimable):
             DeadlineExceeded: No item came in time.
             NoQuorum: No majority can be reached.
         """
-        hold = await self._next_item(lambda: Claimable.acquire(self, timeout=timeout))
-        assert hold is not None
-        return hold
+        service = self._claim_service
+        wait = self._timeout if timeout is None else to_seconds("timeout", timeout)
+        ends_at = service.ends_at(wait)
+        if (hold := await self._next_item(lambda: self._enter(self._wanted, wait))) is not None:
+            return hold
+        # The queue of a draining node seems empty. `ends_at` raises as soon as the node has stopped.
+        while service.ends_at(0.0) < ends_at:
+            await service.port.sleep(_AGAIN_S)
+        raise DeadlineExceeded(f"{self._wanted} gave no item, because this node drains", hint="use another node")
 
     async def try_acquire(self) -> Hold | None:
         """Take the next item that has tries left, or return None if no item waits.
@@ -117,8 +129,8 @@ class Queue(Claimable):
         """
         failed = isinstance(error, Exception) and not isinstance(error, NoQuorum)
         try:
-            if failed and 0 < self._tries <= hold.attempt and hold.state is LeaseState.SAFE:
-                await self._set_aside(hold, f"failed in try {hold.attempt} with {printable(cast(Exception, error))!r}")
+            if failed:
+                await self._fail(hold, f" with {printable(cast(Exception, error))!r}")
         except Error as outage:
             text = "queue %r: the next taker sets a failed item aside, perhaps for the second time: %s"
             _log.warning(text, hold.name, outage, extra={"queue": hold.name})
@@ -156,34 +168,63 @@ class Queue(Claimable):
         spent: list[Hold] = []  # an item that cannot be moved stays held until the next one is taken
         try:
             hold = await take()
-            while hold is not None and 0 < self._tries < hold.attempt:
+            while hold is not None and (0 < self._tries < hold.attempt or self._objection(hold.value)):
                 spent.append(hold)
+                objection = self._objection(hold.value)
+                is_retried = self._tries is TRIES and not objection
                 try:
-                    if await self._set_aside(hold, f"was not finished in {hold.attempt - 1} tries"):
+                    if await self._set_aside(
+                        hold, objection or f"was not finished in {hold.attempt - 1} tries", is_retried
+                    ):
                         spent.pop()
                 except Error as error:
                     if not is_passing(error):
                         raise
-                    spent.pop()._leave(False)
-                if spent and self._tries is TRIES:  # no other way leads such an item back to a worker
+                    spent.pop()._ticket.leave()
+                # No other way leads an unmoved item with the default tries back to a worker.
+                if unmoved := [it for it in spent if self._tries is TRIES and not self._objection(it.value)]:
                     if (hold := await super().try_acquire()) is None:
-                        return spent.pop()
+                        return spent.pop(spent.index(unmoved[-1]))
                 else:
                     hold = await take()
             return hold
         finally:
             for each in spent:
-                each._leave(False)
+                each._ticket.leave()
 
     async def _wait_for_item(self) -> Hold | None:
-        hold = await self._claim_service.next_item(self._wanted, self._ttl)
-        if hold is not None:
-            hold._on_exit = self.end
-        return hold
+        """Wait through idle times and outages. Return None when the node drains, or the client is closed."""
+        service = self._claim_service
+        problem: type = DeadlineExceeded
 
-    async def _set_aside(self, hold: Hold, reason: str) -> bool:
+        def goes_on(error: Error) -> bool:
+            nonlocal problem
+            if service.is_ending() or not self._outlasts(error):
+                return False
+            if not isinstance(error, DeadlineExceeded) and problem is not (problem := type(error)):
+                _log.warning("the worker of %s waits: %s", self._wanted, error)
+            return service.ends_at(_IDLE_S) > service.port.steady() + _AGAIN_S  # a handler's deadline ends the wait
+
+        try:
+            return await repeat(lambda: self._enter(self._wanted, _IDLE_S), _AGAIN_S, when=goes_on, clock=service.port)
+        except Error as error:
+            if service.is_ending() or error.facts.get("closed"):
+                return None
+            raise
+
+    def _outlasts(self, error: Error) -> bool:
+        """Return whether a worker that iterates over this queue asks again after `error`."""
+        is_passing = isinstance(error, Conflict) or self._claim_service.port.may_recover(error)
+        return is_passing and not error.facts.get("closed")
+
+    async def _fail(self, hold: Hold, cause: str = "") -> None:
+        """Set an item aside if its last try has failed."""
+        if 0 < self._tries <= hold.attempt and hold.state is LeaseState.SAFE:
+            await self._set_aside(hold, f"failed in try {hold.attempt}{cause}", self._tries is TRIES)
+
+    async def _set_aside(self, hold: Hold, reason: str, is_retried: bool) -> bool:
         """Move an item to the dead-letter queue. Returns False if that queue refuses it."""
-        is_retried, refusal = self._tries is TRIES, None
+        refusal = None
         try:
             await (self._claim_service.postpone(hold.name, hold.value) if is_retried else self.failed().put(hold.value))
         except (BadRequest, Denied, NotFound) as error:

@@ -10,7 +10,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
-from fdn.coordination.key_value.paging import Pager
+from fdn.coordination.key_value.paging import pages
 from fdn.errors import Error
 
 __all__ = ("DesiredRow", "DesiredRows", "SendToStore", "StoredRow")
@@ -65,17 +65,8 @@ class DesiredRows:
 
     async def read_prefix(self, prefix: str) -> tuple[list[StoredRow], int]:
         """Return all rows under `prefix` in key order, and the revision of the first page."""
-        pager, rows, revisions = Pager(), list[StoredRow](), []
-        while pager.size:
-            try:
-                page = await self._ask("fdn.kv.get", None, key=prefix, prefix=True, start=pager.start, limit=pager.size)
-            except Error as error:
-                pager.on_error(error)
-            else:
-                rows += [_row(row["key"], row) for row in page["rows"]]
-                revisions.append(page["revision"])
-                pager.on_page(len(page["rows"]), rows[-1].key if rows else "")
-        return rows, revisions[0]
+        found = [page async for page in pages(lambda wanted: self._ask("fdn.kv.get", None, **wanted), prefix)]
+        return [_row(row["key"], row) for page in found for row in page["rows"]], found[0]["revision"]
 
     async def replace(
         self,

@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.background import start_task
+from fdn.background import cancel_all, done_within, start_task
 from fdn.consensus.machine import Get, KeyValue, MachineLimits, Store, TxnResult
 from fdn.coordination.requests.messages import Answer, Copied, CopyFor, News, Question, QuestionKind
 from fdn.coordination.requests.requester import Done, settle
@@ -95,9 +95,7 @@ class KeysCopy:
 
     async def close(self) -> None:
         """Give it up. Idempotent."""
-        if self._keeping is not None:
-            self._keeping.cancel()
-            await asyncio.gather(self._keeping, return_exceptions=True)
+        await cancel_all(self._keeping)
 
     async def _keep(self) -> None:
         try:
@@ -109,12 +107,8 @@ class KeysCopy:
                 except Error as error:  # it gets older meanwhile, and says so
                     _log.debug("the copy of the keys cannot be compared: %s", error)
                 self._missed.clear()
-                try:
-                    async with asyncio.timeout(_COMPARE_S * self._rng.uniform(0.75, 1.25)):
-                        await self._missed.wait()
-                        await asyncio.sleep(self._rng.uniform(0.0, _GAP_S))
-                except TimeoutError:
-                    pass
+                if await done_within(_COMPARE_S * self._rng.uniform(0.75, 1.25), self._missed.wait()):
+                    await asyncio.sleep(self._rng.uniform(0.0, _GAP_S))
         finally:
             self._store, self._revision, self._as_of, self._keeping = None, 0, -math.inf, None
             self._on_kept()

@@ -6,7 +6,7 @@ session, and numbers its transactions: then it may ask again through any other n
 
 import asyncio
 import functools
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
@@ -18,7 +18,6 @@ from fdn.consensus.machine import (
     Compare,
     Delete,
     Do,
-    Failure,
     Get,
     Guard,
     KeyChange,
@@ -29,22 +28,21 @@ from fdn.consensus.machine import (
     Put,
     Txn,
     TxnResult,
-    encode_command,
 )
 from fdn.coordination.key_value.expiry import without_expiry
 from fdn.coordination.key_value.own_keys import covers_own_keys, spare_own_keys
-from fdn.coordination.key_value.rows import condition_maps, is_shown, operation_maps
+from fdn.coordination.key_value.rows import is_shown
+from fdn.coordination.requests.awaiting import answer_to, carry_out
 from fdn.coordination.requests.messages import Answer, Changes, QuestionKind, WatchFor
-from fdn.coordination.requests.requester import Requester, error_of, new_handle, settle
+from fdn.coordination.requests.requester import Requester, new_handle
 from fdn.errors import BadRequest, Overloaded
 from fdn.runtime.control.control_requests import asking
 from fdn.runtime.control.request_fields import TIMEOUT_MAX_S, TIMEOUT_S, bounded, bytes_of, read
 
-__all__ = ("TIMEOUT_S", "KvRequests", "Seconds", "bounded", "bytes_of", "read", "transaction_of")
+__all__ = ("TIMEOUT_S", "KvRequests", "Seconds", "bounded", "bytes_of", "read", "read_kind", "transaction_of")
 
 _SWEEP_S: Final = 60.0  # between two searches for sessions that their clients have abandoned
 _READS: Final = {"linearizable": QuestionKind.READ, "lease": QuestionKind.LEASE_READ, "local": QuestionKind.LOCAL_READ}
-_encode = msgspec.msgpack.Encoder().encode
 
 Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0)]  # NaN is refused, too: a timer set to it upsets all others
 
@@ -162,25 +160,19 @@ class KvRequests:
         return await self._session(name, read(payload, _Session))
 
     async def _get(self, wanted: _Get) -> dict[str, Any]:
-        about = _READS.get(wanted.consistency)
-        if about is None:
-            raise BadRequest(f"consistency={wanted.consistency!r}", hint=f"expected one of {', '.join(_READS)}")
-        body = _encode(Get(wanted.key, wanted.prefix, wanted.start, wanted.limit))
-        answer = await self._ask(about, body, wanted.timeout_s, wanted.max_age_s)
+        question = Get(wanted.key, wanted.prefix, wanted.start, wanted.limit)
+        answer = await self._ask(read_kind(wanted.consistency), question, wanted.timeout_s, wanted.max_age_s)
         result = answer.txn_result()
         age_s = answer.age_s if answer.age_s < TIMEOUT_MAX_S else None
         return {"rows": _rows(result.rows[0]), "count": result.totals[0], "revision": result.revision, "age_s": age_s}
 
     async def _txn(self, wanted: _Txn) -> dict[str, Any]:
-        asked = Txn(
-            tuple(map(_condition, wanted.when)),
-            tuple(map(_operation, wanted.then)),
-            tuple(map(_operation, wanted.otherwise)),
-            tuple(Guard(guard.kind, guard.name, guard.token) for guard in wanted.guards),
-        )
+        asked = _transaction(wanted, tuple(Guard(guard.kind, guard.name, guard.token) for guard in wanted.guards))
         operation = asked if wanted.ttl_s is None else self._expiring(asked, wanted.ttl_s)
         if covers_own_keys(operation):
-            result = await self._commit_sparing(wanted, operation)
+            read_rows = functools.partial(self._ask, QuestionKind.READ, timeout_s=wanted.timeout_s)
+            unnumbered = functools.partial(self._commit, _Txn(wanted.timeout_s))
+            result = await spare_own_keys(operation, read_rows, functools.partial(self._commit, wanted), unnumbered)
         else:
             result = await self._commit(wanted, operation)
         result = without_expiry(asked, result)
@@ -191,31 +183,18 @@ class KvRequests:
             "revision": result.revision,
         }
 
-    async def _commit_sparing(self, wanted: _Txn, operation: Txn) -> TxnResult:
-        async def read_rows(get: Get) -> tuple[KeyValue, ...]:
-            return (await self._ask(QuestionKind.READ, _encode(get), wanted.timeout_s)).txn_result().rows[0]
-
-        commit_unnumbered = functools.partial(self._commit, _Txn(wanted.timeout_s))
-        return await spare_own_keys(operation, read_rows, functools.partial(self._commit, wanted), commit_unnumbered)
-
     async def _commit(self, wanted: _Txn, operation: Txn) -> TxnResult:
-        if wanted.session:
-            command = Do(wanted.session, wanted.sequence, wanted.acknowledged, operation)
-            answer = await self._ask(QuestionKind.COMMAND, encode_command(command), wanted.timeout_s)
-        else:
-            answered = self._loop.create_future()
-            self._requester.do(operation, bounded(wanted.timeout_s), lambda answer: settle(answered, answer))
-            answer = await answered
-        if isinstance(answer.result, Failure):
-            raise error_of(answer.result)
-        return answer.txn_result()
+        if not wanted.session:
+            return (await carry_out(self._requester, operation, bounded(wanted.timeout_s))).txn_result()
+        command = Do(wanted.session, wanted.sequence, wanted.acknowledged, operation)
+        return (await self._ask(QuestionKind.COMMAND, command, wanted.timeout_s)).txn_result()
 
     async def _watch(self, wanted: _Watch) -> dict[str, Any]:
         if not wanted.since and wanted.wait_s:  # a poll that is repeated must start at the same revision
             now = await self._watch(msgspec.structs.replace(wanted, wait_s=0.0))
             wanted = msgspec.structs.replace(wanted, since=now["next"])
         question = WatchFor(wanted.key, wanted.prefix, wanted.since, min(wanted.wait_s, wanted.timeout_s))
-        answer = await self._ask(QuestionKind.WATCH, _encode(question), wanted.timeout_s)
+        answer = await self._ask(QuestionKind.WATCH, question, wanted.timeout_s)
         changes = answer.result
         assert isinstance(changes, Changes)
         shown = [_change(each) for each in changes.changes if is_shown(each.key, wanted.key)]
@@ -225,12 +204,12 @@ class KvRequests:
         if name == "fdn.session.open":
             return await self._open(wanted)
         if name == "fdn.session.renew":
-            answer = await self._ask(QuestionKind.RENEW, _encode(wanted.session), wanted.timeout_s)
+            answer = await self._ask(QuestionKind.RENEW, wanted.session, wanted.timeout_s)
             if answer.result and wanted.session in self._opened:
                 opened = self._opened[wanted.session]
                 self._opened[wanted.session] = opened._replace(ends_at=self._loop.time() + opened.ttl_s)
             return bool(answer.result)
-        answer = await self._ask(QuestionKind.COMMAND, encode_command(CloseSession(wanted.session)), wanted.timeout_s)
+        answer = await self._ask(QuestionKind.COMMAND, CloseSession(wanted.session), wanted.timeout_s)
         self._opened.pop(wanted.session, None)
         return answer.result
 
@@ -239,12 +218,12 @@ class KvRequests:
         self._make_room(owner)
         handle = new_handle()
         self._opened[handle] = _Opened(owner, wanted.ttl_s, self._loop.time() + wanted.ttl_s)
-        command = encode_command(OpenSession(wanted.owner, wanted.ttl_s, wanted.delay_s, handle))
-        answer = await self._ask(QuestionKind.COMMAND, command, wanted.timeout_s)
-        if isinstance(answer.result, Failure):
+        command = OpenSession(wanted.owner, wanted.ttl_s, wanted.delay_s, handle)
+        try:
+            return (await self._ask(QuestionKind.COMMAND, command, wanted.timeout_s)).result
+        except BadRequest:  # after any other error, the session may exist
             self._opened.pop(handle, None)
-            raise error_of(answer.result)
-        return answer.result
+            raise
 
     def _make_room(self, owner: bytes | str) -> None:
         each_max = self._sessions_max // 2
@@ -263,22 +242,25 @@ class KvRequests:
             f"{whose} have opened {count} sessions at this node, {bound}", hint="close some, or ask another node"
         )
 
-    async def _ask(self, about: QuestionKind, body: bytes, timeout_s: float, max_age_s: float = 0.0) -> Answer:
-        answered: asyncio.Future[Answer] = self._loop.create_future()
-        self._requester.ask(about, body, bounded(timeout_s), lambda answer: settle(answered, answer), max_age_s)
-        return await answered
+    async def _ask(self, about: QuestionKind, question: Any, timeout_s: float, max_age_s: float = 0.0) -> Answer:
+        return await answer_to(self._requester, about, question, bounded(timeout_s), max_age_s)
 
 
-def transaction_of(
-    when: Iterable[Any], then: Iterable[Any], otherwise: Iterable[Any], guards: tuple[Guard, ...]
-) -> Txn:
-    """Check a transaction as a client's is checked. Its conditions and operations are objects or maps."""
-    return Txn(
-        tuple(_condition(read(each, _Condition)) for each in condition_maps(when)),
-        tuple(_operation(read(each, _Operation)) for each in operation_maps(then)),
-        tuple(_operation(read(each, _Operation)) for each in operation_maps(otherwise)),
-        guards,
-    )
+def read_kind(consistency: str) -> QuestionKind:
+    """Return the question for a read with this `consistency=`."""
+    if consistency not in _READS:
+        raise BadRequest(f"consistency={consistency!r}", hint=f"expected one of {', '.join(_READS)}")
+    return _READS[consistency]
+
+
+def transaction_of(steps: Mapping[str, Any], guards: tuple[Guard, ...]) -> Txn:
+    """Check a node's maps of `when`, `then` and `otherwise` as a client's are checked."""
+    return _transaction(read(steps, _Txn), guards)
+
+
+def _transaction(said: _Txn, guards: tuple[Guard, ...]) -> Txn:
+    then, otherwise = (tuple(map(_operation, branch)) for branch in (said.then, said.otherwise))
+    return Txn(tuple(map(_condition, said.when)), then, otherwise, guards)
 
 
 def _condition(said: _Condition) -> Compare:

@@ -17,8 +17,9 @@ from typing import Final, TypeAlias
 from fdn.consensus.machine import Add, Delete, Get, KeyValue, Put, Txn, TxnResult
 from fdn.consensus.machine.commands import CutRows
 from fdn.consensus.machine.limits import MachineLimits
-from fdn.coordination.key_value.paging import is_oversized
+from fdn.coordination.requests.messages import Answer
 from fdn.errors import BadRequest
+from fdn.reasons import reason_of
 
 __all__ = ("covers_own_keys", "spare_own_keys")
 
@@ -29,7 +30,7 @@ _SURROGATES: Final = range(0xD800, 0xE000)  # no key holds one
 
 _Operation: TypeAlias = Put | Delete | Get | Add
 _Rows: TypeAlias = tuple[KeyValue, ...]
-_Read: TypeAlias = Callable[[Get], Awaitable[_Rows]]
+_Read: TypeAlias = Callable[[Get], Awaitable[Answer]]
 _Commit: TypeAlias = Callable[[Txn], Awaitable[TxnResult]]
 
 
@@ -64,7 +65,7 @@ async def spare_own_keys(txn: Txn, read: _Read, commit: _Commit, commit_ahead: _
         try:
             result = await (commit_ahead if keys else commit)(share)
         except BadRequest as error:
-            if not is_oversized(error) or "count" not in error.facts:
+            if reason_of(error) != "too_large" or "count" not in error.facts:
                 raise
             result = TxnResult(True, (CutRows.of((), error.facts["count"]),), error.facts["revision"])
         deleted = _joined([deleted, *result.rows])
@@ -86,7 +87,7 @@ async def _sample_keys(prefix: str, read: _Read) -> list[str]:
     """Return one of the user's keys for each narrow deletion under `prefix`. This skip scan reads one row of each."""
     keys = []
     start = ""
-    while rows := await read(Get(prefix, prefix=True, start=start, limit=1)):
+    while rows := (await read(Get(prefix, prefix=True, start=start, limit=1))).txn_result().rows[0]:
         if not rows[0].key.startswith(_OWN_PREFIXES):
             keys.append(rows[0].key)
         narrow = _narrow_deletion(rows[0].key)

@@ -6,7 +6,6 @@ processes compete, and a process that loses backs off for a few round trips.
 
 import asyncio
 import collections
-import contextlib
 import inspect
 import math
 import random
@@ -14,6 +13,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple, Protocol
 
+from fdn.background import done_within
 from fdn.coordination.key_value.rows import EXPIRIES, cas_condition
 from fdn.errors import BadRequest, DeadlineExceeded, Denied
 from fdn.messages.row_codec import encode_row, row_decoder
@@ -194,9 +194,7 @@ class Updates:
         if self._blocks:
             event.wait(seconds)
         elif not event.is_set():
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(seconds):
-                    await event.wait()
+            await done_within(seconds, event.wait())
 
     def _enter(self, key: str) -> Any:
         turn = self._event()

@@ -2,9 +2,9 @@
 
 import contextlib
 
-from fdn.consensus.claims import ClaimKind, Enter
 from fdn.coordination.locks.claimable import Claimable
 from fdn.coordination.locks.claims import ClaimService, Hold
+from fdn.coordination.locks.ticket import ClaimWanted
 from fdn.errors import Error
 from fdn.values.durations import Duration
 
@@ -36,7 +36,7 @@ class Barrier(Claimable):
         ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> None:
-        super().__init__(claim_service, Enter(ClaimKind.BARRIER, name, parties, party=party), ttl=ttl, timeout=timeout)
+        super().__init__(claim_service, ClaimWanted("barrier", name, parties, party=party), ttl=ttl, timeout=timeout)
 
     async def wait(self, *, timeout: Duration | None = None) -> int:
         """Wait until all participants have arrived, and return the number of the round.
@@ -58,4 +58,4 @@ class Barrier(Claimable):
         """
         await super().end(hold, error)
         if error is None:
-            await self._claim_service.wait_left(ClaimKind.BARRIER, self._wanted.name, hold.token, timeout=self._timeout)
+            await self._claim_service.wait_left(self._wanted, hold.token, self._timeout)

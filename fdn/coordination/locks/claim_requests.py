@@ -12,20 +12,20 @@ import msgspec
 
 from fdn.background import start_task
 from fdn.consensus.claims import UNSEEN, Claim, ClaimKind, Enter, Leave, LineOperation, Push, Resize, Tell
-from fdn.consensus.machine import Do, Failure, encode_command
+from fdn.consensus.machine import Do
 from fdn.coordination.job_queue.failed_items import CONFIRMS_ITEMS
 from fdn.coordination.job_queue.item_retries import ItemRetries
 from fdn.coordination.key_value.kv_requests import TIMEOUT_S, Seconds, bounded, bytes_of, read
-from fdn.coordination.requests.messages import Answer, LineFor, LineIs, LineShown, QuestionKind, Until
-from fdn.coordination.requests.requester import Requester, error_of, settle
+from fdn.coordination.requests.awaiting import answer_to, carry_out
+from fdn.coordination.requests.messages import LineFor, LineIs, LineShown, QuestionKind, Until
+from fdn.coordination.requests.requester import Requester
 from fdn.errors import BadRequest
 from fdn.values.entropy import wall_ms
 
 __all__ = ("ClaimRequests",)
 
-_encode = msgspec.msgpack.Encoder().encode
 _ENTERING_MAX: Final = 4096
-_UNTIL: Final = {"held": Until.HELD, "gone": Until.GONE}
+_UNTIL: Final = {"held": Until.HELD, "gone": Until.GONE, "left": Until.LEFT, "changed": Until.CHANGED}
 
 
 class _Asked(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
@@ -94,7 +94,7 @@ class ClaimRequests:
 
         Raises:
             BadRequest: The payload is not what it takes.
-            Error: As `fdn.coordination.locks.claims.MemberClaimService`.
+            Error: As `fdn.coordination.locks.claims.ClaimService`.
         """
         match name:
             case "fdn.line.enter":
@@ -171,31 +171,19 @@ class ClaimRequests:
             await self._retries.check(wanted.name)
         wait_s = min(wanted.wait_s, wanted.timeout_s)
         found = await self._ask(LineFor(wanted.kind, wanted.name, until, wanted.claim, wait_s), wanted.timeout_s)
-        return _claim(found.claim)
+        if until in (Until.HELD, Until.GONE):
+            return _claim(found.claim)
+        return {"met": found.met, "lines": [_shown(line) | {"changed": line.changed} for line in found.lines]}
 
     async def _do(self, operation: LineOperation, asked: _Asked) -> Any:
-        answered: asyncio.Future[Answer] = self._loop.create_future()
-        if asked.sequence:
-            command = encode_command(Do(asked.session, asked.sequence, asked.acknowledged, operation))
-            self._requester.ask(
-                QuestionKind.COMMAND, command, bounded(asked.timeout_s), lambda answer: settle(answered, answer)
-            )
-        else:
-            self._requester.do(operation, bounded(asked.timeout_s), lambda answer: settle(answered, answer))
-        result = (await answered).result
-        if isinstance(result, Failure):
-            raise error_of(result)
-        return result
+        if not asked.sequence:
+            return (await carry_out(self._requester, operation, bounded(asked.timeout_s))).result
+        command = Do(asked.session, asked.sequence, asked.acknowledged, operation)
+        return (await answer_to(self._requester, QuestionKind.COMMAND, command, bounded(asked.timeout_s))).result
 
     async def _ask(self, question: LineFor, timeout_s: float) -> LineIs:
-        answered: asyncio.Future[Answer] = self._loop.create_future()
-        self._requester.ask(
-            QuestionKind.LINE,
-            _encode(question),
-            bounded(timeout_s) + question.wait_s,
-            lambda answer: settle(answered, answer),
-        )
-        result = (await answered).result
+        patience_s = bounded(timeout_s) + question.wait_s
+        result = (await answer_to(self._requester, QuestionKind.LINE, question, patience_s)).result
         assert isinstance(result, LineIs)
         return result
 

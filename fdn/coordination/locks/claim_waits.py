@@ -6,6 +6,7 @@ from typing import Final
 
 import msgspec
 
+from fdn.background import done_within
 from fdn.consensus.claims import Claim, ClaimKind, ClaimQueue
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import Machine
@@ -48,10 +49,7 @@ class ClaimWaits:
             waiting = self._waiting.setdefault(key, {})
             waiting[future] = wanted
             try:
-                async with asyncio.timeout(wanted.wait_s):
-                    await future
-            except TimeoutError:
-                pass  # it is told how it is
+                await done_within(wanted.wait_s, future)
             finally:
                 del waiting[future]
                 if not waiting and self._waiting.get(key) is waiting:

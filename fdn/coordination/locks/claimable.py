@@ -3,13 +3,12 @@
 import asyncio
 import logging
 from types import TracebackType
-from typing import Any
+from typing import Final
 
-import msgspec
-
-from fdn.consensus.claims import Enter
-from fdn.coordination.locks.claims import ClaimService, Hold, lost
+from fdn.coordination.locks.blocks import OpenBlocks, block_place
+from fdn.coordination.locks.claims import ClaimService, Hold
 from fdn.coordination.locks.lease import LeaseState
+from fdn.coordination.locks.ticket import ClaimWanted, lost
 from fdn.coordination.requests.messages import LineShown
 from fdn.errors import BadRequest, Error, NoQuorum
 from fdn.handle import Handle
@@ -19,6 +18,7 @@ from fdn.values.raw_values import valid_text
 __all__ = ("Claimable",)
 
 _log = logging.getLogger("fdn.coordination.claimable")
+_CLOSING_S: Final = 0.01  # for asyncio to close a generator that its task has left inside a block
 
 
 class Claimable(Handle):
@@ -27,7 +27,7 @@ class Claimable(Handle):
     def __init__(
         self,
         claim_service: ClaimService,
-        wanted: Enter,
+        wanted: ClaimWanted,
         *,
         ttl: Duration | None = None,
         delay: Duration = 0.0,
@@ -41,11 +41,10 @@ class Claimable(Handle):
         self._ttl = to_seconds("ttl", ttl, longest=TTL_S_MAX)
         self._delay = to_seconds("delay", delay, longest=TTL_S_MAX, required=True)
         self._timeout = to_seconds("timeout", timeout)
-        # The holds of the tasks that are inside `async with`.
-        self._held: dict[asyncio.Task[Any] | None, Hold] = {} if beside is None else beside._held
+        self._blocks: OpenBlocks[Hold] = OpenBlocks() if beside is None else beside._blocks
 
     def __repr__(self) -> str:
-        return f"<{self._wanted.kind} {self._wanted.name!r}>"
+        return f"<{self._wanted}>"
 
     async def acquire(self, *, timeout: Duration | None = None) -> Hold:
         """Wait in first-come order, and return the hold. Use the result in `async with`, or release it.
@@ -59,15 +58,16 @@ class Claimable(Handle):
             Conflict: Other users give this name different parameters.
         """
         wait = self._timeout if timeout is None else to_seconds("timeout", timeout)
-        hold = await self._claim_service.enter(self._wanted, ttl=self._ttl, delay=self._delay, timeout=wait)
+        hold = await self._enter(self._wanted, wait)
         assert hold is not None
-        hold._on_exit = self.end
         return hold
 
     async def try_acquire(self) -> Hold | None:
         """Acquire without waiting, or return None. Use the result in `async with`, or release it."""
-        wanted = msgspec.structs.replace(self._wanted, waits=False)
-        hold = await self._claim_service.enter(wanted, ttl=self._ttl, delay=self._delay)
+        return await self._enter(self._wanted._replace(waits=False), None)
+
+    async def _enter(self, wanted: ClaimWanted, timeout: float | None) -> Hold | None:
+        hold = await self._claim_service.enter(wanted, self._ttl, self._delay, timeout)
         if hold is not None:
             hold._on_exit = self.end
         return hold
@@ -79,18 +79,21 @@ class Claimable(Handle):
 
     async def __aenter__(self) -> Hold:
         task = asyncio.current_task()
-        if task in self._held:
+        if self._blocks.has_user(task):
+            await asyncio.sleep(_CLOSING_S)
+        if self._blocks.has_user(task):
             raise BadRequest(
-                f"this task has {self._wanted.kind} {self._wanted.name!r} already, and would wait for itself",
+                f"this task has {self._wanted} already, and would wait for itself",
                 hint="release it first; a shared hold cannot be upgraded to an exclusive one",
             )
-        self._held[task] = hold = await self.acquire()
+        self._blocks.add(block_place(task), hold := await self.acquire())
         return hold
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await self.end(self._held.pop(asyncio.current_task()), error)
+        if (hold := self._blocks.pop(block_place(asyncio.current_task()))) is not None:
+            await self.end(hold, error)
 
     async def end(self, hold: Hold, error: BaseException | None = None) -> None:
         """Release `hold` as the end of an `async with` block does. Pass the block's exception as `error`.
@@ -101,14 +104,14 @@ class Claimable(Handle):
         was_held = hold.state is not LeaseState.EXPIRED  # which is known without a majority, too
         try:
             if isinstance(error, NoQuorum):
-                hold._leave(done=False)  # waiting for the answer would delay this error past the caller's deadline
+                hold._ticket.leave()  # waiting for the answer would delay this error past the caller's deadline
             else:
                 was_held = await hold.release(done=error is None)
         except Error as late:
-            _log.warning("%s %r will be released later: %s", self._wanted.kind, self._wanted.name, late)
+            _log.warning("%s will be released later: %s", self._wanted, late)
         if was_held:
             return
-        problem = lost(self._wanted.kind, self._wanted.name)
+        problem = lost(self._wanted)
         if error is None:
             raise problem
         error.add_note(str(problem))

@@ -4,9 +4,9 @@ from collections.abc import AsyncIterator
 
 import msgspec
 
-from fdn.consensus.claims import ClaimKind, Enter
 from fdn.coordination.locks.claimable import Claimable
 from fdn.coordination.locks.claims import ClaimService
+from fdn.coordination.locks.ticket import ClaimWanted
 from fdn.coordination.requests.messages import LineShown
 from fdn.scopes.context import DEADLINE_S_MAX
 from fdn.values.durations import Duration
@@ -61,7 +61,7 @@ class Election(Claimable):
     ) -> None:
         said = bytes_of(value)
         wait = DEADLINE_S_MAX if timeout is None else timeout
-        super().__init__(claim_service, Enter(ClaimKind.ELECTION, name, value=said), ttl=ttl, timeout=wait)
+        super().__init__(claim_service, ClaimWanted("election", name, value=said), ttl=ttl, timeout=wait)
 
     async def leader(self) -> Leader | None:
         """Return the current leader from a linearizable read, or None."""
@@ -70,7 +70,7 @@ class Election(Claimable):
     async def observe(self) -> AsyncIterator[Leader | None]:
         """Yield the current leader or None, and each change. A short leadership may be skipped."""
         told: Leader | object | None = self
-        async for line in self._claim_service.watch(ClaimKind.ELECTION, self._wanted.name):
+        async for line in self._claim_service.watch(self._wanted):
             leader = _leader_of(line)
             if leader != told:
                 told = leader

@@ -9,18 +9,20 @@ import logging
 import weakref
 from collections.abc import Callable
 
+from fdn.coordination.locks.lease import HeldLease, LeaseState
+
 __all__ = ("watch_for_leak",)
 
 _log = logging.getLogger("fdn.coordination.leak_watch")
 
 
-def watch_for_leak(hold: object, what: str, is_held: Callable[[], bool], warn_s: float) -> Callable[[], None]:
+def watch_for_leak(hold: object, what: object, lease: HeldLease, warn_s: float) -> Callable[[], None]:
     """Warn when `hold` is garbage-collected, and when `warn_s` seconds have passed.
 
     Args:
         hold: The object that the holder needs for the release.
         what: Kind and name, for the log.
-        is_held: Whether the lease still lasts. It must not refer to `hold`.
+        lease: A hold whose lease has expired causes no warning.
         warn_s: Seconds until the warning about a long hold; 0 turns that warning off.
 
     Returns:
@@ -29,7 +31,7 @@ def watch_for_leak(hold: object, what: str, is_held: Callable[[], bool], warn_s:
     site = _call_site()
 
     def warn(problem: str) -> None:
-        if is_held():
+        if lease.state is not LeaseState.EXPIRED:
             _log.warning("%s%s %s", what, site, problem)
 
     dropped = weakref.finalize(

@@ -8,13 +8,15 @@ cover that case. Chubby (OSDI 2006), section 2.8.
 
 import dataclasses
 import enum
+from collections.abc import Callable
 from typing import Final
 
 from fdn._dataclass import dataclass
 
-__all__ = ("Lease", "LeaseState")
+__all__ = ("HeldLease", "Lease", "LeaseState")
 
 _DRIFT_MAX: Final = 0.01  # by how much two clocks may differ in speed
+_TICK_S: Final = 0.001  # past the change: a clock that is read a hair before it would have to be read again and again
 _CALM: Final = 0.6  # of the time; renewals go out at a third of it, so the second one is late then
 
 
@@ -82,3 +84,30 @@ class Lease:
     @property
     def _expires_at(self) -> float:
         return self.sent_at + self.ttl_s * (1 - _DRIFT_MAX)
+
+
+class HeldLease:
+    """One session that is kept alive. Another thread may read `lease` and `state` at any time.
+
+    Attributes:
+        session: Its handle.
+        lease: How long it lives for certain: a value, and replaced by the next one.
+        users: The number of its claims. Their holders update it.
+    """
+
+    def __init__(self, session: int, lease: Lease, clock: Callable[[], float]) -> None:
+        self.session = session
+        self.lease = lease
+        self.users = 0
+        self._clock = clock
+
+    @property
+    def state(self) -> LeaseState:
+        """How it stands now."""
+        return self.lease.state(self._clock())
+
+    def next_change_s(self) -> float | None:
+        """Seconds until the state changes if nothing is heard; None once it is expired."""
+        now = self._clock()
+        due = self.lease.next_deadline(now)
+        return None if due is None else due - now + _TICK_S

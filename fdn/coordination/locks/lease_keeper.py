@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from fdn.consensus.machine import CloseSession, Failure, OpenSession, encode_command
-from fdn.coordination.locks.lease import Lease, LeaseState
+from fdn.coordination.locks.lease import HeldLease, Lease, LeaseState
 from fdn.coordination.requests.messages import Answer, QuestionKind
 from fdn.coordination.requests.requester import Requester, error_of, new_handle
 from fdn.errors import DeadlineExceeded, Error, NoQuorum
@@ -23,35 +23,7 @@ _log = logging.getLogger("fdn.coordination.lease_keeper")
 _RENEWALS: Final = 3  # within a session's time
 _OPEN_S: Final = 5.0  # for the answer to the opening of one, at least
 _GOODBYE_S: Final = 0.25  # to end the sessions of a node that stops; else they end by themselves
-_TICK_S: Final = 0.001  # past the change: a clock that is read a hair before it would have to be read again and again
 _encode = msgspec.msgpack.Encoder().encode
-
-
-class HeldLease:
-    """One session that is kept alive. Another thread may read `lease` and `state` at any time.
-
-    Attributes:
-        session: Its handle.
-        lease: How long it lives for certain: a value, and replaced by the next one.
-        users: The number of its claims. Their holders update it.
-    """
-
-    def __init__(self, session: int, lease: Lease, clock: Callable[[], float]) -> None:
-        self.session = session
-        self.lease = lease
-        self.users = 0
-        self._clock = clock
-
-    @property
-    def state(self) -> LeaseState:
-        """How it stands now."""
-        return self.lease.state(self._clock())
-
-    def next_change_s(self) -> float | None:
-        """Seconds until the state changes if nothing is heard; None once it is expired."""
-        now = self._clock()
-        due = self.lease.next_deadline(now)
-        return None if due is None else due - now + _TICK_S
 
 
 class LeaseKeeper:

@@ -2,9 +2,9 @@
 
 import functools
 
-from fdn.consensus.claims import ClaimKind, Enter
 from fdn.coordination.locks.claimable import Claimable
 from fdn.coordination.locks.claims import ClaimService
+from fdn.coordination.locks.ticket import ClaimWanted
 from fdn.handle import Handle
 from fdn.values.durations import Duration
 
@@ -54,8 +54,8 @@ class RwLock(Handle):
         prefer_writers: bool = False,
     ) -> None:
         make = functools.partial(Lock, claim_service, ttl=ttl, delay=delay, timeout=timeout)
-        self._shared = make(Enter(ClaimKind.LOCK, name, shared=True))
-        self._exclusive = make(Enter(ClaimKind.LOCK, name, first=prefer_writers), beside=self._shared)
+        self._shared = make(ClaimWanted("lock", name, shared=True))
+        self._exclusive = make(ClaimWanted("lock", name, first=prefer_writers), beside=self._shared)
 
     def __repr__(self) -> str:
         return f"<rwlock {self._shared._wanted.name!r}>"

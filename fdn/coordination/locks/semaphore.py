@@ -1,8 +1,9 @@
 """Cluster-wide counting semaphores."""
 
-from fdn.consensus.claims import ClaimKind, Enter, Resize
+from fdn.consensus.claims import Resize
 from fdn.coordination.locks.claimable import Claimable
 from fdn.coordination.locks.claims import ClaimService
+from fdn.coordination.locks.ticket import ClaimWanted
 from fdn.values.durations import Duration
 
 __all__ = ("Semaphore",)
@@ -31,7 +32,7 @@ class Semaphore(Claimable):
         ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> None:
-        super().__init__(claim_service, Enter(ClaimKind.SEMAPHORE, name, permits, take), ttl=ttl, timeout=timeout)
+        super().__init__(claim_service, ClaimWanted("semaphore", name, permits, take), ttl=ttl, timeout=timeout)
 
     async def resize(self, permits: int) -> None:
         """Set the number of permits, overriding every user's `permits`. Pass 0 to remove the override.

@@ -7,11 +7,12 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from fdn.background import start_task
+from fdn.background import cancel_all, start_task
 from fdn.coordination.locks.claims import Hold
 from fdn.coordination.locks.election import Election
 from fdn.coordination.locks.lease import LeaseState
 from fdn.errors import Error
+from fdn.repetition import any_error, repeat
 
 __all__ = ("SingletonTimer",)
 
@@ -43,9 +44,7 @@ class SingletonTimer:
 
     async def close(self) -> None:
         """Lead no more. Idempotent."""
-        if self._campaign is not None:
-            self._campaign.cancel()
-            await asyncio.wait([self._campaign])
+        await cancel_all(self._campaign)
 
     def is_ours(self) -> bool:
         """Whether this node may begin anything of it now."""
@@ -72,8 +71,8 @@ class SingletonTimer:
         return run
 
     async def _lead(self, take_over: Callable[[Hold], Awaitable[None]] | None) -> None:
-        while True:
-            try:
+        async def serve_terms() -> None:
+            while True:
                 hold = await self._election().acquire()
                 _log.info("this node now runs the singleton timer %s", self._name)
                 if take_over is not None:
@@ -83,10 +82,12 @@ class SingletonTimer:
                 self._end_runs()
                 _log.warning("this node no longer runs the singleton timer %s; another node may take over", self._name)
                 await hold.release()
-            except Error as error:
-                _log.info("no node is known to run the singleton timer %s: %s", self._name, error)
-                self._end_runs()
-                await asyncio.sleep(_PAUSE_S)
+
+        def on_failure(error: Error) -> None:
+            _log.info("no node is known to run the singleton timer %s: %s", self._name, error)
+            self._end_runs()
+
+        await repeat(serve_terms, _PAUSE_S, when=any_error, on_retry=on_failure)
 
     def _end_runs(self) -> None:
         self._hold = None

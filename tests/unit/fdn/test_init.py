@@ -45,7 +45,7 @@ PUBLIC_API = {
     "ClientTxnResult": "fdn.client.kv",
     "ClusterAnswers": "fdn.runtime.control.ask_all",
     "ClusterConfig": "fdn.services.config.api",
-    "Compacted": "fdn.coordination.key_value.kv",
+    "Compacted": "fdn.coordination.key_value.verbs",
     "Compare": "fdn.consensus.machine.commands",
     "Config": "fdn.services.config.declaring",
     "ConfigError": "fdn.errors",

@@ -9,10 +9,10 @@ import contextlib
 from collections.abc import Mapping
 from typing import Any, Final
 
-from fdn.coordination.key_value.paging import is_oversized
 from fdn.errors import BadRequest, Conflict, Denied, Error
 from fdn.keys.acts import owners_of
 from fdn.metrics.query import QUERY
+from fdn.reasons import reason_of
 from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given, history
 
 __all__ = ("claims", "consensus", "delete", "key", "keys", "lock_history", "put", "queue_history")
@@ -117,7 +117,7 @@ async def _page(ask: SystemAsk, prefix: str, start: str, limit: int = _KEYS_MAX)
     try:
         rows = (await ask("fdn.kv.get", query))["rows"]
     except Error as error:
-        if limit == 1 or not is_oversized(error):
+        if limit == 1 or reason_of(error) != "too_large":
             raise
         return await _page(ask, prefix, start, max(1, limit // 4))
     return list(rows), len(rows) == limit

@@ -1,92 +1,94 @@
-"""What a client asks to hold something, on a virtual network and clock."""
+"""A client's claims under faults, and with older nodes."""
 
-from typing import Any
+import asyncio
 
 import pytest
 
 import fdn
-from fdn.client.claims import ClaimSteps
-from fdn.client.codec import Kind
-from tests.unit.fdn.client.virtual import Running, World
+from fdn.testing import Cluster, virtual
+from tests.unit.fdn.client.intercepting import intercept
 
 
-@pytest.fixture
-def world() -> World:
-    made = World()
-    made.connect("data", "events")
-    made.pass_time(5.0)
-    return made
+@virtual
+async def test_a_lease_lasts_while_it_is_renewed_and_expires_before_the_next_holder():
+    async with Cluster(1) as cluster:
+        client = cluster.client()
+        hold = await client.semaphore("s", 1, ttl=3).acquire()
+        await asyncio.sleep(10)
+        successor = asyncio.create_task(cluster[0].semaphore("s", 1).acquire(timeout=30))
+        intercept(client, lambda *_: fdn.Unreachable("cut"))
+        assert [state async for state in hold.states()] == ["safe", "jeopardy", "expired"]
+        assert not successor.done()
+        await (await successor).release()
 
 
-def answer(world: World, asking: Running, wanted: str, body: Any) -> dict[str, Any]:
-    """Answer the question that a verb asks now; returns what it says."""
-    asking.go()
-    [question] = [each for each in world.sent("coordination") if each.kind == Kind.CALL]
-    assert question.to == wanted
-    world.hear("coordination", (Kind.REPLY, "", question.id, 0, None, body))
-    asking.go()
-    said: dict[str, Any] = question.body
-    return said
+@virtual
+async def test_a_waiter_whose_lease_ends_stands_in_line_anew():
+    async with Cluster(1) as cluster:
+        client, errors = cluster.client(), {"fdn.session.renew": fdn.NoQuorum("cut")}
+        sent = intercept(client, lambda request, _: errors.get(request))
+        async with cluster[0].lock("x"):
+            lock = client.lock("x", ttl=2, timeout=30)
+            waiting = asyncio.create_task(lock.acquire())
+            await asyncio.sleep(3.5)
+            errors.clear()
+        assert await waiting
+        assert await lock.release()
+        assert [request for request, _ in sent].count("fdn.line.enter") > 1
 
 
-def holding(world: World) -> ClaimSteps:
-    steps = ClaimSteps(world.verbs, lambda: world.now, "me", "lock", "x", 9.0, {"shared": True})
-    opening = world.run(steps.open(None))
-    assert answer(world, opening, "fdn.session.open", 7)["owner"] == "me"
-    opening.value()
-    entering = world.run(steps.enter(20.0))
-    asked = answer(world, entering, "fdn.line.enter", {"claim": 8, "token": 0, "value": b""})
-    assert (asked["session"], asked["shared"]) == (7, True)
-    answer(world, entering, "fdn.line.wait", {"claim": 8, "token": 0, "value": b""})
-    answer(world, entering, "fdn.line.wait", {"claim": 8, "token": 8, "value": b""})
-    assert entering.value()
-    return steps
+@pytest.mark.parametrize("own", [KeyError(), None])
+@virtual
+async def test_a_failed_release_is_raised_unless_it_would_hide_the_error_of_the_block(own):
+    async def work():
+        async with client.lock("x"):
+            if own:
+                raise own
+
+    async with Cluster(1) as cluster:
+        client = cluster.client()
+        intercept(client, lambda request, _: request == "fdn.line.leave" and fdn.NoQuorum("just then"))
+        with pytest.raises(KeyError if own else fdn.NoQuorum, match="just then"):
+            await work()
 
 
-def test_it_waits_renews_and_gives_back(world: World):
-    steps = holding(world)
-    assert (steps.token, steps.state) == (8, "safe")
-    keeping = world.run(steps.keep())
-    keeping.go()  # a new lease needs no renewal
-    world.pass_time(3.0)
-    answer(world, keeping, "fdn.line.wait", {"claim": 8, "token": 8, "value": b""})
-    answer(world, keeping, "fdn.session.renew", True)
-    assert keeping.waits
-    world.run(steps.leave(True, None))
-    assert steps.state == "expired"
+@virtual
+async def test_a_release_outlasts_overload_and_ends_a_wait_of_the_same_object():
+    async with Cluster(1) as cluster:
+        client, refusals = cluster.client(), [fdn.Overloaded("busy")] * 2
+        intercept(client, lambda request, _: request == "fdn.line.leave" and refusals and refusals.pop())
+        async with client.lock("x"):
+            lock = client.lock("x", timeout=60)
+            waiting = asyncio.create_task(lock.acquire())
+            await asyncio.sleep(1)
+            assert not await lock.release()
+            with pytest.raises(fdn.Conflict):
+                await waiting
+        assert (await lock.look(), refusals) == (None, [])
 
 
-def test_who_is_not_heard_knows_in_time(world: World):
-    steps = holding(world)
-    keeping = world.run(steps.keep())
-    world.sent("coordination")
-    states = []
-    for _ in range(10):
-        states.append(str(steps.state))
-        world.pass_time(1.0)
-        keeping.go()
-    assert states == ["safe"] * 6 + ["jeopardy"] * 3 + ["expired"]
-    world.pass_time(4.0)  # the last question has no answer either
-    keeping.go()
-    world.pass_time(1.0)
-    assert not keeping.go().waits
+@pytest.mark.parametrize("is_old", [False, True])
+@virtual
+async def test_observers_and_barriers_poll_only_through_an_older_node(is_old):
+    def refuse(request, payload):
+        return is_old and payload.get("until") in ("changed", "left") and fdn.BadRequest("until=")
 
+    async def meet(face, seconds):
+        async with face.barrier("b", 2):
+            await asyncio.sleep(seconds)
+            inside.remove(face)
+        assert not inside
 
-def test_what_was_taken_away_is_lost(world: World):
-    steps = holding(world)
-    keeping = world.run(steps.keep())
-    noticing = world.run(steps.wait_lost(None))
-    assert noticing.waits
-    answer(world, keeping, "fdn.line.wait", None)
-    assert not keeping.waits
-    assert noticing.value() is True
-    assert steps.state == "expired"
-
-
-def test_a_session_that_ends_while_we_wait(world: World):
-    steps = ClaimSteps(world.verbs, lambda: world.now, "me", "lock", "x", 9.0, {})
-    entering = world.run(steps.enter(None))
-    answer(world, entering, "fdn.line.enter", {"claim": 8, "token": 0, "value": b""})
-    answer(world, entering, "fdn.line.wait", None)
-    with pytest.raises(fdn.Conflict, match="the session ended during"):
-        entering.value()
+    async with Cluster(1) as cluster:
+        client = cluster.client()
+        sent = intercept(client, refuse)
+        leaders = client.election("e").observe()
+        assert await anext(leaders) is None
+        following = asyncio.create_task(anext(leaders))
+        await asyncio.sleep(9)
+        assert (len(sent) > 3) == is_old
+        async with cluster[0].election("e", value="me"):
+            assert (await following).value == b"me"
+        assert await anext(leaders) is None
+        inside = [client, cluster[0]]
+        await asyncio.gather(meet(client, 0), meet(cluster[0], 2))

@@ -9,7 +9,7 @@ import pytest
 import fdn
 from fdn.consensus.machine import Compare, Get, KeyChange, Operator, Property, Put
 from fdn.coordination.key_value.kv import Compacted, Kv
-from fdn.coordination.requests.messages import Answer
+from fdn.coordination.requests.messages import Answer, Changes
 from fdn.errors import BadRequest, Conflict, NoQuorum, Overloaded
 from fdn.node import Node
 from fdn.testing import Cluster, until, virtual
@@ -135,12 +135,12 @@ async def test_who_waits_for_a_key_reads_it_again_when_changes_are_forgotten(mon
     async with Cluster(1) as cluster:
         kv = cluster[0].kv
 
-        async def slept(self: Kv, key: str, **wanted: object) -> AsyncIterator[KeyChange]:
+        async def slept(self: Kv, key: str, *wanted: object) -> Changes:
             monkeypatch.undo()
-            yield KeyChange(await self.put(key, "done"), key, None, None)
-            raise Compacted("as after a long time without a connection")
+            revision = await self.put(key, "done")
+            return Changes((), revision, compacted=revision)
 
-        monkeypatch.setattr(Kv, "watch", slept)
+        monkeypatch.setattr(Kv, "_poll", slept)
         row = await kv.wait("job", lambda row: row is not None and row.value == b"done", timeout=5.0)
         assert row == await kv.get("job")
 

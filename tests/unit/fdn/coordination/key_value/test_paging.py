@@ -8,7 +8,7 @@ import fdn.sync
 from fdn.cli.root import run
 from fdn.consensus.machine import Get, MachineLimits, Put, TxnResult
 from fdn.consensus.machine.commands import CutRows
-from fdn.coordination.key_value.paging import Pager
+from fdn.coordination.key_value.paging import ROWS_MAX
 from fdn.testing import Cluster, virtual
 
 
@@ -51,7 +51,7 @@ def test_clients_and_commands_list_and_count_everything(agreeing, count, size, c
 
 
 def test_a_full_page_is_the_limit_of_the_store():
-    assert Pager().size == MachineLimits().rows_max
+    assert MachineLimits().rows_max == ROWS_MAX
 
 
 def test_totals_do_not_change_snapshots():

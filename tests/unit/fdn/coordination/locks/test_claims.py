@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from fdn.consensus.claims import ClaimKind, Enter
+from fdn.consensus.claims import ClaimKind
 from fdn.errors import BadRequest, DeadlineExceeded, NoQuorum
 from fdn.scopes.context import deadline
 from fdn.testing import virtual
@@ -16,7 +16,7 @@ async def test_without_a_majority_it_says_who_is_missing_and_nothing_stays() -> 
     async with three_voters() as cluster:
         cluster.partition([0])
         with pytest.raises(NoQuorum, match="n2, n3 of the voters"):
-            await cluster[0]._claim_service.enter(Enter(ClaimKind.LOCK, "x"), timeout=3.0)
+            await cluster[0].lock("x").acquire(timeout=3.0)
         cluster.heal()
         await asyncio.sleep(20.0)
         assert await cluster[1]._claim_service.look(ClaimKind.LOCK) == ()

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from fdn.consensus.claims import Leave
 from fdn.coordination.locks.claims import Hold
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded
 from fdn.testing import Cluster, virtual
@@ -154,7 +155,7 @@ async def test_an_operator_may_take_a_lock_away() -> None:
         line = await cluster[0].lock("x").look()
         assert line is not None
         assert not lost.done()
-        await cluster[0]._claim_service.leave(line.kind, "x", line.holders[0].number)
+        await cluster[0]._claim_service.do(Leave(line.kind, "x", line.holders[0].number))
         await lost
         assert held.state == "expired"
         with pytest.raises(Conflict, match="was lost"):

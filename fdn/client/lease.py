@@ -1,0 +1,123 @@
+"""A client's session, which a task or thread renews through any node.
+
+The blocking client uses a lease from several threads. So waits and wake-ups are steps, which run under its lock.
+"""
+
+import contextlib
+import contextvars
+import os
+import time
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from fdn.client.port import ClientPort
+from fdn.client.signals import Signal
+from fdn.client.verbs import Steps
+from fdn.coordination.locks.lease import HeldLease, Lease
+from fdn.errors import Error, is_outage
+from fdn.repetition import any_error, repeat
+
+if TYPE_CHECKING:
+    from fdn.port import Repetition
+
+__all__ = ("TTL_S", "ClientLease", "ask_consensus")
+
+TTL_S: Final = 15.0
+_RENEWALS: Final = 3  # within a session's time
+_FRESH_SHARE: Final = 0.1  # of the pause between renewals, in which a lease needs none
+_PAUSE_S: Final = 0.1  # after a failed renewal; also the least time of a request
+_GOODBYE_TRIES: Final = 4
+
+
+async def ask_consensus(
+    port: ClientPort, request: str, repetition: "Repetition", timeout: float | None, **fields: Any
+) -> Any:
+    """Send a request about a session or a claim."""
+    limit_s = port.timeout_s if timeout is None else max(timeout, _PAUSE_S)
+    return await port.ask_plain(request, fields | {"timeout_s": port.node_timeout_s(limit_s)}, repetition, limit_s)
+
+
+class ClientLease(HeldLease):
+    """One session of a client."""
+
+    _port: ClientPort
+    _changed: Signal
+
+    @classmethod
+    async def open(
+        cls, port: ClientPort, ttl_s: float, delay_s: float, timeout: float | None, changed: Signal | None = None
+    ) -> Self:
+        """Open a session. A session whose handle is lost on the way stays empty, and expires."""
+        clock = port.steady if port.client._in_memory else _since_boot
+        lease = Lease(ttl_s, clock())
+        fields = {"owner": f"{os.uname().nodename} pid {os.getpid()}", "ttl_s": ttl_s, "delay_s": delay_s}
+        opened = cls(await ask_consensus(port, "fdn.session.open", "idempotent", timeout, **fields), lease, clock)
+        opened._port = port
+        opened._changed = Signal() if changed is None else changed
+        return opened
+
+    def keep(self, is_wanted: Callable[[], bool], pause: Callable[[float], Awaitable[bool]]) -> None:
+        """Renew the session in the background, until it is lost, or `is_wanted` or `pause` returns False."""
+        pause_s = self.lease.ttl_s / _RENEWALS
+
+        async def renew() -> bool:
+            sent_at = self._clock()
+            if is_wanted() and sent_at - self.lease.sent_at >= _FRESH_SHARE * pause_s:
+                if not await ask_consensus(
+                    self._port, "fdn.session.renew", "idempotent", pause_s, session=self.session
+                ):
+                    return False
+                await self.change(lambda lease: lease.renewed(sent_at, self._clock()))
+            return is_wanted() and await pause(pause_s)
+
+        async def run() -> None:
+            with contextlib.suppress(Error):
+                while await repeat(renew, _PAUSE_S, when=any_error, clock=self):
+                    pass
+            await self.change(Lease.ended)
+
+        contextvars.Context().run(self._port.spawn, run)  # the renewals outlive their caller's deadline and trace
+
+    async def change(self, function: Callable[[Lease], Lease] = lambda lease: lease) -> None:
+        """Change the lease, and wake its waiters."""
+        await self._port.client._finish(self._changing(function))
+
+    async def sleep(self, seconds: float, is_due: Callable[[], object] = bool) -> None:
+        """Wait up to `seconds` for the next `change`, unless the lease has ended or `is_due` returns true."""
+
+        def waiting() -> Steps[None]:
+            if not self.lease.is_over and not is_due():
+                yield from self._port.client._verbs.sleep(seconds, self._changed)
+
+        await self._port.client._finish(waiting())
+
+    def steady(self) -> float:
+        """With `sleep` and `is_closed`, this makes a lease the clock of its renewals."""
+        return self._clock()
+
+    def is_closed(self) -> bool:
+        """Return False, because `is_wanted` decides whether renewals reopen a closed client."""
+        return False
+
+    def closing(self, timeout: float | None, *first: tuple[str, dict[str, Any]]) -> Steps[None]:
+        """Send the requests `first`, and close the session. After a failure, the session expires by itself."""
+        yield from self._changing(Lease.ended)
+        for request, fields in (*first, ("fdn.session.close", {})):
+            payload = fields | {"session": self.session, "timeout_s": self._port.node_timeout_s(timeout)}
+            try:
+                yield from self._port.client._verbs.call(
+                    request, payload, timeout=timeout, headers=None, retry=_GOODBYE_TRIES, channel="coordination"
+                )
+            except Error as error:
+                if is_outage(error):
+                    return
+
+    def _changing(self, function: Callable[[Lease], Lease]) -> Steps[None]:
+        self.lease = function(self.lease)
+        self._changed.fire()
+        yield from ()
+
+
+def _since_boot() -> float:
+    """Seconds of a clock that goes on while the machine sleeps, where there is one."""
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))

@@ -1,0 +1,475 @@
+"""The verbs of the key-value store, written once for nodes and clients.
+
+A subclass supplies the way to consensus: a read, a transaction, and one poll of a watch. It also chooses the released
+types of the results, which are structs on a node, and dicts on a client.
+
+A script that stores plain values imports this module, so it must load neither asyncio nor msgspec. A blocking client
+runs these coroutines without an event loop, so they await only the subclass and the port.
+"""
+
+import abc
+import functools
+import math
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, overload
+
+from fdn.coordination.key_value.paging import pages
+from fdn.coordination.key_value.rows import (
+    Storable,
+    cas_condition,
+    condition_maps,
+    is_shown,
+    operation_maps,
+    stored,
+    warn_of_ignored_fields,
+)
+from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error
+from fdn.handle import Handle
+from fdn.reasons import reason_of
+from fdn.values.durations import Duration, to_seconds
+from fdn.values.raw_values import valid_text
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
+
+    from fdn.consensus.machine import Add, Compare, Delete, Get, Guard, Put
+    from fdn.coordination.key_value.updates import Updates
+    from fdn.port import Port
+
+__all__ = ("Compacted", "Consistency", "Guarding", "KvVerbs")
+
+T = TypeVar("T")
+Row = TypeVar("Row")
+Rows = TypeVar("Rows")
+Change = TypeVar("Change")
+Result = TypeVar("Result")
+Consistency = Literal["linearizable", "lease", "local"]
+_TICK_S: Final = 0.0001  # a timer may fire this early
+
+
+class Compacted(Error):
+    """A watch asked for changes that the store has discarded. Read the keys again, and watch from that revision.
+
+    `facts["oldest"]` is the oldest revision that a watch can start from.
+    """
+
+
+class Guarding(Protocol):
+    """What can be given as `guard=`: whatever `acquire` returned, as a lock."""
+
+    @property
+    def guard(self) -> "Guard": ...
+
+
+class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
+    """The base of `fdn.Kv` and `fdn.ClientKv`."""
+
+    _WAIT_S: float  # of one poll of a watch
+    _LISTING: Callable[[Iterable[Any]], Any]
+    _DELETION_NUMBER: str  # the field of a transaction's result that `delete` returns
+
+    def __init__(self, port: "Port") -> None:
+        self._port = port
+
+    def __repr__(self) -> str:
+        return f"<key-value store timeout={self._port.timeout_s:g}s>"
+
+    @overload
+    async def get(
+        self,
+        key: str,
+        *,
+        returns: None = None,
+        consistency: Consistency = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> Row | None: ...
+
+    @overload
+    async def get(
+        self,
+        key: str,
+        *,
+        returns: "TypeForm[T]",
+        consistency: Consistency = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> T | None: ...
+
+    async def get(
+        self,
+        key: str,
+        *,
+        returns: Any = None,
+        consistency: Consistency = "linearizable",
+        max_age: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> Any:
+        """Return the row of `key`, or None.
+
+        Args:
+            key: The key, up to 1 KiB.
+            returns: The type of the value. The result is then the decoded value instead of the row.
+            consistency: `linearizable` sees every acknowledged write. `lease` saves a round trip, and assumes bounded
+                clock drift. `local` reads the node's copy, which may be stale.
+            max_age: The maximum staleness of a `local` read.
+            timeout: The time limit. None uses `calls.timeout_s`, or the client's timeout.
+        """
+        decode = None if returns is None else _decoder(returns)
+        rows = (await self._read({"key": valid_text("the key", key)}, timeout, consistency, max_age))["rows"]
+        if not rows:
+            return None
+        return rows[0] if decode is None else decode(key, rows[0].value)
+
+    async def age(self, *, timeout: Duration | None = None) -> float:
+        """Return the maximum staleness of `local` reads at the node, in seconds; infinity if unknown."""
+        age_s: float | None = (await self._read({"key": ""}, timeout, "local"))["age_s"]
+        return math.inf if age_s is None else age_s
+
+    @overload
+    async def list(
+        self,
+        prefix: str = ...,
+        *,
+        start: str = ...,
+        limit: int = ...,
+        returns: None = None,
+        consistency: Consistency = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> Rows: ...
+
+    @overload
+    async def list(
+        self,
+        prefix: str = ...,
+        *,
+        start: str = ...,
+        limit: int = ...,
+        returns: "TypeForm[T]",
+        consistency: Consistency = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> dict[str, T]: ...
+
+    async def list(
+        self,
+        prefix: str = "",
+        *,
+        start: str = "",
+        limit: int = 0,
+        returns: Any = None,
+        consistency: Consistency = "linearizable",
+        max_age: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> Any:
+        """Return the rows whose keys begin with `prefix`, in code point order.
+
+        The store is read in pages of up to 1000 rows. Each page is consistent; writes may happen between pages.
+
+        Args:
+            prefix: The key prefix. An empty prefix selects all keys.
+            start: The first key. To continue a listing, pass its last key plus a NUL character.
+            limit: The maximum number of rows; 0 means no limit.
+            returns: The type of the values. The result is then a dict of the decoded values by key.
+            consistency: `linearizable` sees every acknowledged write. `lease` saves a round trip, and assumes bounded
+                clock drift. `local` reads the node's copy, which may be stale.
+            max_age: The maximum staleness of a `local` read.
+            timeout: The time limit for each page.
+        """
+        decode = None if returns is None else _decoder(returns)
+        found = pages(lambda wanted: self._read(wanted, timeout, consistency, max_age), prefix, start, limit)
+        rows = [row async for page in found for row in page["rows"]]
+        return self._LISTING(rows) if decode is None else {row.key: decode(row.key, row.value) for row in rows}
+
+    async def put(
+        self,
+        key: str,
+        value: Storable,
+        *,
+        ttl: Duration | None = None,
+        ephemeral: bool = False,
+        guard: "Guarding | None" = None,
+        timeout: Duration | None = None,
+    ) -> int:
+        """Set `key`, and return the revision of the change once a majority has stored it.
+
+        Args:
+            key: The key, up to 1 KiB.
+            value: The value, up to 1 MiB: bytes, a string, or a dataclass, Struct or pydantic model, stored as JSON.
+            ttl: Delete the key after this duration, unless it is written again. None makes the key permanent.
+            ephemeral: Delete the key when this node stops, or is silent for `consensus.session_ttl_s`.
+            guard: A held lock or other hold, for fencing. The store refuses the write if the hold has ended by then.
+            timeout: The time limit. None uses `calls.timeout_s`, or the client's timeout.
+
+        Raises:
+            Conflict: `guard` was lost.
+            BadRequest: The key or value has a wrong type, or is too large.
+            VersionMismatch: All voters are too old for `ttl`.
+        """
+        result = await self._put(valid_text("the key", key), stored(value), bool(ephemeral), ttl, guard, timeout)
+        return int(result.revision)
+
+    @overload
+    async def update(
+        self,
+        key: str,
+        kind: "TypeForm[T]",
+        function: Callable[[T | None], T | Awaitable[T]],
+        *,
+        default: None = None,
+        ttl: Duration | None = None,
+        guard: "Guarding | None" = None,
+        timeout: Duration | None = None,
+    ) -> T: ...
+
+    @overload
+    async def update(
+        self,
+        key: str,
+        kind: "TypeForm[T]",
+        function: Callable[[T], T | Awaitable[T]],
+        *,
+        default: T,
+        ttl: Duration | None = None,
+        guard: "Guarding | None" = None,
+        timeout: Duration | None = None,
+    ) -> T: ...
+
+    async def update(
+        self,
+        key: str,
+        kind: Any,
+        function: Callable[[Any], Any],
+        *,
+        default: Any = None,
+        ttl: Duration | None = None,
+        guard: "Guarding | None" = None,
+        timeout: Duration | None = None,
+    ) -> Any:
+        """Replace the value of `key` atomically with `function(value)`, and return the new value.
+
+        ```python
+        await node.kv.update("visits", int, lambda count: count + 1, default=0)
+        ```
+
+        If another writer changes the key meanwhile, `function` runs again with the newer value. It should therefore be
+        quick and free of side effects. An exception from `function` reaches the caller, and nothing is written.
+
+        Args:
+            key: The key, up to 1 KiB.
+            kind: The type of the value, such as `int`, `list[str]`, a dataclass, a Struct or a pydantic model.
+            function: Returns the new value. It may change its argument, which is a fresh copy.
+            default: The argument of `function` for a missing key.
+            ttl: Delete the key after this duration, unless it is written again. `math.inf` makes the key permanent.
+                So does None, which warns if the key has had an expiry.
+            guard: A held lock or other hold, for fencing. The store refuses the write if the hold has ended by then.
+            timeout: No attempt begins after this time. None uses `calls.timeout_s`, or the client's timeout.
+
+        Raises:
+            BadRequest: The stored value or the result of `function` does not fit `kind`.
+            Conflict: `guard` was lost.
+            DeadlineExceeded: Other writers kept winning. `facts["maybe_carried_out"]` is then false.
+        """
+        return await self._updates.run(
+            key,
+            kind,
+            function,
+            default,
+            self._timeout(timeout),
+            lambda left_s: self.get(key, timeout=left_s),
+            functools.partial(self.txn, ttl=ttl, guard=guard, timeout=timeout),
+            has_ttl=ttl is not None,
+        )
+
+    async def delete(
+        self, key: str, *, prefix: bool = False, guard: "Guarding | None" = None, timeout: Duration | None = None
+    ) -> int:
+        """Delete `key`, or with `prefix` all keys that begin with it.
+
+        A node returns the number of deleted keys, and a client returns the revision.
+        A prefix spares fdn's own keys, unless it begins with `fdn.` or `fdn/`.
+
+        Raises:
+            Conflict: `guard` was lost.
+        """
+        deletion = {"op": "delete", "key": key, "prefix": prefix}
+        try:
+            result: Any = await self.txn(then=[deletion], guard=guard, timeout=timeout)
+        except BadRequest as error:
+            if reason_of(error) != "too_large" or self._DELETION_NUMBER not in error.facts:
+                raise
+            result = error.facts  # the keys are deleted, but their rows exceed one message
+        return int(result[self._DELETION_NUMBER])
+
+    async def cas(
+        self,
+        key: str,
+        value: Storable,
+        *,
+        ttl: Duration | None = None,
+        revision: int | None = None,
+        expected: Storable | None = None,
+        guard: "Guarding | None" = None,
+        timeout: Duration | None = None,
+    ) -> int:
+        """Compare and set: write `key` only if it is unchanged. Return the new revision.
+
+        Args:
+            key: The key, up to 1 KiB.
+            value: The value, up to 1 MiB: bytes, a string, or a dataclass, Struct or pydantic model, stored as JSON.
+            ttl: Delete the key after this duration, unless it is written again. None makes the key permanent.
+            revision: The row's expected `modified` revision. Pass 0 to require a missing key.
+            expected: The expected value, instead of `revision`.
+            guard: A held lock or other hold, for fencing. The store refuses the write if the hold has ended by then.
+            timeout: The time limit. None uses `calls.timeout_s`, or the client's timeout.
+
+        Raises:
+            Conflict: The comparison failed, or `guard` was lost. After a failed comparison, `facts["row"]` is the
+                current row or None.
+            BadRequest: The call has both or neither of `revision` and `expected`.
+        """
+        when = cas_condition(key, revision, expected)
+        put = {"op": "put", "key": key, "value": value}
+        result: Any = await self.txn([when], [put], [{"op": "get", "key": key}], ttl=ttl, guard=guard, timeout=timeout)
+        if not result.succeeded:
+            found = result.rows[0][0] if result.rows[0] else None
+            now = "it does not exist" if found is None else f"it was changed at revision {found.modified}"
+            raise Conflict(f"{key!r} is not what was expected: {now}", hint="read the key again, then retry", row=found)
+        return int(result.revision)
+
+    async def txn(
+        self,
+        when: Iterable["Compare | Mapping[str, Any]"] = (),
+        then: Iterable["Put | Delete | Get | Add | Mapping[str, Any]"] = (),
+        otherwise: Iterable["Put | Delete | Get | Add | Mapping[str, Any]"] = (),
+        *,
+        ttl: Duration | None = None,
+        guard: "Guarding | None" = None,
+        timeout: Duration | None = None,
+    ) -> Result:
+        """Run an atomic transaction. Conditions and operations may also be dicts, as `fdn kv txn` takes them.
+
+        Args:
+            when: `fdn.Compare` conditions.
+            then: The operations to run in order if all conditions hold: `fdn.Put`, `fdn.Delete`, `fdn.Get`, `fdn.Add`.
+            otherwise: The operations to run if a condition fails.
+            ttl: The lifetime of the keys that `fdn.Put` and `fdn.Add` write. None makes them permanent.
+            guard: A held lock or other hold, for fencing. The store refuses the write if the hold has ended by then.
+            timeout: The time limit. None uses `calls.timeout_s`, or the client's timeout.
+
+        Raises:
+            Conflict: `guard` was lost.
+            BadRequest: A key or value has a wrong type, or is too large.
+        """
+        steps = {"when": condition_maps(when), "then": operation_maps(then), "otherwise": operation_maps(otherwise)}
+        warn_of_ignored_fields(steps.values(), lambda: self._port.warnings)
+        return await self._commit(steps, ttl, guard, timeout)
+
+    async def watch(self, key: str = "", *, prefix: bool = True, since: int = 0) -> AsyncGenerator[Change, None]:
+        """Iterate over the changes of a key or prefix.
+
+        All watchers see the changes in one order, without gaps or duplicates. The watch survives node failures.
+
+        Args:
+            key: The key or prefix.
+            prefix: Pass False to watch only `key` itself.
+            since: The first revision to report, usually the revision of a read plus 1. With 0, the watch starts at the
+                first read.
+
+        Raises:
+            Compacted: The store has discarded the changes at `since`.
+        """
+        valid_text("the key", key)
+        since = since or await self._next_revision(key, prefix)  # a repeated poll must start at the same revision
+        while not (found := await self._next_changes(key, prefix, since)).compacted:
+            for change in found.changes:
+                if is_shown(change.key, key):
+                    yield change
+            since = found.next
+            if self._port.is_closed():  # another poll would reopen the client
+                raise Error("this client was closed during a watch", hint="end the watch before closing the client")
+        raise Compacted(
+            f"changes from revision {since} on are not kept any more",
+            hint=f"read the current keys, and watch from their revision; {found.compacted} is the oldest",
+            oldest=found.compacted,
+        )
+
+    async def wait(
+        self, key: str, wanted: Callable[[Row | None], bool], *, timeout: Duration | None = None
+    ) -> Row | None:
+        """Return the row of `key` as soon as `wanted(row)` is true. The row of a missing key is None.
+
+        Raises:
+            DeadlineExceeded: The condition did not hold within `timeout`.
+        """
+        valid_text("the key", key)
+        limit_s = self._timeout(timeout)
+        ends_at = self._port.steady() + limit_s
+        since = 0  # the key must be read first, and again after a compaction
+        while (left_s := ends_at - self._port.steady()) > _TICK_S:
+            try:
+                if since:
+                    found = await self._next_changes(key, False, since, left_s)
+                    rows: list[Row | None] = [change.now for change in found.changes]
+                    since = 0 if found.compacted else found.next
+                else:
+                    page = await self._read({"key": key}, left_s)
+                    rows = page["rows"] or [None]
+                    since = page["revision"] + 1
+            except TimeoutError:
+                break
+            except Error as error:
+                if since and self._port.may_recover(error):  # an outage has lasted to the end
+                    break
+                raise
+            for row in rows:
+                if wanted(row):
+                    return row
+        raise DeadlineExceeded(f"{key!r} did not reach the wanted state within {limit_s:g} s", hint="wait longer")
+
+    @functools.cached_property
+    def _updates(self) -> "Updates":
+        from fdn.coordination.key_value.updates import Updates
+
+        return Updates(self._port.steady, self._port.blocks, self._port.warnings)
+
+    def _timeout(self, timeout: Duration | None) -> float:
+        return self._port.timeout_s if timeout is None else to_seconds("timeout", timeout)
+
+    def _put(self, key: str, value: bytes, ephemeral: bool, *options: Any) -> Awaitable[Any]:
+        """Commit one write, with the `options` of `_commit`."""
+        return self._commit({"then": [{"op": "put", "key": key, "value": value, "ephemeral": ephemeral}]}, *options)
+
+    async def _next_changes(self, key: str, prefix: bool, since: int, timeout_s: float = math.inf) -> Any:
+        """Return the next answer to a poll, through outages. It may hold no change."""
+        poll = functools.partial(self._poll, key, prefix, since)
+        return await self._port.poll(poll, timeout_s=timeout_s, wait_s=self._WAIT_S)
+
+    # -- the way to consensus
+
+    @abc.abstractmethod
+    async def _read(
+        self, wanted: dict[str, Any], timeout: Duration | None, consistency: str = ..., max_age: Duration | None = ...
+    ) -> dict[str, Any]:
+        """Return `rows`, `revision` and `age_s` for the fields of an `fdn.Get`."""
+
+    @abc.abstractmethod
+    async def _commit(
+        self, steps: dict[str, Any], ttl: Duration | None, guard: Any, timeout: Duration | None
+    ) -> Result:
+        """Carry out a transaction once. `steps` holds the maps of `when`, `then` and `otherwise`."""
+
+    @abc.abstractmethod
+    async def _poll(self, key: str, prefix: bool, since: int, wait_s: float) -> Any:
+        """Wait for changes. The answer has the attributes `changes`, `next` and `compacted`."""
+
+    @abc.abstractmethod
+    async def _next_revision(self, key: str, prefix: bool) -> int:
+        """Return the revision at which a watch without `since` starts."""
+
+
+def _decoder(returns: Any) -> Callable[[str, bytes], Any]:
+    from fdn.messages.row_codec import row_decoder  # here, because it loads msgspec
+
+    return row_decoder(returns)

@@ -1,0 +1,283 @@
+"""A node's way to consensus for its claims. `fdn.coordination.locks.claims` holds the waits and holds.
+
+Claims with one `ttl` and lock delay share a lease, which outlives each of them. So an operation that enters or leaves
+a line must complete even without a waiting caller: a claim that is granted too late is released when it is answered.
+"""
+
+import asyncio
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+import msgspec
+
+from fdn.background import start_task
+from fdn.consensus.claims import UNSEEN, Claim, ClaimKind, Enter, Leave, LineOperation, Tell
+from fdn.coordination.job_queue.failed_items import CHECK_S
+from fdn.coordination.job_queue.queue_takers import QueueTakers
+from fdn.coordination.locks.claims import ClaimService
+from fdn.coordination.locks.leak_watch import watch_for_leak
+from fdn.coordination.locks.lease import HeldLease, LeaseState
+from fdn.coordination.locks.ticket import ClaimTicket, ClaimWanted, Pause
+from fdn.coordination.requests.bridge import Bridge
+from fdn.coordination.requests.messages import Answer, LineFor, LineIs, LineShown, QuestionKind, Until
+from fdn.coordination.requests.time_limit import before_deadline
+from fdn.errors import Conflict, Error
+from fdn.port import Port
+from fdn.scopes.context import current_scope
+from fdn.values.entropy import wall_ms
+
+__all__ = ("NodeClaimService",)
+
+_QUEUES_MAX: Final = 4096  # whose last check for retries is remembered
+_SETTLE_S: Final = 3600.0  # for an operation that must complete without a waiting caller; the lease ends long before
+_WATCHED: Final = frozenset({"lock", "semaphore", "queue"})  # leadership is meant to last
+_KINDS: Final = {kind.value: kind for kind in ClaimKind}
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class NodeClaimService(ClaimService):
+    """The claims of one node. It belongs to the node's loop.
+
+    Args:
+        check: Raises if the node cannot be used now, or on this thread.
+        ttl_s: The default length of a lease.
+        hold_warn_s: Seconds after which an unreleased hold is logged; 0 for never.
+    """
+
+    WAIT_S = 10.0
+
+    def __init__(self, port: Port, bridge: Bridge, check: Callable[[], None], ttl_s: float, hold_warn_s: float) -> None:
+        super().__init__(port)
+        self.bridge = bridge
+        self.hold_warn_s = hold_warn_s
+        self.timeout_s = port.timeout_s
+        self.takers = QueueTakers()
+        self.asked_ms = 0  # of the latest claim
+        self._check = check
+        self._ttl_s = ttl_s
+        self._leases: dict[tuple[float, float], HeldLease] = {}
+        self._checked_at: dict[str, float] = {}  # by queue
+
+    def ends_at(self, timeout: float | None) -> float:
+        """Return the end of a wait, which also ends with the deadline of the running code."""
+        self._check()
+        ends_at = super().ends_at(before_deadline(self.timeout_s if timeout is None else timeout))
+        scope = current_scope()
+        return min(ends_at, scope.deadline_at) if scope is not None and scope.deadline_at else ends_at
+
+    async def _open(self, wanted: ClaimWanted, ttl: float | None, delay: float, ends_at: float) -> ClaimTicket | None:
+        if wanted.kind == "queue" and self.is_ending():
+            return None
+        terms = (self._ttl_s if ttl is None else ttl, delay)
+        lease = self._leases.get(terms)
+        if lease is None or lease.state is not LeaseState.SAFE:
+            lease = self._leases[terms] = await self.bridge.take_lease(*terms, ends_at - self.port.steady())
+        return (_ItemTicket if wanted.kind == "queue" else _NodeTicket)(self, wanted, lease)
+
+    def is_ending(self) -> bool:
+        return not self.takers.may_take()
+
+    async def do(self, operation: LineOperation, timeout: float | None = None) -> Any:
+        return (await self.bridge.do(operation, self.ends_at(timeout) - self.port.steady())).result
+
+    async def postpone(self, name: str, value: bytes) -> None:
+        await self.bridge.postpone(name, value, self.ends_at(None) - self.port.steady())
+
+    async def look(self, kind: str, name: str = "", timeout: float | None = None) -> tuple[LineShown, ...]:
+        patience_s = timeout or self.ends_at(None) - self.port.steady()
+        return (await self._ask(LineFor(_KINDS[kind], name), patience_s)).lines
+
+    async def poll_line(self, wanted: ClaimWanted, until: str, number: int, wait_s: float) -> LineIs:
+        if until == "changed":  # an observer ends with its node, but a holder may wait while its node stops
+            self._check()
+        question = LineFor(_KINDS[wanted.kind], wanted.name, Until[until.upper()], number, wait_s)
+        return await self._ask(question, wait_s and wait_s + self.timeout_s)
+
+    async def check_retries(self, name: str, wait_s: float = 0.0) -> None:
+        """Let the failed items of a queue return if their pause is over, and wait up to `wait_s` for them."""
+        now = self.port.steady()
+        if now >= self._checked_at.get(name, now - CHECK_S) + CHECK_S / 2:
+            if len(self._checked_at) >= _QUEUES_MAX:
+                self._checked_at.clear()
+            self._checked_at[name] = now
+            await self.bridge.check_retries(name, wait_s)
+
+    async def _ask(self, question: LineFor, patience_s: float) -> LineIs:
+        answer = await self.bridge.ask(QuestionKind.LINE, _encode(question), before_deadline(patience_s, 0.5))
+        assert isinstance(answer.result, LineIs)
+        return answer.result
+
+
+class _NodeTicket(ClaimTicket):
+    _left: "asyncio.Future[Answer]"  # once it is released
+    _end_watch: Callable[[], object] = bool
+
+    def __init__(self, service: NodeClaimService, wanted: ClaimWanted, lease: HeldLease) -> None:
+        super().__init__(wanted, lease)
+        self._service = service
+        self._line = (_KINDS[wanted.kind], wanted.name)
+        lease.users += 1
+
+    async def join(self, ends_at: float) -> bool:
+        self._service.asked_ms = max(self._service.asked_ms + 1, wall_ms())  # `again` finds the claim by this time
+        operation = Enter(*self._line, *self.wanted[2:], self._service.asked_ms, self.lease.session)
+        while True:
+            entered = self._settle(operation)
+            try:
+                return self._take(await self._within(entered, ends_at))
+            except Conflict as error:
+                if error.facts.get("reason") == "fenced":
+                    self.lease.lease = self.lease.lease.ended()
+                    return False
+                if not _is_forgotten(error):
+                    raise
+                operation = msgspec.structs.replace(operation, again=True)
+            except BaseException:
+                entered.add_done_callback(functools.partial(self._undo, operation))
+                raise
+
+    async def poll(self, until: str, wait_s: float) -> bool:
+        return self._take((await self._service.poll_line(self.wanted, until, self.number, wait_s)).claim)
+
+    async def tell(self, value: bytes) -> bool:
+        if not (exists := await self._service.do(Tell(*self._line, self.number, value)) is not None):
+            self._set_over()
+        return exists
+
+    async def hand_over(self, hold: object) -> bool:
+        if self.wanted.kind in _WATCHED:
+            self._end_watch = watch_for_leak(hold, self.wanted, self.lease, self._service.hold_warn_s)
+        return True
+
+    async def withdraw(self) -> None:
+        self.lease.users -= 1
+        self._give_back()
+
+    async def release(self, done: bool) -> bool:
+        ends_at = self._service.port.steady() + before_deadline(self._service.timeout_s)
+        left = await self._within(self.leave(done), ends_at)
+        return left is not None and left.token > 0
+
+    def leave(self, done: bool = False) -> "asyncio.Future[Answer]":
+        if not self.is_released:
+            self.is_released = True
+            self._set_over()
+            self.lease.users -= 1
+            self._left = self._settle(Leave(*self._line, self.number, done))
+        return self._left
+
+    @contextlib.contextmanager
+    def watched(self) -> Iterator[Pause]:
+        async def wait_gone() -> None:
+            with contextlib.suppress(Error):  # the node has stopped
+                poll = functools.partial(self.poll, "gone")
+                await self._service.port.poll(poll, lambda exists: not exists, wait_s=self._service.WAIT_S)
+            self._set_over()
+
+        gone = start_task(wait_gone())
+        try:
+            yield lambda seconds: asyncio.wait([gone], timeout=seconds)
+        finally:
+            gone.cancel()
+
+    def _take(self, claim: Claim | None) -> bool:
+        """Copy the state of the claim. Return whether it waits or holds."""
+        if claim is None:
+            return False
+        self.number = claim.number
+        self.token = claim.token
+        self.value = claim.value
+        if claim.item is not None:
+            self.value = claim.item.value
+            self.attempt = claim.item.attempt
+            self.is_unseen = claim.value == UNSEEN
+        if claim.token < 0:  # the lease has expired, and the lock delay runs
+            self.lease.lease = self.lease.lease.ended()
+        return claim.token >= 0
+
+    def _set_over(self) -> None:
+        self.is_over = True
+        self._end_watch()
+
+    def _give_back(self) -> None:
+        if self.number and not self.is_over:
+            self.is_over = True
+            self._settle(Leave(*self._line, self.number, False, self._service.bridge.is_confirmed))
+
+    def _settle(self, operation: LineOperation) -> "asyncio.Future[Answer]":
+        """Carry out an operation, however long that takes."""
+        answered = self._service.bridge.do(operation, _SETTLE_S)
+        answered.add_done_callback(functools.partial(self._on_settled, operation))
+        return answered
+
+    def _on_settled(self, operation: LineOperation, answered: "asyncio.Future[Answer]") -> None:
+        error = None if answered.cancelled() else answered.exception()  # a waiting caller has already got the error
+        if error and isinstance(operation, Leave) and _is_forgotten(error):
+            self._settle(operation)  # it does no harm twice
+
+    def _undo(self, operation: Enter, entered: "asyncio.Future[Any]") -> None:
+        """Give back a claim that was made after its caller stopped waiting."""
+        if entered.cancelled():
+            return
+        if _is_forgotten(entered.exception()):
+            again = self._settle(msgspec.structs.replace(operation, again=True))
+            again.add_done_callback(functools.partial(self._undo, operation))
+        elif not entered.exception():
+            self._take(entered.result().result)
+            self._give_back()
+
+    async def _within(self, answered: "asyncio.Future[Any]", ends_at: float) -> Claim | None:
+        if not answered.done():
+            await self._service.bridge.wait(answered, ends_at)
+        if not answered.done():
+            raise await self._service.bridge.why_late()  # the operation goes on without its caller
+        claim: Claim | None = answered.result().result
+        return claim
+
+
+class _ItemTicket(_NodeTicket):
+    """A claim on a queue's item. A drain withdraws it while it waits, and waits for it while it holds."""
+
+    async def join(self, ends_at: float) -> bool:
+        service = self._service
+        patience_s = 0.0 if self.wanted.waits else max(0.0, ends_at - service.port.steady()) / 4
+        await service.check_retries(self.wanted.name, patience_s)
+        if self.wanted.waits and service.bridge.is_confirmed:
+            self.wanted = self.wanted._replace(value=UNSEEN)
+        if not await super().join(ends_at) or service.is_ending():
+            return False
+        if service.takers.is_worker():
+            service.takers.waiting[self.number] = self._give_back
+        return True
+
+    async def poll(self, until: str, wait_s: float) -> bool:
+        if until == "held":
+            await self._service.check_retries(self.wanted.name)
+        return await super().poll(until, wait_s)
+
+    async def hand_over(self, hold: object) -> bool:
+        self._service.takers.waiting.pop(self.number, None)
+        if self._service.is_ending():
+            return False
+        self.note_worker()
+        return await super().hand_over(hold)
+
+    async def withdraw(self) -> None:
+        self._service.takers.waiting.pop(self.number, None)
+        await super().withdraw()
+
+    def leave(self, done: bool = False) -> "asyncio.Future[Answer]":
+        left = super().leave(done)
+        left.add_done_callback(lambda _: self._service.takers.on_over(self))
+        return left
+
+    def note_worker(self) -> None:
+        if not self.is_over:
+            self._service.takers.on_held(self)
+
+
+def _is_forgotten(error: BaseException | None) -> bool:
+    """Return whether the requesting session has ended, so that the operation's outcome is unknown."""
+    return isinstance(error, Conflict) and bool(error.facts.get("maybe_carried_out"))

@@ -1,0 +1,35 @@
+"""The requests of a `Requester` as coroutines, for code on the control plane's loop."""
+
+import asyncio
+import functools
+from typing import Any
+
+import msgspec
+
+from fdn.consensus.machine import Failure, Operation, encode_command
+from fdn.coordination.requests.messages import Answer, QuestionKind
+from fdn.coordination.requests.requester import Requester, error_of, settle
+
+__all__ = ("answer_to", "carry_out")
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+async def answer_to(
+    requester: Requester, about: QuestionKind, question: Any, timeout_s: float, max_age_s: float = 0.0
+) -> Answer:
+    """Send a question or a whole command, and return its answer. A refusal by the state machine raises its error."""
+    body = encode_command(question) if about is QuestionKind.COMMAND else _encode(question)
+    answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+    requester.ask(about, body, timeout_s, functools.partial(settle, answered), max_age_s)
+    answer = await answered
+    if isinstance(answer.result, Failure):
+        raise error_of(answer.result)
+    return answer
+
+
+async def carry_out(requester: Requester, operation: Operation, timeout_s: float) -> Answer:
+    """Carry out an operation once, in the node's session."""
+    answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+    requester.do(operation, timeout_s, functools.partial(settle, answered))
+    return await answered

@@ -1,0 +1,18 @@
+"""Records and fails the system requests of a client."""
+
+
+def intercept(client, fail=lambda request, payload: None):
+    """Return the list of the client's requests. A request raises the error that `fail` returns for it."""
+    call, sent = client._verbs.call, []
+
+    def recorded(request, payload, **options):
+        sent.append((request, payload))
+        if error := fail(request, payload):
+            raise error
+        return (yield from call(request, payload, **options))
+
+    client._verbs.call = recorded
+    client._port.send = lambda request, payload, timeout_s: client._do(
+        recorded(request, payload, timeout=timeout_s, headers=None, retry=None, channel="coordination")
+    )
+    return sent

@@ -1,0 +1,74 @@
+"""A block releases its own hold, wherever it ends."""
+
+import asyncio
+import concurrent.futures
+import contextlib
+
+import pytest
+
+import fdn.sync
+from fdn.testing import Cluster, virtual
+
+# Each object admits two holders at once.
+shared = pytest.mark.parametrize(
+    "make",
+    [
+        lambda face: face.semaphore("blocks", 2),
+        lambda face: face.rwlock("blocks").shared(),
+        lambda face: face.queue("blocks"),
+    ],
+    ids=["semaphore", "rwlock", "queue"],
+)
+faces = pytest.mark.parametrize("is_client", [False, True], ids=["node", "client"])
+
+
+async def dependency(thing):
+    async with thing as hold:
+        yield hold
+
+
+@faces
+@shared
+@virtual
+async def test_a_block_that_ends_in_another_task_releases_its_own_hold(is_client, make):
+    async with Cluster(1) as cluster:
+        thing = make(cluster.client() if is_client else cluster[0])
+        for item in "ab":
+            await cluster[0].queue("blocks").put(item)
+        stack, generator = contextlib.AsyncExitStack(), dependency(thing)
+        holds = [await asyncio.create_task(it) for it in (stack.enter_async_context(thing), anext(generator))]
+        await anext(generator, None)
+        assert [it.state for it in holds] == ["safe", "expired"]
+        await stack.aclose()
+        assert await thing.look() is None
+
+
+@faces
+@pytest.mark.parametrize("verb", ["lock", "election"])
+@virtual
+async def test_an_abandoned_generator_releases_its_hold(is_client, verb):
+    async with Cluster(1) as cluster:
+        thing = getattr(cluster.client() if is_client else cluster[0], verb)("blocks", timeout=5)
+        async for _ in dependency(thing):
+            break
+        async with thing as hold:
+            assert hold.state == "safe"
+
+
+@faces
+@shared
+def test_a_block_that_ends_on_another_thread_releases_its_own_hold(agreeing, is_client, make):
+    def blocking_dependency():
+        with thing as hold:
+            yield hold
+
+    with fdn.sync.Client(agreeing.endpoint, timeout=30) as client, concurrent.futures.ThreadPoolExecutor(1) as pool:
+        thing = make(client if is_client else agreeing)
+        for item in "ab":
+            agreeing.queue("blocks").put(item)
+        first, second = blocking_dependency(), blocking_dependency()
+        holds = [next(first), next(second)]
+        next(first, None)
+        assert [it.state for it in holds] == ["expired", "safe"]
+        pool.submit(next, second, None).result(30)
+        assert not getattr(thing.look(), "held", 0)
