@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from fdn.client.claims import ClientTicket
 from fdn.client.lease import TTL_S, ClientLease, ask_consensus
 from fdn.client.port import ClientPort
+from fdn.client.sessions import WriteSessions
 from fdn.client.signals import Signal
 from fdn.coordination.locks.claims import ClaimService
 from fdn.coordination.locks.ticket import ClaimWanted
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 __all__ = ("ClientClaimService",)
 
 _POLL_S: Final = 0.25  # between two looks through a node before 0.4.0, which cannot wait for a line
+_PUSH_TTL_S: Final = 60.0  # short, because many scripts put one item and exit
 _LIMIT_S_MIN: Final = 0.1
 
 
@@ -49,7 +51,10 @@ class ClientClaimService(ClaimService):
         from fdn.consensus.claims import Push
 
         if isinstance(operation, Push):
-            return await self.ask("push", "never", timeout, kind="queue", name=operation.name, value=operation.value)
+            sessions = self.port.kept(Push, lambda port: WriteSessions(port, _PUSH_TTL_S, ends_with_client=True))
+            item = {"kind": "queue", "name": operation.name, "value": operation.value}
+            timeout_s = self.port.timeout_s if timeout is None else timeout
+            return await self.port.client._finish(sessions.write("fdn.line.push", item, timeout_s))
         return await self.ask("resize", "never", timeout, kind="semaphore", name=operation.name, size=operation.size)
 
     async def postpone(self, name: str, value: bytes) -> None:

@@ -87,7 +87,7 @@ class ClientTicket(ClaimTicket):
                 limit_s=timeout or self._client.timeout,
                 clock=self._service.port,
             )
-            await self._client._finish(self.lease.closing(timeout or None))
+            await self._client._finish(self.lease.closing(timeout or self._client.timeout))
         return self._was_held
 
     def leave(self) -> None:
@@ -98,7 +98,7 @@ class ClientTicket(ClaimTicket):
         if not self.is_released:
             self.is_released = self.is_over = True
             farewells = self._client._verbs.farewells
-            farewells[self] = functools.partial(self.lease.closing, None)  # an item returns with its session's end
+            farewells[self] = functools.partial(self.lease.closing, self._client.timeout)
             self._service.port.spawn(close)
 
     def watched(self) -> contextlib.AbstractContextManager[Pause]:

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from fdn.client.port import ClientPort
+from fdn.client.sessions import asking
 from fdn.client.signals import Signal
 from fdn.client.verbs import Steps
 from fdn.coordination.locks.lease import HeldLease, Lease
@@ -99,15 +100,12 @@ class ClientLease(HeldLease):
         """Return False, because `is_wanted` decides whether renewals reopen a closed client."""
         return False
 
-    def closing(self, timeout: float | None, *first: tuple[str, dict[str, Any]]) -> Steps[None]:
+    def closing(self, timeout_s: float, *first: tuple[str, dict[str, Any]]) -> Steps[None]:
         """Send the requests `first`, and close the session. After a failure, the session expires by itself."""
         yield from self._changing(Lease.ended)
         for request, fields in (*first, ("fdn.session.close", {})):
-            payload = fields | {"session": self.session, "timeout_s": self._port.node_timeout_s(timeout)}
             try:
-                yield from self._port.client._verbs.call(
-                    request, payload, timeout=timeout, headers=None, retry=_GOODBYE_TRIES, channel="coordination"
-                )
+                yield from asking(self._port, request, fields | {"session": self.session}, timeout_s, _GOODBYE_TRIES)
             except Error as error:
                 if is_outage(error):
                     return

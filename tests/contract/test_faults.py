@@ -137,8 +137,6 @@ def stage():
 @pytest.mark.parametrize("kind", CLASSES)
 @pytest.mark.parametrize("fault", [lost_request, lost_answer, new_leader])
 def test_each_verb_acts_once(stage, fault, kind):
-    if kind.endswith("Client") and fault is not new_leader:
-        pytest.xfail("a client does not repeat the requests of claims and queues")
     cluster, run = stage
     # A verb may send several requests. Only the virtual clock can aim at the second one.
     for round_trips in (0,) if blocks(kind) else (0, 1.25):

@@ -1,0 +1,91 @@
+"""The sessions in which a client numbers its writes.
+
+Consensus remembers the answer to each number. So a write may go to another node after a failure, and acts once.
+Each method is a step of the client, so the threads of a blocking client need no further lock.
+"""
+
+import functools
+from typing import Any, Final
+
+from fdn.client.port import ClientPort
+from fdn.client.signals import Signal
+from fdn.client.verbs import Steps
+from fdn.coordination.requests.session import SessionRequests
+from fdn.errors import Conflict
+
+__all__ = ("WriteSessions", "asking")
+
+_TRIES: Final = 16  # through other nodes, within the timeout
+_OWN_SHARE: Final = 0.6  # of its timeout: with less left, a write waits for no other write's opening
+_GOODBYE_S: Final = 1.0  # to close a session; otherwise it expires
+
+
+def asking(
+    port: ClientPort, request: str, payload: dict[str, Any], timeout_s: float, retry: int = _TRIES
+) -> Steps[Any]:
+    """Send a request as a call with retries, so that it also outlasts a node's refusal, such as `Overloaded`."""
+    payload = payload | {"timeout_s": port.node_timeout_s(timeout_s)}
+    return port.client._verbs.call(
+        request, payload, timeout=timeout_s, headers=None, retry=retry, channel="coordination"
+    )
+
+
+class WriteSessions:
+    """Opens a session at the first write, and another one when half of `ttl_s` has passed or its window is full."""
+
+    def __init__(self, port: ClientPort, ttl_s: float, *, ends_with_client: bool = False) -> None:
+        self._port = port
+        self._verbs = port.client._verbs
+        self._ttl_s = ttl_s
+        self._ends_with_client = ends_with_client
+        self._session: SessionRequests | None = None
+        self._replaced_at = 0.0
+        self._openers = 0
+        self._changed = Signal()
+
+    def write(self, request: str, payload: dict[str, Any], timeout_s: float) -> Steps[Any]:
+        """Send a numbered request, and return its answer."""
+        ends_at = self._port.steady() + timeout_s
+        while (session := self._session) is None or session.full or self._port.steady() > self._replaced_at:
+            left_s = ends_at - self._port.steady()
+            if not self._openers or left_s < timeout_s * _OWN_SHARE:
+                session = yield from self._open(max(left_s, timeout_s / 2))
+                break
+            yield from self._verbs.sleep(left_s - timeout_s / 2, self._changed)  # a burst shares one opening
+            self._verbs._check_open()
+        sequence = session.begin()
+        numbers = {"session": session.handle, "sequence": sequence, "acknowledged": session.acknowledged}
+        try:
+            return (yield from asking(self._port, request, payload | numbers, timeout_s))
+        except Conflict as conflict:
+            if conflict.facts.get("maybe_carried_out"):  # the session has ended
+                self._forget(session)
+            raise
+        finally:
+            session.end(sequence)
+
+    def _open(self, timeout_s: float) -> Steps[SessionRequests]:
+        self._openers += 1
+        try:
+            wanted = {"owner": "client", "ttl_s": self._ttl_s}
+            session = SessionRequests((yield from asking(self._port, "fdn.session.open", wanted, timeout_s)))
+        finally:
+            self._openers -= 1
+            self._changed.fire()
+        self._session = session
+        self._on_opened(session)
+        return session
+
+    def _on_opened(self, session: SessionRequests) -> None:
+        self._replaced_at = self._port.steady() + self._ttl_s / 2
+        if self._ends_with_client:
+            self._verbs.farewells[self] = functools.partial(self._close, session)
+
+    def _close(self, session: SessionRequests) -> Steps[None]:
+        self._forget(session)
+        self._changed.fire()
+        yield from asking(self._port, "fdn.session.close", {"session": session.handle}, _GOODBYE_S, retry=0)
+
+    def _forget(self, session: SessionRequests) -> None:
+        if self._session is session:
+            self._session = None
