@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from fdn.client.port import ClientPort
-from fdn.client.sessions import WriteSessions, asking
+from fdn.client.sessions import EphemeralSessions, WriteSessions, asking
 from fdn.coordination.key_value.rows import guard_of, ttl_seconds
 from fdn.coordination.key_value.verbs import KvVerbs
 from fdn.errors import BadRequest, VersionMismatch
@@ -16,6 +16,7 @@ from fdn.values.tables import AttributeDict, TableList
 __all__ = ("ClientChange", "ClientKv", "ClientRow", "ClientTxnResult")
 
 _SESSION_TTL_S: Final = 600.0  # it is not renewed: an idle client begins another one
+_EPHEMERAL_TTL_S: Final = 15.0
 _ANSWER_SHARE: Final = 0.25  # of a poll's wait, for its answer to arrive
 _POLL_S_MIN: Final = 0.01
 
@@ -68,6 +69,7 @@ class ClientKv(KvVerbs[ClientRow, list[ClientRow], ClientChange, ClientTxnResult
         super().__init__(port)
         self._finish = port.client._finish
         self._sessions = WriteSessions(port, _SESSION_TTL_S)
+        self._ephemeral_sessions = EphemeralSessions(port, _EPHEMERAL_TTL_S)
 
     async def _read(
         self, wanted: dict[str, Any], timeout: Duration | None, consistency: str = "linearizable", max_age: Any = None
@@ -82,8 +84,10 @@ class ClientKv(KvVerbs[ClientRow, list[ClientRow], ClientChange, ClientTxnResult
         if guard is not None:
             fence = guard_of(guard)
             steps["guards"] = [{"kind": str(fence.kind), "name": fence.name, "token": fence.token}]
+        is_ephemeral = any(it.get("ephemeral") for it in (*steps["then"], *steps.get("otherwise", ())))
+        sessions = self._ephemeral_sessions if is_ephemeral else self._sessions
         try:
-            done = await self._finish(self._sessions.write("fdn.kv.txn", steps, self._timeout(timeout)))
+            done = await self._finish(sessions.write("fdn.kv.txn", steps, self._timeout(timeout)))
         except BadRequest as refusal:
             if ttl_s is not None and unknown_field(refusal) == "ttl_s":
                 raise VersionMismatch("the connected node is too old for ttl=", hint="upgrade that node") from refusal

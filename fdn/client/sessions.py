@@ -4,19 +4,23 @@ Consensus remembers the answer to each number. So a write may go to another node
 Each method is a step of the client, so the threads of a blocking client need no further lock.
 """
 
+import contextlib
+import contextvars
 import functools
+import math
 from typing import Any, Final
 
 from fdn.client.port import ClientPort
 from fdn.client.signals import Signal
 from fdn.client.verbs import Steps
 from fdn.coordination.requests.session import SessionRequests
-from fdn.errors import Conflict
+from fdn.errors import Conflict, Error
 
-__all__ = ("WriteSessions", "asking")
+__all__ = ("EphemeralSessions", "WriteSessions", "asking")
 
 _TRIES: Final = 16  # through other nodes, within the timeout
 _OWN_SHARE: Final = 0.6  # of its timeout: with less left, a write waits for no other write's opening
+_RENEWALS: Final = 3  # within a session's time
 _GOODBYE_S: Final = 1.0  # to close a session; otherwise it expires
 
 
@@ -89,3 +93,32 @@ class WriteSessions:
     def _forget(self, session: SessionRequests) -> None:
         if self._session is session:
             self._session = None
+
+
+class EphemeralSessions(WriteSessions):
+    """The sessions that own a client's ephemeral keys. Each is renewed through any node, until the client is closed."""
+
+    def _on_opened(self, session: SessionRequests) -> None:
+        self._replaced_at = math.inf
+        self._verbs.farewells[session] = functools.partial(self._close, session)
+        contextvars.Context().run(self._port.spawn, lambda: self._keep(session))
+
+    async def _keep(self, session: SessionRequests) -> None:
+        finish = self._port.client._finish
+        with contextlib.suppress(Error):  # the client is closed, or has lost its only node
+            await self._port.poll(lambda pause_s: finish(self._renew(session, pause_s)), wait_s=self._ttl_s / _RENEWALS)
+        await finish(self._give_up(session))
+
+    def _renew(self, session: SessionRequests, pause_s: float) -> Steps[bool]:
+        """Renew the session, and pause. Return whether it has ended."""
+        kept, wanted = self._verbs.farewells, {"session": session.handle}
+        if session not in kept or not (yield from asking(self._port, "fdn.session.renew", wanted, pause_s)):
+            return True
+        yield from self._verbs.sleep(pause_s if session in kept else 0.0, self._changed)
+        return False
+
+    def _give_up(self, session: SessionRequests) -> Steps[None]:
+        self._forget(session)
+        if self._verbs.farewells.pop(session, None) and not self._verbs.closed:
+            self._verbs.core.warn("this client has lost its ephemeral keys, because its session was not renewed")
+        yield from ()

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
 
 __all__ = (
     "DEAD_LETTER_WITHOUT_PAYLOAD",
+    "EPHEMERAL_KEY_MADE_PERMANENT",
     "EVENT_ID_REUSED",
     "GROUP_SKIPS_EVENTS",
     "JOBLIB_IGNORES_THREADS",
@@ -59,6 +60,13 @@ UPDATE_DROPS_EXPIRY: Final = WarningKind(
     id="update_drops_expiry",
     harm="`kv.update` without `ttl` makes an expiring key permanent.",
     remedy="pass ttl=, or ttl=math.inf for a permanent key",
+)
+EPHEMERAL_KEY_MADE_PERMANENT: Final = WarningKind(
+    id="ephemeral_key_made_permanent",
+    harm="`kv.cas` or `fdn.Add` makes an ephemeral key permanent. So does `kv.update` by a process other than the "
+    "key's owner. `strict` refuses all but another process's `cas`. Another process's `fdn.Add` is not noticed.",
+    remedy="let the owner use update, or pass ephemeral= to cas; pass ttl=math.inf for a permanent key",
+    is_refused=True,
 )
 TXN_IGNORES_FIELD: Final = WarningKind(
     id="txn_ignores_field",

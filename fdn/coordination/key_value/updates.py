@@ -11,7 +11,7 @@ import math
 import random
 import threading
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 from fdn.background import done_within
 from fdn.coordination.key_value.rows import EXPIRIES, cas_condition
@@ -34,13 +34,6 @@ _TRIP_S_MAX: Final = 0.1
 _KEY_BYTES_MAX: Final = 1024  # `MachineLimits.key_bytes_max`
 
 
-class _Row(Protocol):
-    @property
-    def value(self) -> bytes: ...
-    @property
-    def modified(self) -> int: ...
-
-
 class _Written(NamedTuple):
     key: str
     value: bytes
@@ -49,6 +42,7 @@ class _Written(NamedTuple):
     trip_s: float
     gap_trips: float = 0.0
     turns: int = 0  # since the last gap
+    session: bool = False  # true for an ephemeral key, as in a row
 
 
 _NOTHING: Final = _Written("", b"", 0, -math.inf, 0.0)
@@ -80,9 +74,10 @@ class Updates:
         function: Callable[[Any], Any],
         default: Any,
         timeout_s: float,
-        read: Callable[[float], Awaitable[_Row | None]],
+        read: Callable[[float], Awaitable[Any]],
         transact: Callable[..., Awaitable[Any]],
         has_ttl: bool,
+        stays_ephemeral: Callable[[], bool],
     ) -> Any:
         """Update one key, and return the new value.
 
@@ -95,6 +90,7 @@ class Updates:
             read: Returns the row, within the given seconds.
             transact: Takes the conditions and the two branches of a transaction, as `Kv.txn` does.
             has_ttl: Whether the caller has stated the key's lifetime.
+            stays_ephemeral: Decides before each write of an ephemeral key.
         """
         valid_text("the key", key)
         if not callable(function):
@@ -107,14 +103,16 @@ class Updates:
         try:
             await self._wait(turn, timeout_s)
             last = await self._after_gap(key)
-            row: _Row | None = last if last.sent_at > began_at else None  # as fresh as a read
+            row: Any = last if last.sent_at > began_at else None  # as fresh as a read
             while turn.is_set() and (left_s := began_at + timeout_s - self._clock()) > 0:
                 row = row or await read(left_s if conflicts else timeout_s)
                 current = initial if row is None else row.value
                 data = encode_row(await self._new(function, None if current is None else decode(key, current)), kind)
                 sent_at = self._clock()
                 former = 0 if row is None else row.modified
-                result = await self._write(transact, key, data, former, has_ttl)
+                is_ephemeral = bool(former and row.session) and stays_ephemeral()
+                put = {"op": "put", "key": key, "value": data, "ephemeral": is_ephemeral}
+                result = await self._write(transact, key, put, former, has_ttl)
                 if not result.succeeded:
                     row = next(iter(result.rows[0]), None)
                     conflicts += 1
@@ -134,7 +132,7 @@ class Updates:
                         else last.gap_trips // 2
                     )
                     self._last = _Written(
-                        key, data, result.revision, sent_at, self._trip_s(sent_at), gap, last.turns + 1
+                        key, data, result.revision, sent_at, self._trip_s(sent_at), gap, last.turns + 1, is_ephemeral
                     )
                     self._written[key] = self._last
                     return decode(key, data)
@@ -148,11 +146,10 @@ class Updates:
         )
 
     async def _write(
-        self, transact: Callable[..., Awaitable[Any]], key: str, data: bytes, revision: int, has_ttl: bool
+        self, transact: Callable[..., Awaitable[Any]], key: str, put: dict[str, Any], revision: int, has_ttl: bool
     ) -> Any:
         """Compare and set. If the write may end an expiry, the same transaction reads that expiry's row."""
         when = [cas_condition(key, revision, None)]
-        put = {"op": "put", "key": key, "value": data}
         otherwise = [{"op": "get", "key": key}]
         if has_ttl or not revision or not self._may_read_expiries or len((EXPIRIES + key).encode()) > _KEY_BYTES_MAX:
             return await transact(when, [put], otherwise)

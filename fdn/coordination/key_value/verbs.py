@@ -8,11 +8,13 @@ runs these coroutines without an event loop, so they await only the subclass and
 """
 
 import abc
+import contextlib
 import functools
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, cast, overload
 
+from fdn.coordination.key_value.ephemeral import OwnEphemeralKeys, report_permanence
 from fdn.coordination.key_value.paging import pages
 from fdn.coordination.key_value.rows import (
     Storable,
@@ -21,13 +23,15 @@ from fdn.coordination.key_value.rows import (
     is_shown,
     operation_maps,
     stored,
+    ttl_seconds,
     warn_of_ignored_fields,
 )
-from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error
+from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error
 from fdn.handle import Handle
 from fdn.reasons import reason_of
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.raw_values import valid_text
+from fdn.warnings.state import EPHEMERAL_KEY_MADE_PERMANENT
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -70,6 +74,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
 
     def __init__(self, port: "Port") -> None:
         self._port = port
+        self._own = OwnEphemeralKeys()
 
     def __repr__(self) -> str:
         return f"<key-value store timeout={self._port.timeout_s:g}s>"
@@ -198,7 +203,8 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
             key: The key, up to 1 KiB.
             value: The value, up to 1 MiB: bytes, a string, or a dataclass, Struct or pydantic model, stored as JSON.
             ttl: Delete the key after this duration, unless it is written again. None makes the key permanent.
-            ephemeral: Delete the key when this node stops, or is silent for `consensus.session_ttl_s`.
+            ephemeral: Delete the key when this node or client ends, or is silent for too long.
+                The limit is `consensus.session_ttl_s` for a node, and 15 s for a client.
             guard: A held lock or other hold, for fencing. The store refuses the write if the hold has ended by then.
             timeout: The time limit. None uses `calls.timeout_s`, or the client's timeout.
 
@@ -207,6 +213,8 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
             BadRequest: The key or value has a wrong type, or is too large.
             VersionMismatch: All voters are too old for `ttl`.
         """
+        if ephemeral:
+            self._own.note(valid_text("the key", key))
         result = await self._put(valid_text("the key", key), stored(value), bool(ephemeral), ttl, guard, timeout)
         return int(result.revision)
 
@@ -255,6 +263,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
 
         If another writer changes the key meanwhile, `function` runs again with the newer value. It should therefore be
         quick and free of side effects. An exception from `function` reaches the caller, and nothing is written.
+        An ephemeral key of this node or client stays ephemeral.
 
         Args:
             key: The key, up to 1 KiB.
@@ -271,6 +280,12 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
             Conflict: `guard` was lost.
             DeadlineExceeded: Other writers kept winning. `facts["maybe_carried_out"]` is then false.
         """
+
+        def stays_ephemeral() -> bool:
+            if ttl is None and key not in self._own:
+                report_permanence(self._port.warnings, "kv.update")
+            return key in self._own and (ttl is None or ttl_seconds(ttl) is not None)
+
         return await self._updates.run(
             key,
             kind,
@@ -280,6 +295,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
             lambda left_s: self.get(key, timeout=left_s),
             functools.partial(self.txn, ttl=ttl, guard=guard, timeout=timeout),
             has_ttl=ttl is not None,
+            stays_ephemeral=stays_ephemeral,
         )
 
     async def delete(
@@ -310,6 +326,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         ttl: Duration | None = None,
         revision: int | None = None,
         expected: Storable | None = None,
+        ephemeral: bool | None = None,
         guard: "Guarding | None" = None,
         timeout: Duration | None = None,
     ) -> int:
@@ -321,6 +338,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
             ttl: Delete the key after this duration, unless it is written again. None makes the key permanent.
             revision: The row's expected `modified` revision. Pass 0 to require a missing key.
             expected: The expected value, instead of `revision`.
+            ephemeral: Delete the key when this node or client ends. None is False, and warns if the key was ephemeral.
             guard: A held lock or other hold, for fencing. The store refuses the write if the hold has ended by then.
             timeout: The time limit. None uses `calls.timeout_s`, or the client's timeout.
 
@@ -330,12 +348,17 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
             BadRequest: The call has both or neither of `revision` and `expected`.
         """
         when = cas_condition(key, revision, expected)
-        put = {"op": "put", "key": key, "value": value}
+        put = {"op": "put", "key": valid_text("the key", key), "value": value, "ephemeral": bool(ephemeral)}
+        is_lifetime_stated = ephemeral is not None or ttl is not None
+        if not is_lifetime_stated and key in self._own and self._port.warnings.refuses(EPHEMERAL_KEY_MADE_PERMANENT):
+            await self._check_permanence(key, "kv.cas", timeout)
         result: Any = await self.txn([when], [put], [{"op": "get", "key": key}], ttl=ttl, guard=guard, timeout=timeout)
         if not result.succeeded:
             found = result.rows[0][0] if result.rows[0] else None
             now = "it does not exist" if found is None else f"it was changed at revision {found.modified}"
             raise Conflict(f"{key!r} is not what was expected: {now}", hint="read the key again, then retry", row=found)
+        if not is_lifetime_stated and any(former.session for former in result.rows[0]):
+            report_permanence(self._port.warnings, "kv.cas", is_done=True)
         return int(result.revision)
 
     async def txn(
@@ -364,7 +387,19 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         """
         steps = {"when": condition_maps(when), "then": operation_maps(then), "otherwise": operation_maps(otherwise)}
         warn_of_ignored_fields(steps.values(), lambda: self._port.warnings)
-        return await self._commit(steps, ttl, guard, timeout)
+        for step in steps["then"] + steps["otherwise"]:
+            if step.get("op") == "add" and ttl is None and step.get("key") in self._own:
+                await self._check_permanence(step["key"], "fdn.Add", timeout)
+        result: Any = None
+        try:
+            result = await self._commit(steps, ttl, guard, timeout)
+        finally:  # a write that has raised may still take effect, but a failed comparison claims no key
+            for step in steps["then" if result is None or result.succeeded else "otherwise"]:
+                if step.get("ephemeral"):
+                    self._own.note(step.get("key", ""))
+                elif result is not None and step["op"] != "get":
+                    self._own.pop(step["key"], None)
+        return cast("Result", result)
 
     async def watch(self, key: str = "", *, prefix: bool = True, since: int = 0) -> AsyncGenerator[Change, None]:
         """Iterate over the changes of a key or prefix.
@@ -433,6 +468,11 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         from fdn.coordination.key_value.updates import Updates
 
         return Updates(self._port.steady, self._port.blocks, self._port.warnings)
+
+    async def _check_permanence(self, key: str, verb: str, timeout: Duration | None) -> None:
+        with contextlib.suppress(Denied):  # a writer need not have the right to read
+            if any(row.session for row in (await self._read({"key": key}, timeout))["rows"]):
+                report_permanence(self._port.warnings, verb)
 
     def _timeout(self, timeout: Duration | None) -> float:
         return self._port.timeout_s if timeout is None else to_seconds("timeout", timeout)
