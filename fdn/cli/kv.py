@@ -177,7 +177,8 @@ def watch(invocation: Invocation, /, prefix: str, since: int) -> None:
             if changes["compacted"]:
                 raise NotFound(
                     f"changes from revision {wanted['since']} on are not kept any more",
-                    hint=f"read the current keys with `fdn kv ls`, and watch from revision {changes['compacted']} on",
+                    hint="watch without --since, and then read the current keys with `fdn kv ls`; "
+                    f"changes are kept from revision {changes['compacted']} on",
                 )
             wanted |= {"since": changes["next"], "wait_s": min(_WAIT_S, invocation.timeout_s / 2)}
             rows = [

@@ -6,12 +6,13 @@ from typing import Any, Final
 
 from fdn.client.port import ClientPort
 from fdn.client.sessions import EphemeralSessions, WriteSessions, asking
+from fdn.coordination.key_value.results import RowList
 from fdn.coordination.key_value.rows import guard_of, ttl_seconds
 from fdn.coordination.key_value.verbs import KvVerbs
 from fdn.errors import BadRequest, VersionMismatch
 from fdn.reasons import unknown_field
 from fdn.values.durations import Duration, to_seconds
-from fdn.values.tables import AttributeDict, TableList
+from fdn.values.tables import AttributeDict
 
 __all__ = ("ClientChange", "ClientKv", "ClientRow", "ClientTxnResult")
 
@@ -53,7 +54,7 @@ class ClientTxnResult(AttributeDict):
     revision: int  # the store's revision after the transaction
 
 
-class ClientKv(KvVerbs[ClientRow, list[ClientRow], ClientChange, ClientTxnResult]):
+class ClientKv(KvVerbs[ClientRow, RowList[ClientRow], ClientChange, ClientTxnResult]):
     """The key-value store of a client: `client.kv`. Await each method on `fdn.Client`; `fdn.sync.Client` blocks.
 
     Rows, changes and transaction results are dicts that also allow attribute access: `row.value` is `row["value"]`.
@@ -61,7 +62,7 @@ class ClientKv(KvVerbs[ClientRow, list[ClientRow], ClientChange, ClientTxnResult
     """
 
     _WAIT_S = 5.0
-    _LISTING = TableList
+    _LISTING = RowList
     _DELETION_NUMBER = "revision"
     _port: ClientPort
 

@@ -16,6 +16,7 @@ from fdn.coordination.key_value.expiry import without_expiry
 from fdn.coordination.key_value.kv_requests import read_kind, transaction_of
 from fdn.coordination.key_value.own_keys import covers_own_keys, spare_own_keys
 from fdn.coordination.key_value.resting import Rest, RestingWatches
+from fdn.coordination.key_value.results import RowTuple
 from fdn.coordination.key_value.rows import guard_of, ttl_seconds
 from fdn.coordination.key_value.verbs import Compacted, Consistency, Guarding, KvVerbs
 from fdn.coordination.requests.bridge import Bridge
@@ -23,14 +24,13 @@ from fdn.coordination.requests.messages import Changes, QuestionKind, WatchFor
 from fdn.coordination.requests.time_limit import before_deadline
 from fdn.port import Port
 from fdn.values.durations import Duration, to_seconds
-from fdn.values.tables import TableTuple
 
 __all__ = ("Compacted", "Consistency", "Guarding", "Kv")
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Kv(KvVerbs[KeyValue, tuple[KeyValue, ...], KeyChange, TxnResult]):
+class Kv(KvVerbs[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
     """The cluster's key-value store: `node.kv`. Use it on the node's event loop.
 
     An acknowledged write survives the loss of any minority of voters. Keys are strings, and values are bytes or typed
@@ -42,7 +42,7 @@ class Kv(KvVerbs[KeyValue, tuple[KeyValue, ...], KeyChange, TxnResult]):
     """
 
     _WAIT_S = 10.0
-    _LISTING = TableTuple
+    _LISTING = RowTuple
     _DELETION_NUMBER = "count"
 
     def __init__(self, port: Port, bridge: Bridge, check: Callable[[], None]) -> None:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVa
 
 from fdn.coordination.key_value.ephemeral import OwnEphemeralKeys, report_permanence
 from fdn.coordination.key_value.paging import pages
+from fdn.coordination.key_value.results import Deletion, ValueDict
 from fdn.coordination.key_value.rows import (
     Storable,
     cas_condition,
@@ -52,8 +53,9 @@ _TICK_S: Final = 0.0001  # a timer may fire this early
 
 
 class Compacted(Error):
-    """A watch asked for changes that the store has discarded. Read the keys again, and watch from that revision.
+    """A watch asked for changes that the store has discarded.
 
+    Call `kv.list`, and watch from the listing's `revision` plus 1.
     `facts["oldest"]` is the oldest revision that a watch can start from.
     """
 
@@ -155,7 +157,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         consistency: Consistency = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> dict[str, T]: ...
+    ) -> ValueDict[T]: ...
 
     async def list(
         self,
@@ -171,6 +173,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         """Return the rows whose keys begin with `prefix`, in code point order.
 
         The store is read in pages of up to 1000 rows. Each page is consistent; writes may happen between pages.
+        The result has the attribute `revision`. A watch with `since=revision + 1` misses no later change.
 
         Args:
             prefix: The key prefix. An empty prefix selects all keys.
@@ -183,9 +186,12 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
             timeout: The time limit for each page.
         """
         decode = None if returns is None else _decoder(returns)
-        found = pages(lambda wanted: self._read(wanted, timeout, consistency, max_age), prefix, start, limit)
-        rows = [row async for page in found for row in page["rows"]]
-        return self._LISTING(rows) if decode is None else {row.key: decode(row.key, row.value) for row in rows}
+        read = functools.partial(self._read, timeout=timeout, consistency=consistency, max_age=max_age)
+        found = [page async for page in pages(read, prefix, start, limit)]
+        rows = [row for page in found for row in page["rows"]]
+        listing = ValueDict({it.key: decode(it.key, it.value) for it in rows}) if decode else self._LISTING(rows)
+        listing.revision = min(page["revision"] for page in found)
+        return listing
 
     async def put(
         self,
@@ -300,10 +306,10 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
 
     async def delete(
         self, key: str, *, prefix: bool = False, guard: "Guarding | None" = None, timeout: Duration | None = None
-    ) -> int:
+    ) -> Deletion:
         """Delete `key`, or with `prefix` all keys that begin with it.
 
-        A node returns the number of deleted keys, and a client returns the revision.
+        The result has `count` and `revision`. As a number, it is the count on a node, and the revision on a client.
         A prefix spares fdn's own keys, unless it begins with `fdn.` or `fdn/`.
 
         Raises:
@@ -313,10 +319,11 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         try:
             result: Any = await self.txn(then=[deletion], guard=guard, timeout=timeout)
         except BadRequest as error:
-            if reason_of(error) != "too_large" or self._DELETION_NUMBER not in error.facts:
+            if reason_of(error) != "too_large" or "count" not in error.facts:
                 raise
             result = error.facts  # the keys are deleted, but their rows exceed one message
-        return int(result[self._DELETION_NUMBER])
+        count = result["count"] if "count" in result else len(result["rows"][0])  # version 0.1.0 does not count
+        return Deletion._of(result[self._DELETION_NUMBER], count, result["revision"], lambda: self._port.warnings)
 
     async def cas(
         self,
@@ -409,8 +416,8 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         Args:
             key: The key or prefix.
             prefix: Pass False to watch only `key` itself.
-            since: The first revision to report, usually the revision of a read plus 1. With 0, the watch starts at the
-                first read.
+            since: The first revision to report, usually the `revision` of a listing plus 1. With 0, the watch starts at
+                the first read.
 
         Raises:
             Compacted: The store has discarded the changes at `since`.
@@ -426,7 +433,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
                 raise Error("this client was closed during a watch", hint="end the watch before closing the client")
         raise Compacted(
             f"changes from revision {since} on are not kept any more",
-            hint=f"read the current keys, and watch from their revision; {found.compacted} is the oldest",
+            hint=f"call kv.list, and watch with since=listing.revision + 1; {found.compacted} is the oldest",
             oldest=found.compacted,
         )
 

@@ -1,0 +1,88 @@
+"""The results of `kv.delete` and `kv.list`: the released values, with further attributes.
+
+Each result compares, prints and encodes as its plain value. A pickle holds only that value, so every release loads it.
+"""
+
+import enum
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Self, TypeVar
+
+from fdn.values.tables import TableList, TableTuple
+from fdn.warnings.state import DELETION_ALWAYS_TRUE
+
+if TYPE_CHECKING:
+    from fdn.warnings.log import WarningLog
+
+    _Integer = int
+else:
+    _Integer = enum.IntEnum  # msgspec encodes no other subclass of `int`
+
+__all__ = ("Deletion", "RowList", "RowTuple", "ValueDict")
+
+T = TypeVar("T")
+
+
+class Deletion(_Integer):
+    """The result of `kv.delete`: an `int` that equals `count` on a node, and `revision` on a client.
+
+    Attributes:
+        count: The number of deleted keys.
+        revision: The revision of the deletion.
+    """
+
+    count: int
+    revision: int
+    _warnings: "Callable[[], WarningLog]"
+
+    @classmethod
+    def _of(cls, number: int, count: int, revision: int, warnings: "Callable[[], WarningLog]") -> Self:
+        """Make an instance that is no member of the enumeration, as `enum.IntFlag` does."""
+        made = int.__new__(cls, number)
+        vars(made).update(_value_=number, _name_=str(number), count=count, revision=revision, _warnings=warnings)
+        return made
+
+    def __bool__(self) -> bool:
+        if self != 0 and not self.count:
+            from fdn.runtime.diagnostics.call_site import call_site
+
+            place = call_site().replace("__bool__", "tested")
+            self._warnings().warn(DELETION_ALWAYS_TRUE, f"kv.delete{place}", "the result is true, but no key existed")
+        return self != 0
+
+    def __repr__(self) -> str:
+        return int.__repr__(self)
+
+    def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
+        return int, (int(self),)
+
+
+class _Listing:
+    """The attribute of each listing.
+
+    Attributes:
+        revision: The store's revision at the first page. `kv.watch(prefix, since=revision + 1)` misses no change.
+    """
+
+    revision: int
+    _PLAIN: type
+
+    def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
+        return self._PLAIN, (self._PLAIN(self),)
+
+
+class RowTuple(_Listing, TableTuple[T]):
+    """A node's listing: a tuple of rows."""
+
+    _PLAIN = TableTuple
+
+
+class RowList(_Listing, TableList[T]):
+    """A client's listing: a list of rows."""
+
+    _PLAIN = TableList
+
+
+class ValueDict(_Listing, dict[str, T]):
+    """A listing with `returns=`: a dict of the decoded values by key."""
+
+    _PLAIN = dict

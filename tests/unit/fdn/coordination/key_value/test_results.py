@@ -1,0 +1,93 @@
+"""Deletions and listings have further attributes, and otherwise behave as their plain values."""
+
+import copy
+import json
+import pickle
+
+import msgspec
+import pytest
+
+import fdn
+from fdn.testing import Cluster, virtual
+
+faces = pytest.mark.parametrize("is_client", [False, True], ids=["node", "client"])
+
+
+@faces
+@virtual
+async def test_a_deletion_counts_and_warns_only_of_a_misleading_truth(is_client, caplog):
+    async with Cluster(1) as cluster:
+        kv = (cluster.client() if is_client else cluster[0]).kv
+        revision = await kv.put("k", "")
+        first, second = await kv.delete("k"), await kv.delete("k")
+        assert [(it.count, it.revision - revision) for it in (first, second)] == [(1, 1), (0, 2)]
+        assert {first, second} == ({revision + 1, revision + 2} if is_client else {1, 0})
+        assert first
+        assert "deletion_always_true" not in caplog.text
+        assert bool(second) == is_client == (f"kv.delete (tested at {__file__}" in caplog.text)
+
+
+@faces
+@virtual
+async def test_results_travel_as_their_plain_values(is_client, caplog):
+    app, results = fdn.App(), []
+
+    @app.service("result")
+    async def result():
+        return results[-1]
+
+    @app.task
+    async def stored():
+        return results[-1]
+
+    @app.task
+    async def count() -> int:
+        return await kv.delete("missing")
+
+    @app.workflow
+    async def flowing(flow: fdn.Flow) -> int:
+        return await flow.step(count)
+
+    async with Cluster(1, app=app) as cluster:
+        face = cluster.client() if is_client else cluster[0]
+        kv = face.kv
+        await kv.put("k", "1")
+        for found, kind in [
+            (await kv.delete("missing"), int),
+            (await kv.list("k"), list if is_client else tuple),
+            (await kv.list("k", returns=int), dict),
+        ]:
+            plain = kind(found)
+            results.append(found)
+            for spell in (repr, str, format, msgspec.json.encode, lambda it: json.dumps(it, default=repr)):
+                assert spell(found) == spell(plain)
+            assert copy.copy(found) == copy.deepcopy(found) == pickle.loads(pickle.dumps(found)) == plain
+            assert b"results" not in pickle.dumps(found)
+            arrived = msgspec.msgpack.decode(msgspec.msgpack.encode(plain))
+            assert await cluster.client().call("result") == await (await face.submit(stored)).result() == arrived
+            async with await cluster.client().subscribe("found") as events:
+                await face.publish("found", found)
+                assert (await events.next(5)).payload == arrived
+        assert type(await (await face.submit(flowing)).result()) is int
+        assert "fdn warning" not in caplog.text
+
+
+@faces
+@virtual
+async def test_a_watch_misses_no_change_after_an_empty_or_paged_listing(is_client, monkeypatch):
+    async with Cluster(1) as cluster:
+        kv = (cluster.client() if is_client else cluster[0]).kv
+        empty = await kv.list("p/", returns=str)
+        await kv.txn(then=[fdn.Put(f"p/{name}", b"old") for name in "abc"])
+        assert (await anext(kv.watch("p/", since=empty.revision + 1))).now.value == b"old"
+
+        async def read_and_change(wanted, read=kv._read, **options):
+            if wanted["start"]:
+                await kv.put("p/a", "new")
+            return await read(wanted, **options)
+
+        monkeypatch.setattr("fdn.coordination.key_value.paging.ROWS_MAX", 2)
+        monkeypatch.setattr(kv, "_read", read_and_change)
+        paged = await kv.list("p/")
+        assert [row.value for row in paged] == [b"old"] * 3
+        assert (await anext(kv.watch("p/", since=paged.revision + 1))).now.value == b"new"
