@@ -8,7 +8,6 @@ import builtins
 import os
 import random
 import uuid
-from builtins import list as list_
 from collections.abc import (
     AsyncIterable,
     AsyncIterator,
@@ -36,6 +35,7 @@ from fdn.client.decoded import Decoded
 from fdn.client.inbox import ClientEvent
 from fdn.client.kv import ClientChange, ClientRow, ClientTxnResult
 from fdn.consensus.machine import Add, Compare, Delete, Get, Guard, KeyChange, KeyValue, Put, TxnResult
+from fdn.coordination.key_value.results import Deletion, RowList, RowTuple, ValueDict
 from fdn.coordination.key_value.rows import Storable
 from fdn.coordination.key_value.verbs import Consistency, Guarding
 from fdn.coordination.key_value.verbs import T as T___
@@ -1536,7 +1536,7 @@ class BlockingKv:
         consistency: Consistency = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> tuple[KeyValue, ...]:
+    ) -> RowTuple[KeyValue]:
         """Return the rows whose keys begin with `prefix`, in code point order."""
     @overload
     def list(
@@ -1549,7 +1549,7 @@ class BlockingKv:
         consistency: Consistency = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> dict[str, T___]:
+    ) -> ValueDict[T___]:
         """Return the rows whose keys begin with `prefix`, in code point order."""
     def put(
         self,
@@ -1590,7 +1590,7 @@ class BlockingKv:
         """Replace the value of `key` atomically with `function(value)`, and return the new value."""
     def delete(
         self, key: str, *, prefix: bool = ..., guard: Guarding | None = ..., timeout: Duration | None = ...
-    ) -> int:
+    ) -> Deletion:
         """Delete `key`, or with `prefix` all keys that begin with it."""
     def cas(
         self,
@@ -1600,6 +1600,7 @@ class BlockingKv:
         ttl: Duration | None = ...,
         revision: int | None = ...,
         expected: Storable | None = ...,
+        ephemeral: bool | None = ...,
         guard: Guarding | None = ...,
         timeout: Duration | None = ...,
     ) -> int:
@@ -2074,7 +2075,7 @@ class BlockingClientKv:
         consistency: Consistency = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> list_[ClientRow]:
+    ) -> RowList[ClientRow]:
         """Return the rows whose keys begin with `prefix`, in code point order."""
     @overload
     def list(
@@ -2087,7 +2088,7 @@ class BlockingClientKv:
         consistency: Consistency = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> dict[str, T___]:
+    ) -> ValueDict[T___]:
         """Return the rows whose keys begin with `prefix`, in code point order."""
     def put(
         self,
@@ -2128,7 +2129,7 @@ class BlockingClientKv:
         """Replace the value of `key` atomically with `function(value)`, and return the new value."""
     def delete(
         self, key: str, *, prefix: bool = ..., guard: Guarding | None = ..., timeout: Duration | None = ...
-    ) -> int:
+    ) -> Deletion:
         """Delete `key`, or with `prefix` all keys that begin with it."""
     def cas(
         self,
@@ -2138,6 +2139,7 @@ class BlockingClientKv:
         ttl: Duration | None = ...,
         revision: int | None = ...,
         expected: Storable | None = ...,
+        ephemeral: bool | None = ...,
         guard: Guarding | None = ...,
         timeout: Duration | None = ...,
     ) -> int:

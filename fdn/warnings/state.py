@@ -21,6 +21,7 @@ __all__ = (
     "STREAM_OPTION_REPLACED",
     "TXN_IGNORES_FIELD",
     "UPDATE_DROPS_EXPIRY",
+    "UPDATE_DROPS_FIELDS",
     "report_reused_id",
 )
 
@@ -74,6 +75,12 @@ DELETION_ALWAYS_TRUE: Final = WarningKind(
     harm="A program tests the result of a client's `kv.delete` for truth, and nothing was deleted. "
     "That result is a revision, so it is always true.",
     remedy="test the result's .count",
+)
+UPDATE_DROPS_FIELDS: Final = WarningKind(
+    id="update_drops_fields",
+    harm="`kv.update` cannot keep stored fields that its type lacks. Either it replaces their item of a list while "
+    "other items move, or an alias or validator would prefer them to the new value.",
+    remedy="declare the stored fields, or keep the items in a dict",
 )
 TXN_IGNORES_FIELD: Final = WarningKind(
     id="txn_ignores_field",

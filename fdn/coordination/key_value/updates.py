@@ -15,11 +15,12 @@ from typing import Any, Final, NamedTuple
 
 from fdn.background import done_within
 from fdn.coordination.key_value.rows import EXPIRIES, cas_condition
+from fdn.coordination.key_value.unknown_fields import with_unknown_fields
 from fdn.errors import BadRequest, DeadlineExceeded, Denied
 from fdn.messages.row_codec import encode_row, row_decoder
 from fdn.values.raw_values import valid_text
 from fdn.warnings.log import WarningLog
-from fdn.warnings.state import UPDATE_DROPS_EXPIRY
+from fdn.warnings.state import UPDATE_DROPS_EXPIRY, UPDATE_DROPS_FIELDS
 
 __all__ = ("Updates",)
 
@@ -108,6 +109,8 @@ class Updates:
                 row = row or await read(left_s if conflicts else timeout_s)
                 current = initial if row is None else row.value
                 data = encode_row(await self._new(function, None if current is None else decode(key, current)), kind)
+                if row is not None:
+                    data = with_unknown_fields(row.value, data, kind, lambda: self._warn_of_fields(function))
                 sent_at = self._clock()
                 former = 0 if row is None else row.modified
                 is_ephemeral = bool(former and row.session) and stays_ephemeral()
@@ -180,6 +183,9 @@ class Updates:
             getattr(new, "close", bool)()
             raise BadRequest("a blocking client cannot run an `async def` in update", hint="pass a plain function")
         return await new
+
+    def _warn_of_fields(self, function: Callable[[Any], Any]) -> None:
+        self._warnings.warn(UPDATE_DROPS_FIELDS, _place_of(function), "the write drops fields that the type lacks")
 
     def _trip_s(self, sent_at: float) -> float:
         return min(max(self._clock() - sent_at, _TRIP_S_LEAST), _TRIP_S_MAX)

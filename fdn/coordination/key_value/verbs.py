@@ -269,7 +269,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
 
         If another writer changes the key meanwhile, `function` runs again with the newer value. It should therefore be
         quick and free of side effects. An exception from `function` reaches the caller, and nothing is written.
-        An ephemeral key of this node or client stays ephemeral.
+        An ephemeral key of this node or client stays ephemeral. Stored fields that `kind` lacks stay too.
 
         Args:
             key: The key, up to 1 KiB.

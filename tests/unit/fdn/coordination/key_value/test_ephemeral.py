@@ -8,6 +8,7 @@ import pytest
 import fdn
 import fdn.sync
 from fdn.testing import Cluster, virtual
+from tests.unit.fdn.client.intercepting import intercept
 from tests.unit.fdn.coordination.voters import three_voters
 
 WARNING = "ephemeral_key_made_permanent"
@@ -68,10 +69,11 @@ async def test_the_keys_of_a_client_survive_a_failover_and_end_with_it():
 async def test_a_silent_client_loses_its_keys_and_says_so(caplog):
     async with Cluster(1) as cluster, cluster.client() as client:
         await client.kv.put("k", "", ephemeral=True)
-        cluster.cut(client.id, "n1")
+        errors = {"fdn.session.renew": fdn.NoQuorum("cut")}
+        intercept(client, lambda request, _: errors.get(request))
         await cluster[0].kv.wait("k", lambda row: row is None, timeout=20)
-        cluster.heal()
-        await asyncio.sleep(15)
+        errors.clear()
+        await asyncio.sleep(1)
         assert "lost its ephemeral keys" in caplog.text
         await client.kv.put("k", "", ephemeral=True)
 

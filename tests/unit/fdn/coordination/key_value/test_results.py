@@ -61,7 +61,7 @@ async def test_results_travel_as_their_plain_values(is_client, caplog):
             results.append(found)
             for spell in (repr, str, format, msgspec.json.encode, lambda it: json.dumps(it, default=repr)):
                 assert spell(found) == spell(plain)
-            assert copy.copy(found) == copy.deepcopy(found) == pickle.loads(pickle.dumps(found)) == plain
+            assert copy.copy(found) == copy.deepcopy(found) == pickle.loads(pickle.dumps(found)) == plain  # noqa: S301
             assert b"results" not in pickle.dumps(found)
             arrived = msgspec.msgpack.decode(msgspec.msgpack.encode(plain))
             assert await cluster.client().call("result") == await (await face.submit(stored)).result() == arrived

@@ -1,0 +1,86 @@
+"""Keeps the fields that an update's type does not know, such as the fields of a newer release.
+
+This is a three-way merge of JSON. The *stored* value loses its unknown fields when it is decoded and encoded, which
+gives the *known* value. Each lost field goes back into the *new* value, unless the update has removed its record.
+
+The merge never changes what the type reads. A validator may read a former name, for example, and prefer it.
+"""
+
+import collections
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+
+from fdn.errors import BadRequest
+from fdn.messages.row_codec import encode_row, row_decoder
+
+__all__ = ("with_unknown_fields",)
+
+_parse: Final = msgspec.json.Decoder(float_hook=msgspec.Raw).decode  # a decimal keeps all its digits
+_spell: Final = msgspec.json.encode
+
+
+def with_unknown_fields(stored: bytes, new: bytes, kind: Any, on_loss: Callable[[], None]) -> bytes:
+    """Return `new` with the fields of `stored` that `kind` lacks. Call `on_loss` if some of them have no place."""
+    if kind in (bytes, str) or not new.startswith((b"{", b"[")):
+        return new
+    decode = row_decoder(kind)
+    unplaced: list[Any] = []
+    try:
+        if (known := encode_row(decode("", stored), kind)) == stored:
+            return new
+        merged = _spell(_merged(_parse(stored), _parse(known), _parse(new), unplaced))
+        is_equivalent = encode_row(decode("", merged), kind) == encode_row(decode("", new), kind)
+    except (BadRequest, RecursionError):
+        is_equivalent = False
+    if unplaced or not is_equivalent:
+        on_loss()
+    return merged if is_equivalent else new
+
+
+def _merged(stored: Any, known: Any, new: Any, unplaced: list[Any]) -> Any:
+    if stored == known or not type(stored) is type(known) is type(new):
+        return new
+    if isinstance(new, dict):
+        unknown = {name: it for name, it in stored.items() if name not in known and name not in new}
+        return {name: _merged(stored.get(name), known.get(name), it, unplaced) for name, it in new.items()} | unknown
+    if not isinstance(new, list):
+        return new
+    # A struct that is stored as an array has its unknown fields at the end. A set changes the order of its items.
+    tail = stored[len(known) :] if len(new) == len(known) else []
+    sources = {at: stored[origin] for at, origin in _origins(known, stored[: len(known)]).items()}
+    origins = _origins(new, known)
+    if len(origins) < len(new):  # a missing item may be removed, or changed beyond recognition
+        missing = sources.keys() - origins.values()
+        unplaced += [sources[at] for at in missing if _merged(sources[at], known[at], known[at], []) != known[at]]
+    merged = {at: _merged(sources.get(origin), known[origin], new[at], unplaced) for at, origin in origins.items()}
+    return [merged.get(at, item) for at, item in enumerate(new)] + tail
+
+
+def _origins(items: list[Any], former: list[Any]) -> dict[int, int]:
+    """Return the former index of each recognised item.
+
+    An item is recognised by its whole value, or by a text field that only one former item has, such as an id.
+    If no item has moved or gone, the remaining items are recognised by their index.
+    """
+    origins = {at: at for at, (item, old) in enumerate(zip(items, former, strict=False)) if item == old}
+    free = set(range(len(former))) - origins.keys()
+    owners = collections.defaultdict(list)
+    for at, item in enumerate(former):
+        for mark in (_spell(item), *_texts(item)):
+            owners[mark].append(at)
+    for at, item in enumerate(items):
+        if at not in origins and (equal := next((it for it in owners[_spell(item)] if it in free), None)) is not None:
+            free.remove(origins.setdefault(at, equal))
+    for at, item in enumerate(items):
+        named = {owners[mark][0] for mark in _texts(item) if len(owners[mark]) == 1} & free
+        if at not in origins and len(named) == 1:
+            free.remove(origins.setdefault(at, named.pop()))
+    if len(items) >= len(former) and all(at == origin for at, origin in origins.items()):
+        origins |= {at: at for at in free}
+    return origins
+
+
+def _texts(item: Any) -> list[tuple[str, str]]:
+    return [field for field in item.items() if isinstance(field[1], str)] if isinstance(item, dict) else []
