@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from fdn.coordination.job_queue.failed_items import TRIES
 from fdn.values.durations import Duration
+from fdn.values.raw_values import bytes_of, valid_text
 
 if TYPE_CHECKING:
     from fdn.coordination.eventual import Eventual
@@ -76,7 +77,7 @@ class SharedVerbs:
         """
         from fdn.coordination.locks.semaphore import Semaphore
 
-        return Semaphore(self._claim_service, name, permits, take=take, ttl=ttl, timeout=timeout)
+        return Semaphore(self._claim_service, name, size=permits, permits=take, ttl=ttl, timeout=timeout)
 
     def election(
         self, name: str, *, value: bytes | str = b"", ttl: Duration | None = None, timeout: Duration | None = None
@@ -92,7 +93,7 @@ class SharedVerbs:
         """
         from fdn.coordination.locks.election import Election
 
-        return Election(self._claim_service, name, value=value, ttl=ttl, timeout=timeout)
+        return Election(self._claim_service, name, value=bytes_of(value), ttl=ttl, timeout=timeout)
 
     def barrier(
         self, name: str, parties: int, *, party: str = "", ttl: Duration | None = None, timeout: Duration | None = None
@@ -110,7 +111,8 @@ class SharedVerbs:
         """
         from fdn.coordination.locks.barrier import Barrier
 
-        return Barrier(self._claim_service, name, parties, party=party, ttl=ttl, timeout=timeout)
+        valid_text("the party", party)
+        return Barrier(self._claim_service, name, size=parties, party=party, ttl=ttl, timeout=timeout)
 
     def queue(
         self, name: str, *, ttl: Duration | None = None, timeout: Duration | None = None, tries: int = TRIES

@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from fdn.client.kv import ClientKv
     from fdn.client.port import ClientPort
     from fdn.client.streams import ClientStream, ClientSubscription
-    from fdn.client.verbs import Steps
     from fdn.face_types import ClientHandles
     from fdn.runtime.membership.view import Member
     from fdn.services.streams.consumers.event import DurableEvent
@@ -50,7 +49,6 @@ class AgreeingDriver(Driver, Generic[_Claim]):
     _BLOCKS = True
 
     if TYPE_CHECKING:
-        _do: Callable[[Steps[Any]], Any]
         _in_background: Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
 
         def call(
@@ -302,10 +300,10 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         timeout: Duration = 60.0,
     ) -> Coroutine[object, None, bytes]:
         """Run `work` once in the cluster, and return its stored result. See `fdn.Node.once`."""
-        from fdn.coordination.locks.lock import RwLock
+        from fdn.coordination.locks.lock import Lock
         from fdn.coordination.locks.run_once import once
 
-        lock = RwLock(self._claim_service, f"fdn.once/{name}", ttl=ttl, timeout=timeout).exclusive()
+        lock = Lock(self._claim_service, f"fdn.once/{name}", ttl=ttl, timeout=timeout)
         return once(self._store, lock, name, lambda: resolved(work()))
 
     def members(self) -> Coroutine[object, None, tuple[Member, ...]]:

@@ -3,6 +3,7 @@
 A lock that is acquired and released loads no msgspec. Only a look at a line needs the classes of consensus.
 """
 
+import zlib
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.client.claims import ClientTicket
@@ -11,7 +12,7 @@ from fdn.client.port import ClientPort
 from fdn.client.sessions import WriteSessions
 from fdn.client.signals import Signal
 from fdn.coordination.locks.claims import ClaimService
-from fdn.coordination.locks.ticket import ClaimWanted
+from fdn.coordination.locks.ticket import SHOWN_OF_CLAIM, SHOWN_OF_LINE, ClaimWanted
 from fdn.errors import BadRequest
 
 if TYPE_CHECKING:
@@ -64,6 +65,8 @@ class ClientClaimService(ClaimService):
         return tuple(map(_line_of, await self.ask("look", "read", timeout, kind=kind, name=name)))
 
     async def poll_line(self, wanted: ClaimWanted, until: str, number: int, wait_s: float) -> "LineIs":
+        from msgspec.structs import replace
+
         from fdn.coordination.requests.messages import LineIs
 
         if self._old_connection != self.port.client.connections:
@@ -73,11 +76,15 @@ class ClientClaimService(ClaimService):
                 return LineIs(found["met"], lines=tuple(map(_line_of, found["lines"])))
             except BadRequest:
                 self._old_connection = self.port.client.connections
-        elif number >= 0:
-            await self.port.client._finish(self.port.client._verbs.pause_watch(min(wait_s, _POLL_S)))
         lines = await self.look(wanted.kind, wanted.name)
-        has_left = all(holder.token != number for line in lines for holder in line.holders)
-        return LineIs(until == "changed" or has_left, lines=lines)
+        if until == "changed":  # a checksum stands in for the revision
+            lines = tuple(replace(line, changed=zlib.crc32(repr(line).encode())) for line in lines)
+            is_met = number != (lines[0].changed if lines else 0)
+        else:
+            is_met = all(holder.token != number for line in lines for holder in line.holders)
+        if not is_met:
+            await self.port.sleep(min(wait_s, _POLL_S))
+        return LineIs(is_met, lines=lines)
 
 
 def _line_of(shown: dict[str, Any]) -> "LineShown":
@@ -86,10 +93,7 @@ def _line_of(shown: dict[str, Any]) -> "LineShown":
     from fdn.coordination.requests.messages import LineShown
 
     def claims(rows: list[dict[str, Any]]) -> tuple[Claim, ...]:
-        kept = ("token", "value", "permits", "shared", "party", "asked_ms")
-        return tuple(
-            Claim(number=row["claim"], session=row["claim"], **{key: row[key] for key in kept}) for row in rows
-        )
+        return tuple(Claim(it["claim"], it["claim"], **{key: it[key] for key in SHOWN_OF_CLAIM}) for it in rows)
 
     return LineShown(
         kind=ClaimKind(shown["kind"]),
@@ -97,5 +101,5 @@ def _line_of(shown: dict[str, Any]) -> "LineShown":
         waiting=claims(shown["waiting"]),
         owners={row["claim"]: row["owner"] for row in (*shown["holders"], *shown["waiting"])},
         changed=shown.get("changed", 0),
-        **{key: shown[key] for key in ("name", "size", "held", "waits", "items")},
+        **{key: shown[key] for key in SHOWN_OF_LINE},
     )

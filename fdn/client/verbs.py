@@ -726,18 +726,6 @@ class Verbs:
             if signal is not None:
                 return
 
-    def outlasts(self, error: Error) -> bool:
-        """Whether a watch asks again after `error`."""
-        if self.closed or (isinstance(error, Unreachable) and not self.core.reconnects):
-            return False
-        return error.transient or isinstance(error, DeadlineExceeded)
-
-    def pause_watch(self, seconds: float) -> Steps[None]:
-        """Wait before the next request of a watch, which must not reopen a closed client."""
-        yield from self.sleep(seconds)
-        if self.closed:
-            raise Error("this client was closed during a watch", hint="end the watch before closing the client")
-
     def _timeout(self, timeout: Duration | None) -> float:
         return self.timeout_s if timeout is None else to_seconds("timeout", timeout)
 

@@ -44,9 +44,8 @@ class AgreementVerbs(SharedVerbs, Assembly):
             timeout: The longest wait. None uses `calls.timeout_s`.
         """
         from fdn.coordination.locks.lock import Lock
-        from fdn.coordination.locks.ticket import ClaimWanted
 
-        return Lock(self._claim_service, ClaimWanted("lock", name), ttl=ttl, delay=delay, timeout=timeout)
+        return Lock(self._claim_service, name, ttl=ttl, delay=delay, timeout=timeout)
 
     async def once(
         self,

@@ -65,7 +65,7 @@ def test_released_program_runs(kit):
 
 def test_no_name_parameter_flag_or_setting_changed():
     files = [HERE / "api.txt", SECOND / "api.txt"]
-    assert [len(file.read_text().splitlines()) for file in files] == [4327, 3159]
+    assert [len(file.read_text().splitlines()) for file in files] == [4327, 3120]
     assert_passes(SECOND / "make_api.py", "--compare", *files)
 
 

@@ -53,6 +53,7 @@ STAYING: Final = {
     ),
     "Reconcilers derive each step from the present state, and go on after a success too.": (
         "bridge/sockets:persist",
+        "coordination/key_value/desired:follow",
         "coordination/leaderless/registers:_hand_over",
         "coordination/leaderless/rollback:_catch_up",
         "coordination/raft_group/departure:give_up_vote",

@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Final, cast
+from typing import Any, Final
 
 from fdn.consensus.claims import Push
 from fdn.coordination.job_queue.failed_items import (
@@ -15,7 +15,6 @@ from fdn.coordination.job_queue.failed_items import (
 from fdn.coordination.locks.claimable import Claimable
 from fdn.coordination.locks.claims import ClaimService, Hold
 from fdn.coordination.locks.lease import LeaseState
-from fdn.coordination.locks.ticket import ClaimWanted
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error, NoQuorum, NotFound
 from fdn.failures import printable
 from fdn.repetition import repeat
@@ -47,19 +46,13 @@ class Queue(Claimable):
     so use events for high rates.
     """
 
-    def __init__(
-        self,
-        claim_service: ClaimService,
-        name: str,
-        *,
-        ttl: Duration | None = None,
-        timeout: Duration | None = None,
-        tries: int = TRIES,
-        objection: Callable[[bytes], str] = lambda value: "",
-    ) -> None:
-        super().__init__(claim_service, ClaimWanted("queue", name), ttl=ttl, timeout=timeout)
+    _KIND = "queue"
+
+    def __init__(self, claim_service: ClaimService, name: str, *, tries: int = TRIES, **options: Any) -> None:
+        # The function returns why an item must be set aside for good, without a try.
+        self._objection: Callable[[bytes], str] = options.pop("objection", lambda value: "")
+        super().__init__(claim_service, name, **options)
         self._tries = valid_tries(tries)
-        self._objection = objection  # returns why an item must be set aside for good, without a try
 
     async def __aiter__(self) -> AsyncIterator[Hold]:
         """Yield each item, and wait through idle times and outages. The iteration ends when the node drains.
@@ -127,10 +120,9 @@ class Queue(Claimable):
         Raises:
             Conflict: The item was lost to another taker, and the block has raised no error.
         """
-        failed = isinstance(error, Exception) and not isinstance(error, NoQuorum)
         try:
-            if failed:
-                await self._fail(hold, f" with {printable(cast(Exception, error))!r}")
+            if isinstance(error, Exception) and not isinstance(error, NoQuorum):
+                await self._fail(hold, f" with {printable(error)!r}")
         except Error as outage:
             text = "queue %r: the next taker sets a failed item aside, perhaps for the second time: %s"
             _log.warning(text, hold.name, outage, extra={"queue": hold.name})

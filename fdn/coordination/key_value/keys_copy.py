@@ -16,10 +16,10 @@ from typing import Final
 
 import msgspec
 
-from fdn.background import cancel_all, done_within, start_task
+from fdn.background import cancel_all, done_within, settle, start_task
 from fdn.consensus.machine import Get, KeyValue, MachineLimits, Store, TxnResult
 from fdn.coordination.requests.messages import Answer, Copied, CopyFor, News, Question, QuestionKind
-from fdn.coordination.requests.requester import Done, settle
+from fdn.coordination.requests.requester import Done
 from fdn.errors import Denied, Error
 
 __all__ = ("KeysCopy",)

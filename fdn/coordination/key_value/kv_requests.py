@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
+from msgspec.structs import asdict
 
 from fdn.consensus.claims import ClaimKind
 from fdn.consensus.machine import (
@@ -39,7 +40,7 @@ from fdn.errors import BadRequest, Overloaded
 from fdn.runtime.control.control_requests import asking
 from fdn.runtime.control.request_fields import TIMEOUT_MAX_S, TIMEOUT_S, bounded, bytes_of, read
 
-__all__ = ("TIMEOUT_S", "KvRequests", "Seconds", "bounded", "bytes_of", "read", "read_kind", "transaction_of")
+__all__ = ("KvRequests", "Seconds", "read_kind", "transaction_of")
 
 _SWEEP_S: Final = 60.0  # between two searches for sessions that their clients have abandoned
 _READS: Final = {"linearizable": QuestionKind.READ, "lease": QuestionKind.LEASE_READ, "local": QuestionKind.LOCAL_READ}
@@ -289,18 +290,9 @@ def _operation(said: _Operation) -> Put | Delete | Get | Add:
     raise BadRequest(f"op={said.op!r}", hint="expected put, add, delete or get")
 
 
-def _row(row: KeyValue) -> dict[str, Any]:
-    return msgspec.structs.asdict(row)
-
-
 def _rows(rows: tuple[KeyValue, ...]) -> list[dict[str, Any]]:
-    return list(map(_row, rows))
+    return list(map(asdict, rows))
 
 
 def _change(change: KeyChange) -> Mapping[str, Any]:
-    return {
-        "revision": change.revision,
-        "key": change.key,
-        "now": None if change.now is None else _row(change.now),
-        "before": None if change.before is None else _row(change.before),
-    }
+    return {name: asdict(it) if isinstance(it, KeyValue) else it for name, it in asdict(change).items()}

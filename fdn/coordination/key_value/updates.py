@@ -6,21 +6,26 @@ processes compete, and a process that loses backs off for a few round trips.
 
 import asyncio
 import collections
+import functools
 import inspect
 import math
 import random
 import threading
-from collections.abc import Awaitable, Callable
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from fdn.background import done_within
-from fdn.coordination.key_value.rows import EXPIRIES, cas_condition
+from fdn.coordination.key_value.ephemeral import report_permanence
+from fdn.coordination.key_value.rows import EXPIRIES, cas_condition, ttl_seconds
 from fdn.coordination.key_value.unknown_fields import with_unknown_fields
 from fdn.errors import BadRequest, DeadlineExceeded, Denied
 from fdn.messages.row_codec import encode_row, row_decoder
+from fdn.values.durations import Duration
 from fdn.values.raw_values import valid_text
-from fdn.warnings.log import WarningLog
 from fdn.warnings.state import UPDATE_DROPS_EXPIRY, UPDATE_DROPS_FIELDS
+
+if TYPE_CHECKING:
+    from fdn.coordination.key_value.verbs import KvVerbs
 
 __all__ = ("Updates",)
 
@@ -50,49 +55,26 @@ _NOTHING: Final = _Written("", b"", 0, -math.inf, 0.0)
 
 
 class Updates:
-    """The running updates of one `kv` handle.
+    """The running updates of one `kv` handle. On a blocking client, the callers are threads."""
 
-    Args:
-        clock: Monotonic seconds.
-        blocks: Whether the callers are threads, whose coroutines run without an event loop.
-    """
-
-    def __init__(self, clock: Callable[[], float], blocks: bool = False, warnings: WarningLog | None = None) -> None:
-        self._warnings = warnings or WarningLog()
+    def __init__(self, kv: "KvVerbs[Any, Any, Any, Any]") -> None:
+        self._kv = kv
+        self._warnings = kv._port.warnings
         self._may_read_expiries = True
-        self._clock = clock
-        self._blocks = blocks
+        self._clock = clock = kv._port.steady
+        self._blocks = blocks = kv._port.blocks
         self._chance = (random.Random() if blocks else random.Random(clock())).random  # repeats in virtual time
         self._lock = threading.Lock()
         self._queues: dict[str, collections.deque[Any]] = {}  # an event for each caller; the first has its turn
         self._written: dict[str, _Written] = {}  # for the keys in `_queues`
         self._last = _NOTHING
 
-    async def run(
-        self,
-        key: str,
-        kind: Any,
-        function: Callable[[Any], Any],
-        default: Any,
-        timeout_s: float,
-        read: Callable[[float], Awaitable[Any]],
-        transact: Callable[..., Awaitable[Any]],
-        has_ttl: bool,
-        stays_ephemeral: Callable[[], bool],
-    ) -> Any:
-        """Update one key, and return the new value.
+    async def run(self, key: str, kind: Any, function: Callable[[Any], Any], default: Any, **options: Any) -> Any:
+        """Update one key, and return the new value. The `options` are those of `Kv.txn`.
 
-        Args:
-            key: The key.
-            kind: The type of its value.
-            function: Returns the new value for the current one.
-            default: Stands for the value of a missing key.
-            timeout_s: No attempt begins later. An attempt gets its full time, so that its outcome is known.
-            read: Returns the row, within the given seconds.
-            transact: Takes the conditions and the two branches of a transaction, as `Kv.txn` does.
-            has_ttl: Whether the caller has stated the key's lifetime.
-            stays_ephemeral: Decides before each write of an ephemeral key.
+        No attempt begins after the timeout. An attempt gets its full time, so that its outcome is known.
         """
+        timeout_s = self._kv._timeout(options["timeout"])
         valid_text("the key", key)
         if not callable(function):
             raise BadRequest(f"update({key!r}): {function!r:.80} is not a function", hint="such as lambda n: n + 1")
@@ -106,16 +88,16 @@ class Updates:
             last = await self._after_gap(key)
             row: Any = last if last.sent_at > began_at else None  # as fresh as a read
             while turn.is_set() and (left_s := began_at + timeout_s - self._clock()) > 0:
-                row = row or await read(left_s if conflicts else timeout_s)
+                row = row or await self._kv.get(key, timeout=left_s if conflicts else timeout_s)
                 current = initial if row is None else row.value
                 data = encode_row(await self._new(function, None if current is None else decode(key, current)), kind)
                 if row is not None:
                     data = with_unknown_fields(row.value, data, kind, lambda: self._warn_of_fields(function))
                 sent_at = self._clock()
                 former = 0 if row is None else row.modified
-                is_ephemeral = bool(former and row.session) and stays_ephemeral()
+                is_ephemeral = bool(former and row.session) and self._stays_ephemeral(key, options["ttl"])
                 put = {"op": "put", "key": key, "value": data, "ephemeral": is_ephemeral}
-                result = await self._write(transact, key, put, former, has_ttl)
+                result = await self._write(key, put, former, options)
                 if not result.succeeded:
                     row = next(iter(result.rows[0]), None)
                     conflicts += 1
@@ -148,18 +130,22 @@ class Updates:
             conflicts=conflicts,
         )
 
-    async def _write(
-        self, transact: Callable[..., Awaitable[Any]], key: str, put: dict[str, Any], revision: int, has_ttl: bool
-    ) -> Any:
+    def _stays_ephemeral(self, key: str, ttl: Duration | None) -> bool:
+        if ttl is None and key not in self._kv._own:
+            report_permanence(self._warnings, "kv.update")
+        return key in self._kv._own and (ttl is None or ttl_seconds(ttl) is not None)
+
+    async def _write(self, key: str, put: dict[str, Any], revision: int, options: dict[str, Any]) -> Any:
         """Compare and set. If the write may end an expiry, the same transaction reads that expiry's row."""
         when = [cas_condition(key, revision, None)]
-        otherwise = [{"op": "get", "key": key}]
+        transact = functools.partial(self._kv.txn, when, otherwise=[{"op": "get", "key": key}], **options)
+        has_ttl = options["ttl"] is not None
         if has_ttl or not revision or not self._may_read_expiries or len((EXPIRIES + key).encode()) > _KEY_BYTES_MAX:
-            return await transact(when, [put], otherwise)
+            return await transact([put])
         try:
-            return await transact(when, [put, {"op": "get", "key": EXPIRIES + key}], otherwise)
+            return await transact([put, {"op": "get", "key": EXPIRIES + key}])
         except Denied:  # an older node demands a permission of its own for the expiry's row
-            result = await transact(when, [put], otherwise)
+            result = await transact([put])
             self._may_read_expiries = False
             return result
 

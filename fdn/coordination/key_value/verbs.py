@@ -24,7 +24,6 @@ from fdn.coordination.key_value.rows import (
     is_shown,
     operation_maps,
     stored,
-    ttl_seconds,
     warn_of_ignored_fields,
 )
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error
@@ -32,6 +31,7 @@ from fdn.handle import Handle
 from fdn.reasons import reason_of
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.raw_values import valid_text
+from fdn.values.tables import AttributeDict
 from fdn.warnings.state import EPHEMERAL_KEY_MADE_PERMANENT
 
 if TYPE_CHECKING:
@@ -221,7 +221,10 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         """
         if ephemeral:
             self._own.note(valid_text("the key", key))
-        result = await self._put(valid_text("the key", key), stored(value), bool(ephemeral), ttl, guard, timeout)
+        try:
+            result = await self._put(valid_text("the key", key), stored(value), bool(ephemeral), ttl, guard, timeout)
+        except BadRequest as error:
+            result = _oversized_result(error)
         return int(result.revision)
 
     @overload
@@ -286,23 +289,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
             Conflict: `guard` was lost.
             DeadlineExceeded: Other writers kept winning. `facts["maybe_carried_out"]` is then false.
         """
-
-        def stays_ephemeral() -> bool:
-            if ttl is None and key not in self._own:
-                report_permanence(self._port.warnings, "kv.update")
-            return key in self._own and (ttl is None or ttl_seconds(ttl) is not None)
-
-        return await self._updates.run(
-            key,
-            kind,
-            function,
-            default,
-            self._timeout(timeout),
-            lambda left_s: self.get(key, timeout=left_s),
-            functools.partial(self.txn, ttl=ttl, guard=guard, timeout=timeout),
-            has_ttl=ttl is not None,
-            stays_ephemeral=stays_ephemeral,
-        )
+        return await self._updates.run(key, kind, function, default, ttl=ttl, guard=guard, timeout=timeout)
 
     async def delete(
         self, key: str, *, prefix: bool = False, guard: "Guarding | None" = None, timeout: Duration | None = None
@@ -319,9 +306,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         try:
             result: Any = await self.txn(then=[deletion], guard=guard, timeout=timeout)
         except BadRequest as error:
-            if reason_of(error) != "too_large" or "count" not in error.facts:
-                raise
-            result = error.facts  # the keys are deleted, but their rows exceed one message
+            result = _oversized_result(error)
         count = result["count"] if "count" in result else len(result["rows"][0])  # version 0.1.0 does not count
         return Deletion._of(result[self._DELETION_NUMBER], count, result["revision"], lambda: self._port.warnings)
 
@@ -474,7 +459,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
     def _updates(self) -> "Updates":
         from fdn.coordination.key_value.updates import Updates
 
-        return Updates(self._port.steady, self._port.blocks, self._port.warnings)
+        return Updates(self)
 
     async def _check_permanence(self, key: str, verb: str, timeout: Duration | None) -> None:
         with contextlib.suppress(Denied):  # a writer need not have the right to read
@@ -514,6 +499,13 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
     @abc.abstractmethod
     async def _next_revision(self, key: str, prefix: bool) -> int:
         """Return the revision at which a watch without `since` starts."""
+
+
+def _oversized_result(error: BadRequest) -> Any:
+    """Return `count` and `revision` of a write whose former rows exceed one message. Raise any other error."""
+    if reason_of(error) != "too_large" or "count" not in error.facts:
+        raise error
+    return AttributeDict(error.facts)
 
 
 def _decoder(returns: Any) -> Callable[[str, bytes], Any]:

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
+from fdn.background import done_within, settle
 from fdn.consensus.machine import Compacted, Machine
 
 __all__ = ("KeyIndex", "Watchers")
@@ -66,8 +67,7 @@ class Watchers:
         except Compacted:
             woken = [*self._index.every(), *self._sets]
         for future in woken:
-            if not future.done():
-                future.set_result(first)
+            settle(future, first)
 
     async def wait(self, key: str, exact: bool, timeout_s: float) -> int:
         """Wait until that key, or one that begins with it, has changed, or the time is over.
@@ -90,9 +90,6 @@ class Watchers:
             del self._sets[future]
 
     async def _wait(self, future: "asyncio.Future[int]", timeout_s: float) -> int:
-        try:
-            async with asyncio.timeout(timeout_s):
-                return await future
-        except TimeoutError:
-            # A change may have come in the same pass as the timeout.
-            return self._seen + 1 if future.cancelled() else future.result()
+        await done_within(timeout_s, future)
+        # A change may have come in the same pass as the timeout.
+        return self._seen + 1 if future.cancelled() else future.result()

@@ -3,8 +3,7 @@
 import contextlib
 
 from fdn.coordination.locks.claimable import Claimable
-from fdn.coordination.locks.claims import ClaimService, Hold
-from fdn.coordination.locks.ticket import ClaimWanted
+from fdn.coordination.locks.claims import Hold
 from fdn.errors import Error
 from fdn.values.durations import Duration
 
@@ -26,17 +25,7 @@ class Barrier(Claimable):
     a death takes up to `ttl`.
     """
 
-    def __init__(
-        self,
-        claim_service: ClaimService,
-        name: str,
-        parties: int,
-        *,
-        party: str = "",
-        ttl: Duration | None = None,
-        timeout: Duration | None = None,
-    ) -> None:
-        super().__init__(claim_service, ClaimWanted("barrier", name, parties, party=party), ttl=ttl, timeout=timeout)
+    _KIND = "barrier"
 
     async def wait(self, *, timeout: Duration | None = None) -> int:
         """Wait until all participants have arrived, and return the number of the round.

@@ -15,11 +15,13 @@ from fdn.consensus.claims import UNSEEN, Claim, ClaimKind, Enter, Leave, LineOpe
 from fdn.consensus.machine import Do
 from fdn.coordination.job_queue.failed_items import CONFIRMS_ITEMS
 from fdn.coordination.job_queue.item_retries import ItemRetries
-from fdn.coordination.key_value.kv_requests import TIMEOUT_S, Seconds, bounded, bytes_of, read
+from fdn.coordination.key_value.kv_requests import Seconds
+from fdn.coordination.locks.ticket import SHOWN_OF_CLAIM, SHOWN_OF_LINE, ClaimWanted
 from fdn.coordination.requests.awaiting import answer_to, carry_out
 from fdn.coordination.requests.messages import LineFor, LineIs, LineShown, QuestionKind, Until
 from fdn.coordination.requests.requester import Requester
 from fdn.errors import BadRequest
+from fdn.runtime.control.request_fields import TIMEOUT_S, bounded, bytes_of, read
 from fdn.values.entropy import wall_ms
 
 __all__ = ("ClaimRequests",)
@@ -128,19 +130,8 @@ class ClaimRequests:
     async def _enter(self, wanted: _Enter) -> dict[str, Any] | None:
         if not wanted.session:
             raise BadRequest("a claim without session", hint="open one with fdn.session.open, and renew it")
-        operation = Enter(
-            wanted.kind,
-            wanted.name,
-            wanted.size,
-            wanted.permits,
-            wanted.shared,
-            wanted.first,
-            wanted.waits,
-            wanted.party,
-            bytes_of(wanted.value),
-            wall_ms(),
-            wanted.session,
-        )
+        fields = _fields(wanted, ClaimWanted._fields) | {"value": bytes_of(wanted.value)}
+        operation = Enter(**fields, asked_ms=wall_ms(), session=wanted.session)
         if wanted.kind is not ClaimKind.QUEUE:
             return _claim(await self._do(operation, wanted))
         if wanted.party == CONFIRMS_ITEMS:
@@ -206,28 +197,13 @@ def _claim(claim: Claim | None) -> dict[str, Any] | None:
 
 
 def _shown(line: LineShown) -> dict[str, Any]:
-    def claims(some: tuple[Claim, ...]) -> list[dict[str, Any]]:
-        return [
-            {
-                "claim": claim.number,
-                "token": claim.token,
-                "owner": line.owners.get(claim.session, ""),
-                "value": claim.value,
-                "permits": claim.permits,
-                "shared": claim.shared,
-                "party": claim.party,
-                "asked_ms": claim.asked_ms,
-            }
-            for claim in some
-        ]
+    def shown(claim: Claim) -> dict[str, Any]:
+        owner = line.owners.get(claim.session, "")
+        return {"claim": claim.number, "token": claim.token, "owner": owner, **_fields(claim, SHOWN_OF_CLAIM)}
 
-    return {
-        "kind": line.kind.value,
-        "name": line.name,
-        "size": line.size,
-        "holders": claims(line.holders),
-        "waiting": claims(line.waiting),
-        "held": line.held,
-        "waits": line.waits,
-        "items": line.items,
-    }
+    claims = {"holders": [*map(shown, line.holders)], "waiting": [*map(shown, line.waiting)]}
+    return {"kind": line.kind.value, **_fields(line, SHOWN_OF_LINE), **claims}
+
+
+def _fields(record: object, names: tuple[str, ...]) -> dict[str, Any]:
+    return {name: getattr(record, name) for name in names}

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from types import TracebackType
-from typing import Final
+from typing import Any, Final
 
 from fdn.coordination.locks.blocks import OpenBlocks, block_place
 from fdn.coordination.locks.claims import ClaimService, Hold
@@ -24,24 +24,25 @@ _CLOSING_S: Final = 0.01  # for asyncio to close a generator that its task has l
 class Claimable(Handle):
     """The base of locks, semaphores, elections, barriers and queues. Many tasks may share one object."""
 
+    _KIND: str
+    _TIMEOUT_S: float | None = None  # None uses the default of the node or client
+
     def __init__(
         self,
         claim_service: ClaimService,
-        wanted: ClaimWanted,
+        name: str,
         *,
         ttl: Duration | None = None,
         delay: Duration = 0.0,
         timeout: Duration | None = None,
-        beside: "Claimable | None" = None,
+        **fields: Any,
     ) -> None:
         self._claim_service = claim_service
-        self._wanted = wanted
-        valid_text("the name", wanted.name)
-        valid_text("the party", wanted.party)
+        self._wanted = ClaimWanted(self._KIND, valid_text("the name", name), **fields)
         self._ttl = to_seconds("ttl", ttl, longest=TTL_S_MAX)
         self._delay = to_seconds("delay", delay, longest=TTL_S_MAX, required=True)
-        self._timeout = to_seconds("timeout", timeout)
-        self._blocks: OpenBlocks[Hold] = OpenBlocks() if beside is None else beside._blocks
+        self._timeout = self._TIMEOUT_S if timeout is None else to_seconds("timeout", timeout)
+        self._blocks: OpenBlocks[Hold] = OpenBlocks()
 
     def __repr__(self) -> str:
         return f"<{self._wanted}>"

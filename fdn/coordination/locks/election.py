@@ -5,12 +5,8 @@ from collections.abc import AsyncIterator
 import msgspec
 
 from fdn.coordination.locks.claimable import Claimable
-from fdn.coordination.locks.claims import ClaimService
-from fdn.coordination.locks.ticket import ClaimWanted
 from fdn.coordination.requests.messages import LineShown
 from fdn.scopes.context import DEADLINE_S_MAX
-from fdn.values.durations import Duration
-from fdn.values.raw_values import bytes_of
 
 __all__ = ("Election", "Leader")
 
@@ -50,18 +46,8 @@ class Election(Claimable):
     `guard=leadership`.
     """
 
-    def __init__(
-        self,
-        claim_service: ClaimService,
-        name: str,
-        *,
-        value: bytes | str = b"",
-        ttl: Duration | None = None,
-        timeout: Duration | None = None,
-    ) -> None:
-        said = bytes_of(value)
-        wait = DEADLINE_S_MAX if timeout is None else timeout
-        super().__init__(claim_service, ClaimWanted("election", name, value=said), ttl=ttl, timeout=wait)
+    _KIND = "election"
+    _TIMEOUT_S = DEADLINE_S_MAX
 
     async def leader(self) -> Leader | None:
         """Return the current leader from a linearizable read, or None."""

@@ -1,12 +1,10 @@
 """Locks: exclusive, or shared by readers."""
 
-import functools
+from typing import Any
 
 from fdn.coordination.locks.claimable import Claimable
 from fdn.coordination.locks.claims import ClaimService
-from fdn.coordination.locks.ticket import ClaimWanted
 from fdn.handle import Handle
-from fdn.values.durations import Duration
 
 __all__ = ("Lock", "RwLock")
 
@@ -28,6 +26,8 @@ class Lock(Claimable):
     The lock is not reentrant. Its lease depends on the node's liveness, not on the task's.
     """
 
+    _KIND = "lock"
+
 
 class RwLock(Handle):
     """A read-write lock: many readers or one writer. Both sides have the guarantees of `fdn.Lock`.
@@ -43,19 +43,10 @@ class RwLock(Handle):
     New readers queue behind a waiting writer. With `prefer_writers`, a writer also overtakes waiting readers.
     """
 
-    def __init__(
-        self,
-        claim_service: ClaimService,
-        name: str,
-        *,
-        ttl: Duration | None = None,
-        delay: Duration = 0.0,
-        timeout: Duration | None = None,
-        prefer_writers: bool = False,
-    ) -> None:
-        make = functools.partial(Lock, claim_service, ttl=ttl, delay=delay, timeout=timeout)
-        self._shared = make(ClaimWanted("lock", name, shared=True))
-        self._exclusive = make(ClaimWanted("lock", name, first=prefer_writers), beside=self._shared)
+    def __init__(self, claim_service: ClaimService, name: str, *, prefer_writers: bool = False, **times: Any) -> None:
+        self._shared = Lock(claim_service, name, shared=True, **times)
+        self._exclusive = Lock(claim_service, name, first=prefer_writers, **times)
+        self._exclusive._blocks = self._shared._blocks  # a reader must not wait for itself as a writer
 
     def __repr__(self) -> str:
         return f"<rwlock {self._shared._wanted.name!r}>"

@@ -2,9 +2,6 @@
 
 from fdn.consensus.claims import Resize
 from fdn.coordination.locks.claimable import Claimable
-from fdn.coordination.locks.claims import ClaimService
-from fdn.coordination.locks.ticket import ClaimWanted
-from fdn.values.durations import Duration
 
 __all__ = ("Semaphore",)
 
@@ -22,17 +19,7 @@ class Semaphore(Claimable):
     its fencing token reveals this.
     """
 
-    def __init__(
-        self,
-        claim_service: ClaimService,
-        name: str,
-        permits: int,
-        *,
-        take: int = 1,
-        ttl: Duration | None = None,
-        timeout: Duration | None = None,
-    ) -> None:
-        super().__init__(claim_service, ClaimWanted("semaphore", name, permits, take), ttl=ttl, timeout=timeout)
+    _KIND = "semaphore"
 
     async def resize(self, permits: int) -> None:
         """Set the number of permits, overriding every user's `permits`. Pass 0 to remove the override.

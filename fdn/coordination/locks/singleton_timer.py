@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from fdn.background import cancel_all, start_task
+from fdn.background import start_task, stop_task
 from fdn.coordination.locks.claims import Hold
 from fdn.coordination.locks.election import Election
 from fdn.coordination.locks.lease import LeaseState
@@ -44,7 +44,7 @@ class SingletonTimer:
 
     async def close(self) -> None:
         """Lead no more. Idempotent."""
-        await cancel_all(self._campaign)
+        await stop_task(self._campaign)
 
     def is_ours(self) -> bool:
         """Whether this node may begin anything of it now."""

@@ -10,13 +10,16 @@ Invariants:
 import abc
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from fdn.coordination.locks.lease import HeldLease, LeaseState
 from fdn.errors import Conflict
 
-__all__ = ("ClaimTicket", "ClaimWanted", "Pause", "lost")
+__all__ = ("SHOWN_OF_CLAIM", "SHOWN_OF_LINE", "ClaimTicket", "ClaimWanted", "Pause", "lost")
 
+# The fields that an answer to `fdn.line.look` has under their own names.
+SHOWN_OF_CLAIM: Final = ("token", "value", "permits", "shared", "party", "asked_ms")
+SHOWN_OF_LINE: Final = ("name", "size", "held", "waits", "items")
 Pause: TypeAlias = Callable[[float], Awaitable[object]]
 
 

@@ -6,9 +6,10 @@ from typing import Any
 
 import msgspec
 
+from fdn.background import settle
 from fdn.consensus.machine import Failure, Operation, encode_command
 from fdn.coordination.requests.messages import Answer, QuestionKind
-from fdn.coordination.requests.requester import Requester, error_of, settle
+from fdn.coordination.requests.requester import Requester, error_of
 
 __all__ = ("answer_to", "carry_out")
 

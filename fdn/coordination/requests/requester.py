@@ -34,7 +34,7 @@ from fdn.reasons import reason_of
 from fdn.values.entropy import random_bits
 from fdn.values.numbering import process_numbers
 
-__all__ = ("Done", "LeaderRoutes", "Requester", "SentCommand", "error_of", "new_handle", "settle")
+__all__ = ("Done", "LeaderRoutes", "Requester", "SentCommand", "error_of", "new_handle")
 
 _log = logging.getLogger("fdn.coordination.asker")
 _LOOK_S: Final = 0.05  # between two looks at what is unanswered
@@ -528,13 +528,3 @@ def error_of(failure: Failure) -> Error:
         case FailureCode.ANSWERED:
             return DeadlineExceeded(failure.message, maybe_carried_out=True)
     return Error(failure.message)
-
-
-def settle(answered: "asyncio.Future[Answer]", answer: Answer | Error) -> None:
-    """Pass an answer to its waiting caller."""
-    if answered.done():
-        return  # the node stops
-    if isinstance(answer, Error):
-        answered.set_exception(answer)
-    else:
-        answered.set_result(answer)
