@@ -148,8 +148,12 @@ class Access:
         changes = reserved(request, payload)
         if changes and not self.keyring.may_change(session.key):
             why = f"the key of {session.peer} is a client's: only nodes change the authorised keys"
+            hint = ""
+            if request == "fdn.kv.txn":
+                why = f"this key or prefix reaches into fdn/, and {why}, which lie there"
+                hint = "nothing was changed; use a key or prefix that does not cover fdn/"
             self.audit("request denied", session.peer, f"{request}: {why}")
-            return Denied(why)
+            return Denied(why, hint=hint)
         if permission_of(request) == MEMBERS and not self.keyring.may_change(session.key):
             why = f"the key of {session.peer} is a client's: only members send {request}"
             self.audit("request denied", session.peer, why)

@@ -9,6 +9,7 @@ from typing import Final
 _NAMES: Final = {
     "fdn.consensus.claims.operations": "Claim ClaimKind Item",
     "fdn.consensus.machine.commands": "Guard",
+    "fdn.coordination.key_value.results": "Deletion RowList RowTuple ValueDict",
     "fdn.coordination.requests.messages": "LineShown",
     "fdn.handlers.draining": "DrainStage",
     "fdn.messages.offers": "Beyond Offer",

@@ -2,6 +2,7 @@
 
 from fdn.consensus.claims.operations import Claim, ClaimKind, Item
 from fdn.consensus.machine.commands import Guard
+from fdn.coordination.key_value.results import Deletion, RowList, RowTuple, ValueDict
 from fdn.coordination.requests.messages import LineShown
 from fdn.handlers.draining import DrainStage
 from fdn.messages.offers import Beyond, Offer
@@ -39,6 +40,7 @@ __all__ = (
     "CodeDefinition",
     "ComparedCalls",
     "CounterMetric",
+    "Deletion",
     "Distribution",
     "DrainStage",
     "GaugeMetric",
@@ -64,6 +66,8 @@ __all__ = (
     "NodeState",
     "Offer",
     "ReplicaInfo",
+    "RowList",
+    "RowTuple",
     "SendOptions",
     "ServiceCapacity",
     "SourceText",
@@ -72,5 +76,6 @@ __all__ = (
     "TuningAttempt",
     "TuningStatus",
     "ValueChange",
+    "ValueDict",
     "Watch",
 )

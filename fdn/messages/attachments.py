@@ -155,6 +155,8 @@ class _Packing:
         if isinstance(value, msgspec.Struct):
             names = value.__struct_fields__
             return self._lighten_fields(value, names, msgspec.structs.force_setattr)
+        if getattr(kind, "_PLAIN", None) is dict:  # a typed listing of the key-value store
+            return self.lighten(dict(value))
         if dataclasses.is_dataclass(value) and not isinstance(value, type):
             names = tuple(field.name for field in dataclasses.fields(value))
             return self._lighten_fields(value, names, object.__setattr__)

@@ -126,7 +126,7 @@ def _class(name: str, cls: type) -> Iterator[str]:
     if own_page := _OWN_PAGES.get(cls.__name__):
         yield f"\n[{own_page}]({own_page}) lists the fields."
     elif fields := fields_of(cls):
-        is_enum = issubclass(cls, enum.Enum)
+        is_enum = issubclass(cls, enum.Enum) and len(cls) > 0
         yield "\n| Member | Value | Meaning |" if is_enum else "\n| Field | Type | Default | Meaning |"
         yield "|---" * (4 - is_enum) + "|"
         for field, (annotation, default, text) in fields.items():
