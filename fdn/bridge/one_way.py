@@ -22,6 +22,7 @@ __all__ = ("feed_pulls", "feed_subs", "forward", "submit")
 _log = logging.getLogger(__name__)
 # Marks an event that was a single frame. Its value is the subject, because a handler's own events inherit headers.
 _ONE_FRAME: Final = "zmq-word"
+_SLOW: Final = "the program reads too slowly"
 _STORE_S: Final = 60.0
 _SUBMISSIONS: Final = 64  # at once; events are stored one at a time by default, which keeps their order
 _CONFIRM_S: Final = 1.0
@@ -117,8 +118,10 @@ async def feed_pulls(socket: BridgeSocket, client: Client) -> None:
         async with await client.subscribe(options.name, **group) as events:
             _log.info("%s has joined the group %s", socket, options.queue)
             frames = None
+            counted = 0  # of `events.dropped`: each event's `missed` reports all overflows before it
             try:
                 async for event in events:
+                    counted = 0 if options.durable else events.dropped
                     frames = _frames_of(socket, event, options.topic or "none")
                     while frames and socket.send(frames):
                         await socket.until(lambda: socket.is_writable)
@@ -127,6 +130,7 @@ async def feed_pulls(socket: BridgeSocket, client: Client) -> None:
             finally:
                 _log.info("%s has left the group %s", socket, options.queue)
                 if not options.durable:  # a stream delivers these events again
+                    socket.drop(_SLOW, events.dropped - counted)
                     socket.drop("the PULL or the bridge has ended", events.pending + bool(frames))
 
     async def feed_while_connected() -> None:
@@ -193,7 +197,7 @@ def _frames_of(socket: BridgeSocket, event: Any, shape: str) -> MessageParts | N
     """Return the message of an event, and count the missed events before it. `shape` is the option `topic`."""
     missed = 0 if socket.options.durable else event.missed
     if missed > 0:
-        socket.drop("the program reads too slowly", missed)
+        socket.drop(_SLOW, missed)
     elif missed:
         _log.warning("%s may have missed events while its node was lost", socket)
     try:

@@ -192,7 +192,7 @@ RUNS = {
         {"released": {}},
     ),
     "benches.bridge": (
-        {"rates": {"pub": {"ratio": 0.5}}, "dropped": 1, "growth_mb": 0},
+        {"rates": {"pub": {"ratio": 0.5}}, "dropped": 100_000, "growth_mb": 0},
         {"rates.pub.ratio": 0.4, "dropped": 0, "growth_mb": 11},
     ),
     "benches.polyglot": (

@@ -21,7 +21,7 @@ import zmq
 import fdn
 from fdn.testing import ProcessCluster
 from fdn.testing.node_process import first_line
-from tools.runs import SOME, RunParser, Targets, at_least, at_most, report
+from tools.runs import RunParser, Targets, at_least, at_most, report
 from tools.testing import components
 
 __all__ = ("app", "run", "verdict")
@@ -35,7 +35,7 @@ _STALL_S: Final = 120.0
 verdict: Final = Targets(
     {
         "rates.*.ratio": at_least(0.5),
-        "dropped": SOME,
+        "dropped": at_least(_STEP * (_STEPS - 1)),
         "growth_mb": at_most(10),
     }
 )
