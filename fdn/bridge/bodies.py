@@ -3,11 +3,12 @@
 Each conversion of raw frames has an inverse, so a message between two bridges arrives byte for byte.
 """
 
+import dataclasses
 import functools
 import re
 import urllib.parse
 from collections.abc import Callable, Mapping
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
@@ -25,7 +26,8 @@ _EMPTY_TOKEN: Final = "%"
 _TOPIC_BYTES_MAX: Final = 1024  # no subject is longer, and the caches stay small
 
 
-class BodyFormat(NamedTuple):
+@dataclasses.dataclass(frozen=True, slots=True)
+class BodyFormat:
     """One value of the option `body`."""
 
     name: str
@@ -42,6 +44,8 @@ class BodyFormat(NamedTuple):
 
     def write(self, payload: Any) -> MessageParts:
         """Return the frames of a payload, or raise `BadRequest`."""
+        if type(payload) is bytes and not self.has_maps:
+            return [payload]
         is_list = type(payload) is list and not self.has_maps
         if is_list and payload and all(isinstance(it, _BINARY) for it in payload):
             return [*map(bytes, payload)]
@@ -96,8 +100,8 @@ BODIES: Final[Mapping[str, BodyFormat]] = {
 
 def split_head(frames: MessageParts) -> tuple[bytes, MessageParts]:
     """Split a topic or name from its body: the first frame, or the first word of a single frame."""
-    head, *body = frames[0].split(b" ", 1) if len(frames) == 1 else frames
-    return head, body
+    parts = frames[0].split(b" ", 1) if len(frames) == 1 else frames
+    return parts[0], parts[1:]
 
 
 @functools.lru_cache(1024)

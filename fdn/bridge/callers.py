@@ -8,7 +8,7 @@ import asyncio
 import collections
 import errno
 import logging
-from typing import Final
+from typing import Final, TypeAlias
 
 from fdn.bridge.bodies import BODIES, MessageParts, split_head
 from fdn.bridge.sockets import STOPPING, BridgeSocket
@@ -20,6 +20,7 @@ __all__ = ("answer_callers",)
 
 _log = logging.getLogger(__name__)
 _CONCURRENCY: Final = 256
+_Job: TypeAlias = tuple[tuple[bytes, ...], MessageParts, ProgramConnection | None, MessageParts]  # see `_answer`
 
 
 async def answer_callers(socket: BridgeSocket, client: Client) -> None:
@@ -34,6 +35,8 @@ class _Callers:
         self._state = StateRequests(socket, client)
         self._room = socket.options.concurrency or _CONCURRENCY
         self._has_room = asyncio.Event()
+        self._answered: set[tuple[bytes, ...]] = set()  # the envelopes that have new replies
+        self._idle: list[asyncio.Future[_Job | None]] = []  # one for each waiting worker
         # The unsent replies by envelope. A reply is empty until its request ends.
         self._replies: dict[tuple[bytes, ...], collections.deque[MessageParts]] = collections.defaultdict(
             collections.deque
@@ -50,11 +53,26 @@ class _Callers:
             requester = ProgramConnection(frames[0], socket.source()) if is_state else None
             reply: MessageParts = []
             self._replies[envelope].append(reply)
-            socket.spawn(self._answer(envelope, frames[start:], requester, reply))
+            job = envelope, frames[start:], requester, reply
+            if self._idle:
+                self._idle.pop().set_result(job)
+            else:
+                socket.spawn(self._work(job))
             self._room -= 1
-            if not self._room:
+            while not self._room:
                 self._has_room.clear()
                 await self._has_room.wait()
+        for worker in self._idle:
+            worker.set_result(None)
+
+    async def _work(self, job: _Job | None) -> None:
+        """Answer one request after another. Waking a task costs less than starting a task."""
+        while job:
+            await self._answer(*job)
+            job = None  # an idle worker must keep no body alive
+            if not self._socket.is_stopping:
+                self._idle.append(self._socket.loop.create_future())
+                job = await self._idle[-1]
 
     async def _answer(
         self,
@@ -81,18 +99,23 @@ class _Callers:
         finally:
             if not reply:
                 reply += body.write_error(Cancelled(STOPPING))
-            self._send_replies(envelope)
+            if not self._answered:
+                self._socket.loop.call_soon(self._send_replies)
+            self._answered.add(envelope)
 
-    def _send_replies(self, envelope: tuple[bytes, ...]) -> None:
-        replies = self._replies[envelope]
-        while replies and replies[0]:
-            failure = self._socket.send([*envelope, *replies.popleft()])
-            if failure == errno.EHOSTUNREACH:
-                self._socket.drop("the caller has left before its reply")
-                self._state.on_gone(envelope[0])
-            elif failure:
-                self._socket.drop("the caller does not read its replies; read them, or raise limit=")
-            self._room += 1
-            self._has_room.set()
-        if not replies:
-            del self._replies[envelope]
+    def _send_replies(self) -> None:
+        """Send the replies of one pass of the loop together, so that ZeroMQ's thread wakes once for many."""
+        while self._answered:
+            envelope = self._answered.pop()
+            replies = self._replies[envelope]
+            while replies and replies[0]:
+                failure = self._socket.send([*envelope, *replies.popleft()])
+                if failure == errno.EHOSTUNREACH:
+                    self._socket.drop("the caller has left before its reply")
+                    self._state.on_gone(envelope[0])
+                elif failure:
+                    self._socket.drop("the caller does not read its replies; read them, or raise limit=")
+                self._room += 1
+            if not replies:
+                del self._replies[envelope]
+        self._has_room.set()

@@ -94,6 +94,8 @@ class BridgeSocket:
         stack.callback(context.term)
         kind, own = _COUNTERPARTS[options.kind]
         self._socket = stack.enter_context(context.socket(kind))
+        self._send = self._socket.send  # bound once, because pyzmq looks up attributes slowly
+        self._recv = self._socket.recv
         chosen = {
             zmq.SNDHWM: options.limit,
             zmq.RCVHWM: options.limit,
@@ -135,11 +137,10 @@ class BridgeSocket:
         if not self._is_stale:
             self._is_stale = True
             self.loop.call_soon(self._refresh)
-        send = self._socket.send
         try:
             for frame in frames[:-1]:
-                send(frame, _MORE)
-            send(frames[-1], _NOW)
+                self._send(frame, _MORE)
+            self._send(frames[-1], _NOW)
         except zmq.ZMQError as error:
             self.is_writable = False
             return cast(int, error.errno)
@@ -158,12 +159,12 @@ class BridgeSocket:
 
     def _receive(self) -> MessageParts | None:
         try:
-            frame = self._socket.recv(_NOW, False)
+            frame = self._recv(_NOW, False)
         except zmq.Again:
             return None
         frames = [frame.bytes]
         while frame.more:
-            frame = self._socket.recv(_NOW, False)
+            frame = self._recv(_NOW, False)
             frames.append(frame.bytes)
         self._last_frame = frame
         self.received += 1

@@ -126,7 +126,8 @@ def run(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     if missing := components.missing_c(_HERE.parents[2]) or components.missing_script("java", _HERE.parents[2]):
         parser.error(missing)
-    with KeyedCluster(options.folder) as cluster, contextlib.ExitStack() as stack:
+    cluster = KeyedCluster(options.folder)
+    with cluster, contextlib.ExitStack() as stack:
         commands = _build(cluster.folder)
         _start(cluster)
         sides = [stack.enter_context(contextlib.closing(_Side(*it, cluster))) for it in commands.items()]
