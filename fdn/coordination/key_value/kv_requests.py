@@ -260,8 +260,8 @@ def transaction_of(steps: Mapping[str, Any], guards: tuple[Guard, ...]) -> Txn:
 
 
 def _transaction(said: _Txn, guards: tuple[Guard, ...]) -> Txn:
-    then, otherwise = (tuple(map(_operation, branch)) for branch in (said.then, said.otherwise))
-    return Txn(tuple(map(_condition, said.when)), then, otherwise, guards)
+    when = tuple(map(_condition, said.when))
+    return Txn(when, tuple(map(_operation, said.then)), tuple(map(_operation, said.otherwise)), guards)
 
 
 def _condition(said: _Condition) -> Compare:

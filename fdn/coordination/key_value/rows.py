@@ -117,12 +117,13 @@ def warn_of_ignored_fields(branches: Iterable[Any], warnings: "Callable[[], Warn
         branches: The lists `when`, `then` and `otherwise`. Other values are skipped.
         warnings: Returns the log, which a client loads only when it must.
     """
-    steps = (step for branch in branches if isinstance(branch, list | tuple) for step in branch)
-    for step in (it for it in steps if isinstance(it, dict)):
+    for step in [it for branch in branches if isinstance(branch, list | tuple) for it in branch]:
+        if not isinstance(step, dict):
+            continue
         if "op" in step:
             ignored = [it for it in _IGNORED.get(str(step["op"]), ()) if step.get(it)]
         else:
-            ignored = [it for it in _COMPARED if step.get(it) is not None][1:]
+            ignored = [it for it in _COMPARED if it in step and step[it] is not None][1:]
         if ignored:
             from fdn.warnings.state import TXN_IGNORES_FIELD
 

@@ -302,11 +302,12 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         Raises:
             Conflict: `guard` was lost.
         """
-        deletion = {"op": "delete", "key": key, "prefix": prefix}
+        deletion = {"op": "delete", "key": valid_text("the key", key), "prefix": prefix}
         try:
-            result: Any = await self.txn(then=[deletion], guard=guard, timeout=timeout)
+            result: Any = await self._commit({"then": [deletion]}, None, guard, timeout)
         except BadRequest as error:
             result = _oversized_result(error)
+        self._own.pop(key, None)
         count = result["count"] if "count" in result else len(result["rows"][0])  # version 0.1.0 does not count
         return Deletion._of(result[self._DELETION_NUMBER], count, result["revision"], lambda: self._port.warnings)
 

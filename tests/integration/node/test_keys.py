@@ -228,8 +228,9 @@ def test_the_cluster_agrees_on_who_is_authorised(keys: Keys, tmp_path: Path) -> 
                 for request, payload in (("fdn.keys.put", ""), ("fdn.kv.txn", put)):
                     with pytest.raises(Denied, match="only nodes change the authorised keys"):
                         await shop.call(request, payload, channel="coordination")
+                wide = {"then": [{"op": "delete", "key": "", "prefix": True}]}
                 with pytest.raises(Denied, match="prefix reaches into fdn/"):
-                    await shop.kv.delete("", prefix=True)
+                    await shop.call("fdn.kv.txn", wide, channel="coordination")
             keys.revoke("shop")
             async with fdn.Client(two.node.endpoint, key_file=keys.of("n1")) as admin:
                 assert await admin.call("fdn.keys.put", str(keys.authorized()), channel="coordination") == 1
