@@ -48,6 +48,7 @@ _CALL_COST_S: Final = 50e-6  # of a call outside its method
 _ALARM_BACKOFF: Final = Backoff(1.0, 300.0)
 _SLICE_S: Final = 0.005  # of methods that do not wait, before the event loop gets its turn
 _QUICK_S: Final = 0.002
+_BRIEF_S: Final = 0.02  # a caller's window holds enough such calls to keep any node busy
 _ORDER_S: Final = 60.0  # for which a node may repeat an operator's order
 _REVIEW_S: Final = 10.0  # between two looks at the replies that last while their tasks live
 _NO_ALARM: Final = "\0"
@@ -69,6 +70,7 @@ class ActorTurn(msgspec.Struct, eq=False):
     began_at: float = 0.0
     budget_s: float = 0.0
     is_alone: bool = False  # the call has met no queue
+    is_brief: bool = False
 
 
 class Activation:
@@ -374,6 +376,7 @@ class Activation:
         self.calls += 1
         self._host.warm[self] = None
         self._is_quick = self.used_at - turn.began_at < _QUICK_S
+        turn.is_brief = self.used_at - turn.began_at < _BRIEF_S
         self.busy_s += self.used_at - turn.began_at + _CALL_COST_S
         if self._host.declared.is_saved:
             self._waiting.append((turn, outcome))
@@ -566,7 +569,8 @@ class Activation:
         self.task.cancel()
 
     def _answer(self, turn: ActorTurn, outcome: bytes | BaseException) -> None:
-        _settle(turn, outcome if isinstance(outcome, BaseException) else CallOutcome(self._host.peers.node, outcome))
+        node = self._host.peers.node
+        _settle(turn, outcome if isinstance(outcome, BaseException) else CallOutcome(node, outcome, turn.is_brief))
 
 
 def _settle(turn: ActorTurn, answer: _Answer | BaseException) -> None:

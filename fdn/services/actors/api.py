@@ -16,6 +16,7 @@ from fdn.handle import Handle
 from fdn.messages.payloads import MISFITS, decoder_for, does_not_fit
 from fdn.port import Port
 from fdn.repetition import repeat
+from fdn.runner.admission import refusal
 from fdn.services.actors.context import chain_var
 from fdn.services.actors.messages import ActorCall, CallOutcome, is_lost, pack, valid_key
 from fdn.services.actors.requests import ActorInfo, FindActorClass, ListActors, MoveActor, ShowActor, StopActor
@@ -26,12 +27,14 @@ from fdn.values.entropy import random_bytes
 
 if TYPE_CHECKING:
     from fdn.services.actors.declaration import ActorClass
+    from fdn.services.actors.window import CallWindow
 
 __all__ = ("ActorProxy", "Actors", "CallIds", "actor")
 
 ActorT = TypeVar("ActorT")
 MethodP = ParamSpec("MethodP")
 _HOLDERS_MAX: Final = 100_000
+_WINDOWS_MAX: Final = 1024
 _FIND_S: Final = 1.0
 _BACKOFF: Final = Backoff(0.005, 0.2)
 
@@ -87,14 +90,48 @@ class _ActorCaller:
         self._port, self.ids = port, CallIds()
         self._holders: dict[tuple[str, object], str] = {}
         self._classes: set[str] = set()  # known to exist
+        self._windows: dict[str, CallWindow] = {}  # by class
 
     async def send(self, name: str, method: str, call: ActorCall, timeout_s: float | None) -> bytes:
+        """Return a call's encoded result. In a burst, the call first waits for room in its class's window."""
+        port = self._port
+        if port.blocks:
+            return (await self._send(name, method, call, timeout_s)).result
+        window = self._windows.get(name) or self._new_window(name)
+        number = window.enter(now := port.steady())
+        if has_waited := not number:
+            budget_s = port.timeout_s if timeout_s is None else timeout_s
+            number = await window.wait(deadline_at := now + budget_s, budget_s)
+            if port.is_closed():
+                raise Error("this client was closed meanwhile", hint="close the client after its calls have finished")
+            if not number or (now := port.steady()) >= deadline_at:
+                raise refusal(f"{name}.{method}")
+            timeout_s = deadline_at - now
+        try:
+            outcome = await self._send(name, method, call, timeout_s, has_waited=has_waited)
+        except Error as error:
+            if not isinstance(error, TimeoutError):
+                window.on_answer(number, now, is_brief=False)
+            raise
+        window.on_answer(number, now, outcome.is_brief)
+        return outcome.result
+
+    def _new_window(self, name: str) -> "CallWindow":
+        from fdn.services.actors.window import CallWindow  # here, because a blocking script needs no asyncio
+
+        if len(self._windows) >= _WINDOWS_MAX:
+            self._windows.clear()
+        return self._windows.setdefault(name, CallWindow(self._port.steady))
+
+    async def _send(
+        self, name: str, method: str, call: ActorCall, timeout_s: float | None, *, has_waited: bool = False
+    ) -> CallOutcome:
         port, actor = self._port, (name, call.key)
         limit_s = port.timeout_s if timeout_s is None else timeout_s
         gives_up_at = port.steady() + limit_s
         misses: int | None = None  # the tries in a row that found no such class; None before the first failure
 
-        async def attempt() -> bytes:
+        async def attempt() -> CallOutcome:
             nonlocal misses
             if not (holder := self._holders.get(actor)):
                 port.declare_repeated(name)
@@ -105,7 +142,9 @@ class _ActorCaller:
             except Error as error:
                 if call.is_repeated and isinstance(error, Overloaded):  # it says nothing of the earlier copies
                     may_have_run(error).facts["has_copies"] = True
-                if is_lost(error) or isinstance(error, TimeoutError):
+                # Overload says nothing against the holder, and a call without one costs a further hop.
+                is_overload = has_waited or "refused_early" in error.facts
+                if is_lost(error) or (isinstance(error, TimeoutError) and not is_overload):
                     self._holders.pop(actor, None)
                 former_misses, misses = misses or 0, 0
                 if not (is_lost(error) and isinstance(error, NotFound)):
@@ -122,10 +161,16 @@ class _ActorCaller:
                     self._holders.clear()
                 self._holders[actor] = sys.intern(outcome.holder)
                 self._classes.add(name)
-            return outcome.result
+            return outcome
 
-        # After one miss, the class may have returned between the call and the question.
-        return await repeat(attempt, _BACKOFF, when=lambda it: is_lost(it) and misses != 2, limit_s=limit_s, clock=port)
+        def may_succeed(error: Error) -> bool:
+            return is_lost(error) and misses != 2  # after one miss, the class may have returned before the question
+
+        self.ids.assign(call)
+        try:
+            return await repeat(attempt, _BACKOFF, when=may_succeed, limit_s=limit_s, clock=port)
+        finally:
+            self.ids.release(call)
 
     async def _is_away(self, name: str, method: str, gives_up_at: float) -> bool:
         """Return whether a class may exist although no node offers it, as during a restart of the cluster."""
@@ -170,11 +215,7 @@ class ActorProxy(Handle):
             call.kwargs = {name: msgspec.Raw(pack(each, f"the argument {name}")) for name, each in kwargs.items()}
         if self._id:
             call.task = task_of(self._id)
-        caller.ids.assign(call)
-        try:
-            result = await caller.send(self._name, method, call, self._timeout_s)
-        finally:
-            caller.ids.release(call)
+        result = await caller.send(self._name, method, call, self._timeout_s)
         try:
             return decoder_for(self._declared.methods[method].returns if self._declared else Any).decode(result)
         except MISFITS as error:

@@ -76,11 +76,16 @@ class ActorRedirect(msgspec.Struct, tag="redirect", omit_defaults=True):
     version: int = 0
 
 
-class CallOutcome(msgspec.Struct, tag="done"):
-    """The encoded result of a call, and the id of the node that ran it."""
+class CallOutcome(msgspec.Struct, tag="done", omit_defaults=True):
+    """The encoded result of a call, and the id of the node that ran it.
+
+    Attributes:
+        is_brief: Whether the method has hardly waited, so that more calls at once would not raise the rate.
+    """
 
     holder: str
     result: bytes
+    is_brief: bool = False
 
 
 class ActorAlarm(msgspec.Struct, frozen=True, omit_defaults=True):
