@@ -31,7 +31,7 @@ class ClientClaimService(ClaimService):
     """The claims of one client."""
 
     WAIT_S = 5.0
-    ENDS_WITH_CLIENT = True  # otherwise a renewal reopens a closed client
+    outlives_close = False  # if true, a renewal reopens a closed client
     port: ClientPort
     changed: Signal | None = None  # if set, it fires for each of the leases
     _old_connection = -1  # the number of the last connection to a node that cannot wait for a line

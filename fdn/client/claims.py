@@ -60,18 +60,18 @@ class ClientTicket(ClaimTicket):
 
     async def tell(self, value: bytes) -> bool:
         if not (exists := await self._ask("tell", "idempotent", claim=self.number, value=value)):
-            await self.lease.change(Lease.ended)
+            self.lease.change(Lease.ended)
         return bool(exists)
 
-    async def hand_over(self, hold: object) -> bool:
+    def hand_over(self, hold: object) -> bool:
         self._client._verbs.farewells.pop(self, None)
-        await self.lease.change()
+        self.lease.change()
         return not self._is_abandoned
 
     async def withdraw(self) -> None:
         self._client._verbs.farewells.pop(self, None)
         if self._is_abandoned or (self.wanted.kind == "queue" and self._service.is_ending()):
-            await self.lease.change(Lease.ended)  # a request would reopen the client
+            self.lease.change(Lease.ended)  # a request would reopen the client
             raise Unreachable(f"this client was closed while it waited for {self.wanted}", closed=True)
         if self.is_released:  # by another task or thread, through a `ClientClaim`
             raise lost(self.wanted)
@@ -80,7 +80,7 @@ class ClientTicket(ClaimTicket):
     async def release(self, done: bool, timeout: float | None = None) -> bool:
         if self._was_held is None:
             self.is_released = True
-            await self.lease.change(Lease.ended)
+            self.lease.change(Lease.ended)
             self._was_held = await repeat(
                 lambda: self._leave_line(done, timeout),
                 when=lambda error: isinstance(error, Overloaded),  # a release takes load away, so it must get through
@@ -121,7 +121,7 @@ class ClientTicket(ClaimTicket):
         except Conflict as conflict:
             if "reason" in conflict.facts:  # the line has refused the request
                 raise
-        await self.lease.change(Lease.ended)
+        self.lease.change(Lease.ended)
         return None
 
     async def _leave_line(self, done: bool, timeout: float | None) -> bool:
@@ -140,7 +140,7 @@ class ClientTicket(ClaimTicket):
         return self._withdrawing()
 
     def _is_wanted(self) -> bool:
-        is_closed = self._service.ENDS_WITH_CLIENT and self._service.is_ending()
+        is_closed = self._service.is_ending() and not self._service.outlives_close
         return self.state is not LeaseState.EXPIRED and not is_closed
 
     async def _pause(self, seconds: float) -> bool:

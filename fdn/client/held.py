@@ -39,7 +39,6 @@ class Acquisition(ClientClaimService):
         fields: The fields of `fdn.line.enter`, `ttl` and `delay`. A queue also takes `tries` and `objection`.
     """
 
-    ENDS_WITH_CLIENT = False
     ticket: ClientTicket | None = None
     in_use = False  # from its reservation to its release
 
@@ -47,6 +46,7 @@ class Acquisition(ClientClaimService):
         super().__init__(port)
         self.again = functools.partial(Acquisition, port, **fields)
         self.changed = Signal()
+        self.outlives_close = port.blocks  # a released difference between the two clients
         self._ttl = to_seconds("ttl", fields.pop("ttl"), longest=TTL_S_MAX)
         self._delay = to_seconds("delay", fields.pop("delay", 0.0), longest=TTL_S_MAX, required=True)
         self._queue = None

@@ -16,7 +16,7 @@ from fdn.client.signals import Signal
 from fdn.client.verbs import Steps
 from fdn.coordination.locks.lease import HeldLease, Lease
 from fdn.errors import Error, is_outage
-from fdn.repetition import any_error, repeat
+from fdn.repetition import repeat
 
 if TYPE_CHECKING:
     from fdn.port import Repetition
@@ -68,20 +68,23 @@ class ClientLease(HeldLease):
                     self._port, "fdn.session.renew", "idempotent", pause_s, session=self.session
                 ):
                     return False
-                await self.change(lambda lease: lease.renewed(sent_at, self._clock()))
+                self.change(lambda lease: lease.renewed(sent_at, self._clock()))
             return is_wanted() and await pause(pause_s)
 
         async def run() -> None:
             with contextlib.suppress(Error):
-                while await repeat(renew, _PAUSE_S, when=any_error, clock=self):
+                while await repeat(renew, _PAUSE_S, when=lambda _: is_wanted(), clock=self):
                     pass
-            await self.change(Lease.ended)
+            self.change(Lease.ended)
 
         contextvars.Context().run(self._port.spawn, run)  # the renewals outlive their caller's deadline and trace
 
-    async def change(self, function: Callable[[Lease], Lease] = lambda lease: lease) -> None:
+    def change(self, function: Callable[[Lease], Lease] = lambda lease: lease) -> None:
         """Change the lease, and wake its waiters."""
-        await self._port.client._finish(self._changing(function))
+        if self._port.blocks:
+            self._port.client._do(self._changing(function))
+        else:  # the asyncio client needs no lock, and a step would bind it to this loop again after `close`
+            next(self._changing(function), None)
 
     async def sleep(self, seconds: float, is_due: Callable[[], object] = bool) -> None:
         """Wait up to `seconds` for the next `change`, unless the lease has ended or `is_due` returns true."""

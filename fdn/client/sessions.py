@@ -107,7 +107,9 @@ class EphemeralSessions(WriteSessions):
         finish = self._port.client._finish
         with contextlib.suppress(Error):  # the client is closed, or has lost its only node
             await self._port.poll(lambda pause_s: finish(self._renew(session, pause_s)), wait_s=self._ttl_s / _RENEWALS)
-        await finish(self._give_up(session))
+        self._forget(session)
+        if self._verbs.farewells.pop(session, None) and not self._verbs.closed:
+            await finish(self._report_loss())
 
     def _renew(self, session: SessionRequests, pause_s: float) -> Steps[bool]:
         """Renew the session, and pause. Return whether it has ended."""
@@ -117,8 +119,6 @@ class EphemeralSessions(WriteSessions):
         yield from self._verbs.sleep(pause_s if session in kept else 0.0, self._changed)
         return False
 
-    def _give_up(self, session: SessionRequests) -> Steps[None]:
-        self._forget(session)
-        if self._verbs.farewells.pop(session, None) and not self._verbs.closed:
-            self._verbs.core.warn("this client has lost its ephemeral keys, because its session was not renewed")
+    def _report_loss(self) -> Steps[None]:
+        self._verbs.core.warn("this client has lost its ephemeral keys, because its session was not renewed")
         yield from ()

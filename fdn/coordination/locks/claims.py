@@ -163,7 +163,7 @@ class ClaimService(abc.ABC):
                 if ticket.is_unseen and ticket.state is not LeaseState.EXPIRED:
                     await ticket.tell(b"")
                 is_valid = ticket.state is not LeaseState.EXPIRED
-                if is_valid and ticket.token and await ticket.hand_over(hold := Hold(ticket)):
+                if is_valid and ticket.token and ticket.hand_over(hold := Hold(ticket)):
                     return hold
             except BaseException:
                 await ticket.withdraw()

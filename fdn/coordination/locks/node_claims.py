@@ -146,7 +146,7 @@ class _NodeTicket(ClaimTicket):
             self._set_over()
         return exists
 
-    async def hand_over(self, hold: object) -> bool:
+    def hand_over(self, hold: object) -> bool:
         if self.wanted.kind in _WATCHED:
             self._end_watch = watch_for_leak(hold, self.wanted, self.lease, self._service.hold_warn_s)
         return True
@@ -257,12 +257,12 @@ class _ItemTicket(_NodeTicket):
             await self._service.check_retries(self.wanted.name)
         return await super().poll(until, wait_s)
 
-    async def hand_over(self, hold: object) -> bool:
+    def hand_over(self, hold: object) -> bool:
         self._service.takers.waiting.pop(self.number, None)
         if self._service.is_ending():
             return False
         self.note_worker()
-        return await super().hand_over(hold)
+        return super().hand_over(hold)
 
     async def withdraw(self) -> None:
         self._service.takers.waiting.pop(self.number, None)

@@ -79,7 +79,7 @@ class ClaimTicket(abc.ABC):
         """Change the published value. Return whether the claim exists."""
 
     @abc.abstractmethod
-    async def hand_over(self, hold: object) -> bool:
+    def hand_over(self, hold: object) -> bool:
         """End the wait. Return False if the caller must not get this hold."""
 
     @abc.abstractmethod

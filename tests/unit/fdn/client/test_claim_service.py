@@ -52,3 +52,18 @@ def test_a_closed_client_stops_renewing_its_leadership(agreeing):
         await asyncio.wait_for(leadership.wait_lost(), 30)
 
     asyncio.run(main())
+
+
+def test_no_renewal_reopens_a_closed_client_or_keeps_it_from_another_loop(agreeing):
+    async def use(name):
+        async with client:
+            await client.kv.put(name, "", ephemeral=True)
+            await client.lock(name).acquire()
+            await client.ping("coordination")
+        async with asyncio.timeout(10):
+            await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+
+    client = fdn.Client(agreeing.endpoint, timeout=30)
+    for name in ("first loop", "second loop"):
+        asyncio.run(use(name))
+    assert client.connections == 2
