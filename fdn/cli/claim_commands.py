@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from fdn.sync import Client
     from fdn.sync.claims import ClientClaim
 
-__all__ = ("add_ls", "break_line", "claim_options", "run_held", "runs", "time_limit")
+__all__ = ("add_ls", "ask_line", "break_line", "claim_options", "run_held", "runs")
 
 _SHARE: Final = 0.9  # of --timeout for the cluster, so that its answer says more than that there was none
 _LOOK_S: Final = 0.05
@@ -45,9 +45,9 @@ _HOLDERS: Final = (
 )
 
 
-def time_limit(invocation: Invocation) -> dict[str, Any]:
-    """The `timeout_s` field of a request, chosen so that the node's error arrives within `--timeout`."""
-    return {"timeout_s": invocation.timeout_s * _SHARE}
+def ask_line(client: "Client", verb: str, **fields: Any) -> Any:
+    """Send `fdn.line.VERB` with a time limit, so that the node's error arrives within `--timeout`."""
+    return ask(client, f"fdn.line.{verb}", fields | {"timeout_s": client.timeout * _SHARE})
 
 
 def claim_options(command: _Command) -> _Command:
@@ -158,7 +158,7 @@ def run_held(
 def _list_lines(invocation: Invocation, kind: str, name: str | None) -> None:
     """Print the holders and waiters of one name, or of all."""
     with connected(invocation) as client:
-        lines = _look(invocation, client, kind, name or "")
+        lines = ask_line(client, "look", kind=kind, name=name or "")
     now_ms = time.time() * 1000
     rows = [
         {
@@ -184,24 +184,14 @@ def break_line(invocation: Invocation, kind: str, name: str, yes: bool) -> None:
         NotFound: It has no holder.
     """
     with connected(invocation) as client:
-        holders = [claim for line in _look(invocation, client, kind, name) for claim in line["holders"]]
+        holders = [claim for line in ask_line(client, "look", kind=kind, name=name) for claim in line["holders"]]
         if not holders:
             raise NotFound(f'nobody holds {kind} "{name}"', hint=f"`fdn {kind} ls` lists what is held", name=name)
         owners = ", ".join(claim["owner"] or "?" for claim in holders)
         confirm(f'{owners} may still work under {kind} "{name}". Take it away?', yes)
         for claim in holders:
-            ask(
-                client,
-                "fdn.line.leave",
-                {"kind": kind, "name": name, "claim": claim["claim"], "done": False} | time_limit(invocation),
-            )
+            ask_line(client, "leave", kind=kind, name=name, claim=claim["claim"], done=False)
     invocation.emit({"name": name, "owners": owners})
-
-
-def _look(invocation: Invocation, client: Any, kind: str, name: str) -> list[dict[str, Any]]:
-    wanted = {"kind": kind, "name": name} | time_limit(invocation)
-    lines: list[dict[str, Any]] = ask(client, "fdn.line.look", wanted)
-    return lines
 
 
 def _run(

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from fdn.cli.arguments import value_bytes
-from fdn.cli.claim_commands import run_held, runs, time_limit
-from fdn.cli.connection import ask, connected
+from fdn.cli.claim_commands import ask_line, run_held, runs
+from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column
@@ -41,9 +41,7 @@ def put(invocation: Invocation, /, name: str, value: str) -> None:
     """Put VALUE at the end of queue NAME; - reads it from standard input."""
     content = value_bytes(value)
     with connected(invocation) as client:
-        number = ask(
-            client, "fdn.line.push", {"kind": "queue", "name": name, "value": content} | time_limit(invocation)
-        )
+        number = ask_line(client, "push", kind="queue", name=name, value=content)
     invocation.emit({"name": name, "item": number})
 
 
@@ -137,9 +135,9 @@ def retry(invocation: Invocation, /, name: str) -> None:
 def ls(invocation: Invocation, /, name: str | None) -> None:
     """List job queues with their waiting items, running items and waiting consumers."""
     with connected(invocation) as client:
-        lines = ask(client, "fdn.line.look", {"kind": "queue", "name": name or ""} | time_limit(invocation))
+        lines = ask_line(client, "look", kind="queue", name=name or "")
         if name:
             with contextlib.suppress(Denied):  # a permission may cover the queue alone
-                lines += ask(client, "fdn.line.look", {"kind": "queue", "name": failed_queue(name)})
+                lines += ask_line(client, "look", kind="queue", name=failed_queue(name))
     columns = (Column("name"), Column("items"), Column("held", "UNDER WAY"), Column("waits", "TAKERS WAITING"))
     invocation.emit([{key: line[key] for key in ("name", "items", "held", "waits")} for line in lines], *columns)

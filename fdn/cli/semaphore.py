@@ -2,8 +2,8 @@
 
 import click
 
-from fdn.cli.claim_commands import add_ls, run_held, runs, time_limit
-from fdn.cli.connection import ask, connected
+from fdn.cli.claim_commands import add_ls, ask_line, run_held, runs
+from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 
@@ -49,5 +49,5 @@ add_ls(command, "semaphore", "downloads", "List the holders and waiters of semap
 def resize(invocation: Invocation, /, name: str, permits: int) -> None:
     """Set the number of permits of semaphore NAME. Current holders keep their permits."""
     with connected(invocation) as client:
-        size = ask(client, "fdn.line.resize", {"name": name, "size": permits} | time_limit(invocation))
+        size = ask_line(client, "resize", name=name, size=permits)
     invocation.emit({"name": name, "permits": size})

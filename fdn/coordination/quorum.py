@@ -1,8 +1,9 @@
 """`node.quorum`: leaderless registers on replicas that the caller chooses, with read and write quorums."""
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Collection
 from typing import Any, NamedTuple
 
+from fdn.coordination.eventual import Ask
 from fdn.handle import Handle
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.raw_values import bytes_of, valid_text
@@ -50,14 +51,7 @@ class QuorumRegisters(Handle):
     """
 
     def __init__(
-        self,
-        ask: Callable[[str, dict[str, Any], float | None], Awaitable[Any]],
-        name: str,
-        replicas: Collection[str],
-        *,
-        r: int = 0,
-        w: int = 0,
-        sloppy: bool = False,
+        self, ask: Ask, name: str, replicas: Collection[str], *, r: int = 0, w: int = 0, sloppy: bool = False
     ) -> None:
         self._ask = ask
         self._fields = {"name": name, "replicas": [*replicas], "r": r, "w": w, "sloppy": sloppy}
@@ -73,9 +67,7 @@ class QuorumRegisters(Handle):
             Conflict: Another user has given these registers different replicas.
             BadRequest: The quorum sizes are impossible.
         """
-        found = await self._ask(
-            "fdn.quorum.read", self._fields | {"key": valid_text("the key", key)}, to_seconds("timeout", timeout)
-        )
+        found = await self._request("fdn.quorum.read", key, timeout)
         if found["value"] is None:
             return None
         said = {replica: (stamp[0], stamp[1]) for replica, stamp in found["said"].items()}
@@ -89,17 +81,13 @@ class QuorumRegisters(Handle):
             Conflict: Another user has given these registers different replicas.
             BadRequest: The quorum sizes are impossible, or the value is too large.
         """
-        high, low = await self._ask(
-            "fdn.quorum.write",
-            self._fields | {"key": valid_text("the key", key), "value": bytes_of(value)},
-            to_seconds("timeout", timeout),
-        )
+        high, low = await self._request("fdn.quorum.write", key, timeout, value=bytes_of(value))
         return high, low
 
     async def delete(self, key: str, *, timeout: Duration | None = None) -> None:
         """Delete a register. The replicas keep a small tombstone. Raises the errors of `write`."""
-        await self._ask(
-            "fdn.quorum.write",
-            self._fields | {"key": valid_text("the key", key), "value": None},
-            to_seconds("timeout", timeout),
-        )
+        await self._request("fdn.quorum.write", key, timeout, value=None)
+
+    async def _request(self, name: str, key: str, timeout: Duration | None, **fields: Any) -> Any:
+        payload = {**self._fields, "key": valid_text("the key", key), **fields}
+        return await self._ask(name, payload, to_seconds("timeout", timeout))

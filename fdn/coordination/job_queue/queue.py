@@ -142,15 +142,14 @@ class Queue(Claimable):
             Conflict: This taker has lost an item during its move. The item may be in both queues.
             NoQuorum: No majority can be reached.
         """
+        name = self._wanted.name
         failed = self.failed()
         moved, waiting = 0, await failed.size()
         while moved < waiting and (hold := await failed.try_acquire()) is not None:
             async with hold:
                 await self.put(hold.value)
             if hold.attempt > 1:
-                _log.warning(
-                    "%s", describe_second_move(self._wanted.name, hold.value), extra={"queue": self._wanted.name}
-                )
+                _log.warning("%s", describe_second_move(name, hold.value), extra={"queue": name})
             moved += 1
         return moved
 
@@ -164,10 +163,9 @@ class Queue(Claimable):
                 spent.append(hold)
                 objection = self._objection(hold.value)
                 is_retried = self._tries is TRIES and not objection
+                reason = objection or f"was not finished in {hold.attempt - 1} tries"
                 try:
-                    if await self._set_aside(
-                        hold, objection or f"was not finished in {hold.attempt - 1} tries", is_retried
-                    ):
+                    if await self._set_aside(hold, reason, is_retried):
                         spent.pop()
                 except Error as error:
                     if not is_passing(error):
