@@ -44,12 +44,24 @@ _ANSWER_BYTES_MAX: Final = 512 * 1024
 _RECHECK_S: Final = 30.0  # the wall clock may be set while a timer waits
 _FINAL_S: Final = 1.0  # after a task's success, in which no other leader can have given its id to a new task
 _GREETING_S: Final = 2.0  # in which a node that has started during a failover sends its first pull
+_GATHERED_IDS_MIN: Final = 8  # a wait for fewer tasks is answered at its first end
+_GATHER_S_MAX: Final = 0.05
 _DROP_MAX: Final = 1000
 _SCHEDULES_MAX: Final = 50  # in one answer
 _LATER: Final = object()
 _Reply: TypeAlias = "asyncio.Future[bytes]"
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(messages.ToTaskLeader).decode
+
+
+class _OpenWait(msgspec.Struct):
+    """A long poll. `ends` has the ends of the tasks `ids` that wait for the answer, by id."""
+
+    timer: asyncio.TimerHandle
+    name: str
+    ids: list[str]
+    opened_at: float
+    ends: dict[str, TaskEnd] = {}
 
 
 class TaskLeader:
@@ -104,7 +116,7 @@ class TaskLeader:
         self._outbox: list[OutboxEntry] = []
         self._pulls: dict[str, dict[str, _Reply]] = {}  # by name and node
         self._watchers: dict[tuple[str, str], list[_Reply]] = {}  # by name and id; `SEPARATOR` follows for any change
-        self._waits: dict[_Reply, tuple[asyncio.TimerHandle, str, list[str]]] = {}
+        self._waits: dict[_Reply, _OpenWait] = {}
         self._turn: asyncio.Handle | None = None
         self._written: asyncio.Future[None] | None = None  # the commit of the latest write
         self._timer: asyncio.TimerHandle | None = None
@@ -175,7 +187,7 @@ class TaskLeader:
     def close(self) -> None:
         """End the leadership. The askers repeat their open requests at the next leader."""
         self._is_closed = True
-        cancel(self._turn, self._timer, *(timer for timer, _, _ in self._waits.values()))
+        cancel(self._turn, self._timer, *(it.timer for it in self._waits.values()))
         for reply in [*self._waits, *(reply for reply, _ in self._replies + self._lasting)]:
             reply.cancel()
 
@@ -505,15 +517,36 @@ class TaskLeader:
         return _LATER
 
     def _wait(self, reply: _Reply, seconds: float, name: str, ids: list[str], expire: Callable[[], None]) -> None:
-        self._waits[reply] = self._loop.call_later(seconds, expire, context=self._context), name, ids
+        timer = self._loop.call_later(seconds, expire, context=self._context)
+        self._waits[reply] = _OpenWait(timer=timer, name=name, ids=ids, opened_at=self._loop.time())
+
+    def _gather(self, reply: _Reply, found: list[TaskEnd]) -> None:
+        """Answer a wait, or keep its first ends for a moment: several nodes run a batch, and each reports apart.
+
+        Separate answers would also split the submitter's next batch, and each piece costs its own commits.
+        """
+        wait = self._waits[reply]
+        is_first = not wait.ends
+        for end in found:
+            wait.ends.setdefault(end.id, end)
+
+        def answer() -> None:  # the commits of these ends have begun during the wait, which proves the leadership
+            self._end_wait(reply, _bounded([*wait.ends.values()]), is_lasting=True)
+
+        if len(wait.ends) == len(wait.ids) or len(wait.ids) < _GATHERED_IDS_MIN:
+            self._end_wait(reply, _bounded([*wait.ends.values()]))
+        elif is_first:
+            wait.timer.cancel()
+            pause_s = min(2 * (self._loop.time() - wait.opened_at), _GATHER_S_MAX)
+            wait.timer = self._loop.call_later(pause_s, answer, context=self._context)
 
     def _end_wait(self, reply: _Reply, value: Any, *, is_lasting: bool = False) -> None:
-        timer, name, ids = self._waits.pop(reply)
-        timer.cancel()
-        for task_id in ids:
-            self._watchers[name, task_id].remove(reply)
-            if not self._watchers[name, task_id]:
-                del self._watchers[name, task_id]
+        wait = self._waits.pop(reply)
+        wait.timer.cancel()
+        for task_id in wait.ids:
+            (watchers := self._watchers[wait.name, task_id]).remove(reply)
+            if not watchers:
+                del self._watchers[wait.name, task_id]
         (self._lasting if is_lasting else self._replies).append((reply, _encode(value)))
         self._wake()
 
@@ -619,7 +652,7 @@ class TaskLeader:
             words = ", ".join(f"{it} ({count:,})" for it, count in unread.items())
             _log.warning("workflow %s %s has ended without reading: %s", name, task_id, words, extra={"task": name})
         for reply, found in ends.items():
-            self._end_wait(reply, _bounded(found))
+            self._gather(reply, found)
         while queue.ledger.flows.changed:
             for reply in [*self._watchers.get((name, queue.ledger.flows.changed.popitem()[0] + SEPARATOR), ())]:
                 self._end_wait(reply, None)

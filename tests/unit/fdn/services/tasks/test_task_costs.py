@@ -113,3 +113,17 @@ async def test_an_early_wait_is_the_only_one_and_delays_no_submission(monkeypatc
         with pytest.raises(fdn.DeadlineExceeded):
             await run.result(2)
         assert await run.result() == "n1"
+
+
+@virtual
+async def test_close_results_share_one_answer_and_do_not_wait_for_a_late_one(monkeypatch):
+    kinds, decode = [], leader._decode
+    monkeypatch.setattr(leader, "_decode", lambda it: kinds.append(type(decode(it))) or decode(it))
+    async with Cluster(1, app=app) as cluster:
+        delays = [60, *(1 + 0.003 * it for it in range(10))]
+        runs = await asyncio.gather(*(cluster[0].submit(whose, after=it) for it in delays))
+        late, *results = (asyncio.create_task(it.result(2)) for it in runs)
+        assert await asyncio.gather(*results) == ["n1"] * 10
+        with pytest.raises(fdn.DeadlineExceeded):
+            await late
+        assert kinds.count(messages.AwaitEnds) == 2
