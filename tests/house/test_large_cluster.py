@@ -18,9 +18,10 @@ def test_a_small_cluster_forms_and_agrees(capsys, start):
 
 @pytest.mark.long
 def test_client_workers_end_every_task_although_half_of_them_are_killed(capsys):
-    cluster.run(["--workers", "6", "--tasks", "1000", "--settle", "0", "--idle", "100ms", "--json"])
+    cluster.run(["--workers", "6", "--tasks", "300", "--settle", "0", "--idle", "100ms", "--json"])
     result = json.loads(capsys.readouterr().out)  # six clients are too few to judge their memory
     assert (result["failure"], result["killed"], result["tasks_lost"]) == ("", 3, 0)
+    assert result["interrupted_runs"]
 
 
 @pytest.mark.parametrize(

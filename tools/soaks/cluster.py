@@ -38,7 +38,7 @@ from fdn.values.durations import to_seconds
 from tools.runs import MEASURED, NONE, SOME, RunParser, Targets, report, say
 from tools.soaks import cluster_clients, cluster_nodes
 from tools.soaks.cluster_nodes import Crowd
-from tools.soaks.cluster_tasks import run_tasks
+from tools.soaks.cluster_tasks import WAVE, run_tasks
 
 __all__ = ("run", "verdict")
 
@@ -330,6 +330,8 @@ def _plan_workers(parser: RunParser, options: argparse.Namespace) -> None:
     options.nodes = _STORING
     if options.kill is None:
         options.kill = max(1, options.workers // 10)
+    if options.tasks < 2 * WAVE:
+        parser.error(f"--tasks {options.tasks} is too small for --workers; expected at least {2 * WAVE}")
     if options.features or options.fork:
         parser.error("--features and --fork concern members; omit them with --workers")
     if options.kill < 1 or max(options.kill, options.per_process) >= options.workers:

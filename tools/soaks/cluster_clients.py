@@ -1,6 +1,7 @@
 """`soak cluster --workers`: clients run the tasks of three state nodes, and some of those clients are killed.
 
 The workers of one process share the 50 task names among them, so any surviving process can end every task.
+A victim never ends its share of the first submission, so the kill surely interrupts runs.
 As a program, this module is one such process.
 """
 
@@ -21,8 +22,8 @@ import fdn
 from fdn.hosting.own_process import settle_process
 from fdn.hosting.processes.launcher import LaunchedProcess, launch
 from tools.runs import NONE, SOME, Targets, at_most, say
-from tools.soaks.cluster_nodes import TASK_NAMES, app
-from tools.soaks.cluster_tasks import REQUEST_S, run_tasks
+from tools.soaks.cluster_nodes import TASK_NAMES, app, stuck
+from tools.soaks.cluster_tasks import REQUEST_S, WAVE, run_tasks
 
 __all__ = ("measure", "verdict")
 
@@ -56,9 +57,11 @@ async def measure(
         say(f"soak cluster: connecting {options.workers} workers")
         began = time.monotonic()
         sizes: dict[LaunchedProcess, int] = {}
+        victim_count = max(1, options.kill // options.per_process)
         for first in range(0, options.workers, options.per_process):
             numbers = range(first, min(first + options.per_process, options.workers))
-            command = [sys.executable, "-m", __name__, json.dumps([endpoints[it % len(endpoints)] for it in numbers])]
+            plan = [endpoints[it % len(endpoints)] for it in numbers], len(sizes) < victim_count
+            command = [sys.executable, "-m", __name__, json.dumps(plan)]
             log = folder / f"w{first}.log"
             process = stack.enter_context(launch(command, log=log, env=environment, cwd=folder))
             sizes[process] = len(numbers)
@@ -67,7 +70,7 @@ async def measure(
         used_bytes, cpu = await _idle_costs(list(nodes.values()), options)
         result["idle_client_kb"] = round((used_bytes - bare_bytes) / options.workers / 1000, 1)
         result["idle_client_cpu"] = round((cpu - bare_cpu) / options.workers, 4)
-        victims = list(sizes)[: max(1, options.kill // options.per_process)]
+        victims = list(sizes)[:victim_count]
         result["killed"] = sum(sizes[it] for it in victims)
 
         def kill() -> None:
@@ -115,8 +118,9 @@ async def _worker(endpoint: str, names: Sequence[str]) -> AsyncIterator[fdn.Clie
         yield client
 
 
-async def _work(endpoints: Sequence[str]) -> None:
+async def _work(endpoints: Sequence[str], is_victim: bool) -> None:
     """Run one worker for each endpoint, until the process is killed."""
+    stuck.update(range(WAVE) if is_victim else ())
     async with contextlib.AsyncExitStack() as stack:
         for endpoint, first in zip(endpoints, itertools.cycle(range(len(TASK_NAMES)))):
             await stack.enter_async_context(_worker(endpoint, TASK_NAMES[first :: len(endpoints)]))
@@ -126,4 +130,4 @@ async def _work(endpoints: Sequence[str]) -> None:
 
 if __name__ == "__main__":
     settle_process()
-    asyncio.run(_work(json.loads(sys.argv[1])))
+    asyncio.run(_work(*json.loads(sys.argv[1])))

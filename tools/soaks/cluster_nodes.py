@@ -11,7 +11,7 @@ from typing import Any, Final
 import fdn
 from fdn.hosting.own_process import settle_process
 
-__all__ = ("TASK_NAMES", "Crowd", "app", "level")
+__all__ = ("TASK_NAMES", "Crowd", "app", "level", "stuck")
 
 TASK_NAMES: Final = tuple(f"square{number}" for number in range(50))
 _TASK_S: Final = 0.2
@@ -20,6 +20,7 @@ _PAUSE_S: Final = 0.5  # between two reports
 _QUIET_S: Final = 8.0  # after a change, until the views surely show it; then the reporter sleeps
 
 app = fdn.App("crowd")
+stuck: set[int] = set()  # the numbers whose runs never end in this process
 
 
 class Crowd(fdn.Config):
@@ -34,6 +35,8 @@ def _declare(name: str) -> None:
     @app.task(name=name)
     async def square(number: int) -> int:
         await asyncio.sleep(_TASK_S)  # so that a kill interrupts some runs
+        if number in stuck:
+            await asyncio.Future()
         return number * number
 
 

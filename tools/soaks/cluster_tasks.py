@@ -11,10 +11,10 @@ import fdn
 from tools.runs import say
 from tools.soaks.cluster_nodes import TASK_NAMES
 
-__all__ = ("REQUEST_S", "run_tasks")
+__all__ = ("REQUEST_S", "WAVE", "run_tasks")
 
 REQUEST_S: Final = 60.0
-_WAVE: Final = 100  # tasks in one submission
+WAVE: Final = 100  # tasks in one submission
 
 
 async def run_tasks(
@@ -25,7 +25,7 @@ async def run_tasks(
 
     async def run_wave(first: int, name: str) -> None:
         nonlocal ended
-        numbers = range(first, min(first + _WAVE, options.tasks))
+        numbers = range(first, min(first + WAVE, options.tasks))
         async with window:
             ids = await client.tasks.submit_many(name, [(number,) for number in numbers])
             squares = await client.tasks.group(name, ids).results(options.timeout)
@@ -43,7 +43,7 @@ async def run_tasks(
     result["tasks_lost"], began, window = options.tasks, time.monotonic(), asyncio.Semaphore(len(TASK_NAMES))
     async with fdn.Client(endpoint, timeout=REQUEST_S) as client, asyncio.timeout(options.timeout):
         killing = asyncio.create_task(kill_later())
-        await asyncio.gather(*map(run_wave, range(0, options.tasks, _WAVE), itertools.cycle(TASK_NAMES)))
+        await asyncio.gather(*map(run_wave, range(0, options.tasks, WAVE), itertools.cycle(TASK_NAMES)))
         result["tasks_s"] = round(time.monotonic() - began, 1)
         assert not result["tasks_lost"], "tasks have ended with wrong results"
         await killing
