@@ -32,6 +32,7 @@ def measure_call(plan: Plan) -> dict[str, Any]:
         **_summary(results[first], first),
         "in_flight": plan.in_flight,
         "transport": plan.transport,
+        "clients": plan.clients,
         "size": plan.size,
         **{handler: _summary(results[handler], handler) for handler in rest},
         **({"keys": _summary(results["keys"], first) | {"of_without": _cost(results, first)}} if plan.keys else {}),

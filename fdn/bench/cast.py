@@ -32,6 +32,7 @@ def measure_cast(plan: Plan) -> dict[str, Any]:
     return {
         **_summary(results[first], first),
         "transport": plan.transport,
+        "clients": plan.clients,
         "size": plan.size,
         **{handler: _summary(results[handler], handler) for handler in rest},
         **({"keys": _summary(results["keys"], first) | {"of_without": _cost(results, first)}} if plan.keys else {}),
@@ -70,8 +71,9 @@ def _summary(rounds: list[dict[str, Any]], handler: str = "") -> dict[str, Any]:
         "lost": total["sent"] - total["received"],
     }
     if "wire_bytes" in total:
-        summary |= {"wire_bytes": total["wire_bytes"], "cpu_us": median_of(rounds, "cpu_us", 1)}
+        summary["wire_bytes"] = total["wire_bytes"]
     if handler:
+        summary["cpu_us"] = median_of(rounds, "cpu_us", 1)
         summary["handler"] = handler
     summary["duration_s"] = round(total["elapsed_s"], 3)
     return summary

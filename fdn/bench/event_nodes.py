@@ -1,4 +1,4 @@
-"""One node that publishes and others that subscribe, each a process, as `fdn bench events` drives them.
+"""A node or client that publishes and others that subscribe, each a process, as `fdn bench events` drives them.
 
 A subscription is read in one of three forms: by `async for`, by an `async def` handler, or by a plain `def`. All do the
 same work with an event, which is to count it.
@@ -10,11 +10,10 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-from fdn.bench.nodes import CLUSTER, run_loop
+from fdn.bench.nodes import joined, run_loop
 from fdn.bench.worker import orders_on_loop, until
 from fdn.events.subscriptions import Subscription
 from fdn.node import Node
-from fdn.settings import Settings
 
 __all__ = ("FORMS", "EventTally", "publisher", "subscriber")
 
@@ -87,11 +86,11 @@ class _Readers:
         return {}
 
 
-def subscriber(endpoint: str, join: str) -> None:
+def subscriber(endpoint: str, join: str, key_file: str = "") -> None:
     """Join the publisher, and subscribe as ordered."""
 
     async def main() -> None:
-        async with Node(settings=Settings(cluster=CLUSTER, bind=endpoint, join=(join,))) as node:
+        async with joined("", endpoint, join, key_file) as node:
             readers = _Readers(node)
             await orders_on_loop({}, lambda order: getattr(readers, order.pop("order"))(**order))
             await readers.unsubscribe()
@@ -99,11 +98,11 @@ def subscriber(endpoint: str, join: str) -> None:
     run_loop(main)
 
 
-def publisher(endpoint: str) -> None:
+def publisher(endpoint: str, join: str = "", key_file: str = "") -> None:
     """Publish to the subscribers, as ordered."""
 
     async def main() -> None:
-        async with Node(settings=Settings(name="publisher", cluster=CLUSTER, bind=endpoint)) as node:
+        async with joined("publisher", endpoint, join, key_file) as node:
             source = _Source(node)
             await orders_on_loop({"endpoint": node.endpoint}, lambda order: source.publish(**order))
 

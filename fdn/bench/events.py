@@ -6,14 +6,16 @@ round are spread evenly. `tools/benches/peers` puts other libraries in fdn's pla
 
 import contextlib
 import dataclasses
+import itertools
 import statistics
-import tempfile
+import sys
+import time
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Any
 
 from fdn.bench.event_nodes import FORMS
-from fdn.bench.plan import ANSWER_S, ROUNDS, Plan, in_turn
+from fdn.bench.nodes import BURST
+from fdn.bench.plan import ANSWER_S, ROUNDS, Plan, in_turn, start_cluster
 from fdn.bench.worker import BenchProcess
 
 __all__ = ("EventContestant", "EventPlan", "Figure", "contestant", "measure_events", "one_round", "report", "rows")
@@ -26,10 +28,12 @@ class EventContestant:
     Attributes:
         publisher: Carries out `publish`.
         subscribers: Carry out `subscribe`, `tally` and `unsubscribe`: see `fdn.bench.event_nodes`.
+        burst: The deliveries between two tallies, for subscribers that slow no publisher; 0 for no limit.
     """
 
     publisher: BenchProcess
     subscribers: Sequence[BenchProcess]
+    burst: int = 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -67,36 +71,38 @@ class Figure:
 
 
 @contextlib.contextmanager
-def contestant(transport: str, processes: int) -> Iterator[EventContestant]:
-    """Nodes of fdn, one a process; ended with the block."""
+def contestant(
+    transport: str, processes: int, clients: str = "none", *, has_keys: bool = False
+) -> Iterator[EventContestant]:
+    """Nodes or clients of fdn, one a process; ended with the block."""
+    subscribers = {f"subscriber{number}": "event-subscriber" for number in range(processes)}
+    roles = {"publisher": "event-publisher", **subscribers}
+    names = {"none": [], "sender": ["publisher"], "both": [*roles]}[clients]
     with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-")))
-
-        def endpoint(name: str) -> str:
-            return "tcp://127.0.0.1:0" if transport == "tcp" else f"ipc://{folder / name}"
-
-        publisher = stack.enter_context(BenchProcess("event-publisher", endpoint=endpoint("p")))
-        subscribers = [
-            stack.enter_context(
-                BenchProcess("event-subscriber", endpoint=endpoint(f"s{number}"), join=publisher.ready["endpoint"])
-            )
-            for number in range(processes)
-        ]
-        yield EventContestant(publisher, subscribers)
+        started = start_cluster(stack, transport, roles, names, has_keys=has_keys)
+        burst = BURST if clients == "both" else 0
+        yield EventContestant(started["publisher"], [started[name] for name in subscribers], burst)
 
 
 def measure_events(plan: EventPlan) -> dict[str, Any]:
-    """Start the processes, measure in rounds, and end them. Returns what `report` makes of it."""
-    figures: dict[tuple[int, str], list[Figure]] = {(n, form): [] for n in plan.subscribers for form in plan.forms}
-    with contestant(plan.transport, plan.processes) as fdn:
+    """Start the processes, measure in rounds, and end them. Return the `report`, and under `keys` that with keys."""
+    cases = [(n, form) for n in plan.subscribers for form in plan.forms]
+    with contextlib.ExitStack() as stack:
+        sides = [
+            stack.enter_context(contestant(plan.transport, plan.processes, plan.clients, has_keys=has_keys))
+            for has_keys in sorted({False, plan.keys})
+        ]
+        figures: list[dict[tuple[int, str], list[Figure]]] = [{case: [] for case in cases} for _ in sides]
         plan.say("warming up")
-        for n, form in figures:
-            one_round(fdn, n, form, plan.warm_up())
+        for side, case in itertools.product(sides, cases):
+            one_round(side, *case, plan.warm_up())
         for number in range(1, ROUNDS + 1):
             plan.say(f"round {number} of {ROUNDS}")
-            for n, form in in_turn(figures, number):
-                figures[n, form].append(one_round(fdn, n, form, plan.round()))
-    return report(figures) | {"transport": plan.transport, "size": plan.size, "processes": plan.processes}
+            for case in in_turn(cases, number):
+                for side, found in zip(sides, figures, strict=True):
+                    found[case].append(one_round(side, *case, plan.round()))
+    shape = {"transport": plan.transport, "size": plan.size, "processes": plan.processes, "clients": plan.clients}
+    return report(figures[0]) | shape | ({"keys": report(figures[1])} if plan.keys else {})
 
 
 def one_round(who: EventContestant, n: int, form: str, amount: dict[str, Any]) -> Figure:
@@ -108,10 +114,22 @@ def one_round(who: EventContestant, n: int, form: str, amount: dict[str, Any]) -
     ]
     for worker, share in crowd:
         worker.ask("subscribe", ANSWER_S, form=form, count=share)
-    published = who.publisher.ask("publish", ANSWER_S, **amount)
-    for worker, share in crowd:
-        worker.tell("tally", expected=share * published["sent"])
-    tallies = [worker.answer(ANSWER_S) for worker, _ in crowd]
+    published: dict[str, Any] = {"sent": 0, "used_s": 0.0}
+    limit = amount.get("count") or sys.maxsize
+    while True:
+        if who.burst:
+            amount = amount | {"count": min(who.burst // n, limit - published["sent"])}
+        burst = who.publisher.ask("publish", ANSWER_S, **amount)
+        published = burst | published | {key: published[key] + burst[key] for key in ("sent", "used_s")}
+        for worker, share in crowd:
+            worker.tell("tally", expected=share * published["sent"])
+        tallies = [worker.answer(ANSWER_S) for worker, _ in crowd]
+        if (
+            not who.burst
+            or published["sent"] >= limit
+            or time.monotonic() - published["started_at"] >= amount["seconds"]
+        ):
+            break
     for worker, _ in crowd:
         worker.ask("unsubscribe", ANSWER_S)
     received = sum(tally["received"] for tally in tallies)

@@ -1,4 +1,4 @@
-"""Two fdn nodes in two processes, as the bench commands drive them.
+"""A sender and a receiver in two processes, as the bench commands drive them. Each is a node, or a client of a hub.
 
 The receiver serves a `def` handler that takes bytes and an `async def` one that takes a Struct, once for casts and once
 for calls. Each cast is an `await node.cast(...)` of its own, but for the kind `many`. The handlers count the casts.
@@ -16,12 +16,14 @@ import msgspec
 from fdn.app import App
 from fdn.bench.figures import latency
 from fdn.bench.worker import exchange, orders_on_loop, run_loop, until
+from fdn.client.client import Client
 from fdn.node import Node
 from fdn.settings import DataSettings, Settings
 
-__all__ = ("CLUSTER", "Sample", "receiver", "run_loop", "sender", "service_app")
+__all__ = ("BURST", "CLUSTER", "Sample", "hub", "joined", "receiver", "run_loop", "sender", "service_app")
 
 CLUSTER: Final = "fdn-bench"
+BURST: Final = 4096  # one-way messages of a client between two tallies, because a receiving client slows no sender
 _STILL_S: Final = 5.0  # without a further message for this long, the missing ones are lost
 _BULK: Final = 1000  # payloads of one `cast_many`
 _LOOK_S: Final = 0.0005
@@ -38,25 +40,26 @@ class Sample(msgspec.Struct):
 def service_app() -> App:
     """The services under test, with counters of their own."""
     app = App("bench")
+    for name, handler in _handlers().items():
+        app.service(name)(handler)
+    return app
+
+
+def _handlers() -> dict[str, Callable[..., Any]]:
     received = {"def": 0, "async": 0}
 
-    @app.service("bench.take")
     def take(data: bytes) -> None:
         received["def"] += 1
 
-    @app.service("bench.take-async")
     async def take_async(sample: Sample) -> None:
         received["async"] += 1
 
-    @app.service("bench.echo")
     def echo(data: bytes) -> bytes:
         return data
 
-    @app.service("bench.echo-async")
     async def echo_async(sample: Sample) -> Sample:
         return sample
 
-    @app.service("bench.tally")
     async def tally(handler: str, expected: int) -> tuple[int, float, float]:
         """Messages handled since the start, when all have come or no more come; seconds waited in vain; processor
         time of this process, in seconds.
@@ -70,29 +73,57 @@ def service_app() -> App:
         missing = received[handler] < expected
         return received[handler], loop.time() - last_at if missing else 0.0, time.process_time()
 
-    return app
+    named: dict[str, Any] = {
+        "take": take,
+        "take-async": take_async,
+        "echo": echo,
+        "echo-async": echo_async,
+        "tally": tally,
+    }
+    return {f"bench.{name}": handler for name, handler in named.items()}
 
 
-def receiver(endpoint: str, latency: str = "sleep", key_file: str = "") -> None:
-    """Serve at `endpoint` until there are no more orders; `latency` is that of the settings."""
+def joined(name: str, endpoint: str, join: str, key_file: str, app: App | None = None, latency: str = "sleep") -> Any:
+    """Return a node that listens at `endpoint`, or a client if that is empty."""
+    if not endpoint:
+        return Client(join, cluster=CLUSTER, key_file=key_file)
+    seeds, data = (join,) if join else (), DataSettings(latency=latency)
+    settings = Settings(name=name, cluster=CLUSTER, bind=endpoint, join=seeds, data=data, key_file=key_file)
+    return Node(settings=settings) if app is None else Node(app, settings=settings)
+
+
+def hub(endpoint: str, key_file: str = "") -> None:
+    """Be the node of the clients until there are no more orders."""
+    app = App("hub")
+    app.service("bench.hub-cpu")(lambda: time.process_time())
 
     async def run() -> None:
-        data = DataSettings(latency=latency)
-        settings = Settings(name="receiver", cluster=CLUSTER, bind=endpoint, data=data, key_file=key_file)
-        async with Node(service_app(), settings=settings) as node:
+        async with joined("hub", endpoint, "", key_file, app) as node:
             await asyncio.to_thread(exchange, {"endpoint": node.endpoint})
 
     run_loop(run)
 
 
-def sender(endpoint: str, join: str, latency: str = "sleep", key_file: str = "") -> None:
-    """Join the receiver, and cast or call it as ordered."""
+def receiver(endpoint: str, latency: str = "sleep", key_file: str = "", join: str = "") -> None:
+    """Serve until there are no more orders; `latency` is that of the settings."""
 
     async def run() -> None:
-        data = DataSettings(latency=latency)
-        settings = Settings(name="sender", cluster=CLUSTER, bind=endpoint, join=(join,), data=data, key_file=key_file)
-        async with Node(settings=settings) as node:
-            await orders_on_loop({}, lambda order: _WORK[order.pop("order")](node, **order))
+        async with joined("receiver", endpoint, join, key_file, service_app(), latency) as side:
+            if isinstance(side, Client):
+                for name, handler in _handlers().items():
+                    await side.serve(name, handler)
+            await asyncio.to_thread(exchange, {"endpoint": side.endpoint})
+
+    run_loop(run)
+
+
+def sender(endpoint: str, join: str, latency: str = "sleep", key_file: str = "") -> None:
+    """Join the receiver's cluster, and cast or call as ordered."""
+
+    async def run() -> None:
+        async with joined("sender", endpoint, join, key_file, None, latency) as side:
+            work = _WORK if endpoint else {**_WORK, "cast": _cast_in_bursts}
+            await orders_on_loop({}, lambda order: work[order.pop("order")](side, **order))
 
     run_loop(run)
 
@@ -129,7 +160,27 @@ async def _cast(node: Node, handler: str, size: int, seconds: float, count: int 
     }
 
 
-async def _one_at_a_time(node: Node, handler: str, size: int, seconds: float, count: int | None) -> dict[str, Any]:
+async def _cast_in_bursts(client: Client, handler: str, size: int, seconds: float, count: int | None) -> dict[str, Any]:
+    data, limit, sent = bytes(size), count or sys.maxsize, 0
+    target = "bench.take" if handler == "def" else "bench.take-async"
+    before, _, _ = await client.call("bench.tally", {"handler": handler, "expected": 0})
+    total, cpu_s = before, -await _cpu_s(client)
+    started = time.perf_counter()
+    for _ in until(-(-limit // BURST), seconds, 1):
+        burst = min(BURST, limit - sent)
+        for number in range(burst):
+            await client.cast(target, data if handler == "def" else Sample(number, data))
+        sent += burst
+        wanted = {"handler": handler, "expected": total + burst}
+        total, idle_s, _ = await client.call("bench.tally", wanted, timeout=_TALLY_TIMEOUT_S)
+        started += idle_s
+    elapsed_s = time.perf_counter() - started
+    return {"sent": sent, "received": total - before, "elapsed_s": elapsed_s, "cpu_s": cpu_s + await _cpu_s(client)}
+
+
+async def _one_at_a_time(
+    node: Node | Client, handler: str, size: int, seconds: float, count: int | None
+) -> dict[str, Any]:
     call, clock = _call_of(node, handler, size), time.perf_counter
     durations_s: list[float] = []
     for number in until(count or sys.maxsize, seconds, 16):
@@ -140,7 +191,7 @@ async def _one_at_a_time(node: Node, handler: str, size: int, seconds: float, co
 
 
 async def _many(
-    node: Node, handler: str, size: int, seconds: float, count: int | None, in_flight: int
+    node: Node | Client, handler: str, size: int, seconds: float, count: int | None, in_flight: int
 ) -> dict[str, Any]:
     call, numbers = _call_of(node, handler, size), until(count or sys.maxsize, seconds, 64)
     done = 0
@@ -160,7 +211,7 @@ async def _many(
     return {"calls": done, "elapsed_s": elapsed_s, "cpu_s": cpu_s + await _cpu_s(node)}
 
 
-def _call_of(node: Node, handler: str, size: int) -> Callable[[int], Awaitable[Any]]:
+def _call_of(node: Node | Client, handler: str, size: int) -> Callable[[int], Awaitable[Any]]:
     data = bytes(size)
     if handler == "def":
         typed = functools.partial(node.call, "bench.echo", data, returns=bytes)
@@ -175,9 +226,11 @@ _WORK: Final[Mapping[str, Callable[..., Awaitable[dict[str, Any]]]]] = {
 }
 
 
-async def _cpu_s(node: Node) -> float:
-    """Processor time of both processes, all threads."""
+async def _cpu_s(node: Node | Client) -> float:
+    """Processor time of all processes and threads."""
     _, _, there = await node.call("bench.tally", {"handler": "def", "expected": 0})
+    if isinstance(node, Client):
+        there += await node.call("bench.hub-cpu")
     return float(there) + time.process_time()
 
 

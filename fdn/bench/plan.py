@@ -3,16 +3,17 @@
 import contextlib
 import dataclasses
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from fdn.bench.worker import BenchProcess
 from fdn.keys.authorized import AuthorizedKey
 from fdn.keys.files import KeyFolder
+from fdn.keys.rules import EVERYTHING, Rule
 from fdn.transports.zmq.keypair import new_keypair
 
-__all__ = ("ANSWER_S", "ROUNDS", "Pair", "Plan", "endpoints", "in_turn", "pairs")
+__all__ = ("ANSWER_S", "ROUNDS", "Pair", "Plan", "endpoints", "in_turn", "pairs", "start_cluster")
 
 _T = TypeVar("_T")
 ROUNDS: Final = 5
@@ -33,6 +34,7 @@ class Plan:
         in_flight: Calls under way at once.
         transport: `tcp` or `ipc`.
         keys: Whether to measure two nodes with keys as well, in the same rounds, with the first kind of handler.
+        clients: The ends that are clients of one further node: `none`, `sender` or `both`.
         say: Told what begins.
     """
 
@@ -44,6 +46,7 @@ class Plan:
     transport: str = "tcp"
     keys: bool = False
     say: Callable[[str], None] = lambda text: None
+    clients: str = "none"
 
     @property
     def kinds(self) -> tuple[str, ...]:
@@ -92,25 +95,39 @@ def pairs(plan: Plan) -> Iterator[Mapping[str, Pair]]:
     """Two connected processes for each of the plan's kinds: nodes, nodes with keys, or bare pyzmq."""
     with contextlib.ExitStack() as stack:
         endpoint = stack.enter_context(endpoints(plan.transport))
-        receiver = stack.enter_context(BenchProcess("node-receiver", endpoint=endpoint("r")))
-        sender = stack.enter_context(
-            BenchProcess("node-sender", endpoint=endpoint("s"), join=receiver.ready["endpoint"])
-        )
-        made = dict.fromkeys(plan.handlers, Pair(receiver, sender))
+        made = dict.fromkeys(plan.handlers, _pair(stack, plan, has_keys=False))
         if plan.keys:
-            made["keys"] = _pair_with_keys(stack, endpoint)
+            made["keys"] = _pair(stack, plan, has_keys=True)
         raw_receiver = stack.enter_context(BenchProcess("raw-receiver", endpoint=endpoint("z").replace(":0", ":*")))
         raw_sender = stack.enter_context(BenchProcess("raw-sender", **raw_receiver.ready))
         yield made | {"raw": Pair(raw_receiver, raw_sender)}
 
 
-def _pair_with_keys(stack: contextlib.ExitStack, endpoint: Callable[[str], str]) -> Pair:
-    folder = KeyFolder(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-"))) / "keys")
-    folder.init()
-    files = {}
-    for name in ("receiver", "sender"):
-        public, secret = new_keypair()
-        files[name] = str(folder.issue(AuthorizedKey("node", name, public), secret))
-    receiver = stack.enter_context(BenchProcess("node-receiver", endpoint=endpoint("kr"), key_file=files["receiver"]))
-    joined = {"join": receiver.ready["endpoint"], "key_file": files["sender"]}
-    return Pair(receiver, stack.enter_context(BenchProcess("node-sender", endpoint=endpoint("ks"), **joined)))
+def start_cluster(
+    stack: contextlib.ExitStack, transport: str, roles: Mapping[str, str], clients: Container[str], *, has_keys: bool
+) -> dict[str, BenchProcess]:
+    """Start a process for each name in `roles`. All join the first, which is a further node if there are `clients`."""
+    roles = {"hub": "node-hub", **roles} if clients else roles
+    endpoint = stack.enter_context(endpoints(transport))
+    options = {name: {"endpoint": "" if name in clients else endpoint(name)} for name in roles}
+    if has_keys:
+        folder = KeyFolder(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-"))) / "keys")
+        folder.init()
+        folder.rule(Rule("allow", "@client", EVERYTHING, ">"))
+        for name in roles:
+            public, secret = new_keypair()
+            key = AuthorizedKey("client" if name in clients else "node", name, public)
+            options[name]["key_file"] = str(folder.issue(key, secret))
+    started: dict[str, BenchProcess] = {}
+    join: dict[str, Any] = {}
+    for name, role in roles.items():
+        started[name] = stack.enter_context(BenchProcess(role, **(join | options[name])))
+        join = join or {"join": started[name].ready["endpoint"]}
+    return started
+
+
+def _pair(stack: contextlib.ExitStack, plan: Plan, *, has_keys: bool) -> Pair:
+    roles = {"receiver": "node-receiver", "sender": "node-sender"}
+    clients = {"none": [], "sender": ["sender"], "both": [*roles]}[plan.clients]
+    started = start_cluster(stack, plan.transport, roles, clients, has_keys=has_keys)
+    return Pair(started["receiver"], started["sender"])

@@ -45,6 +45,7 @@ ROLES: Final[Mapping[str, str]] = {
     "lock-member": "fdn.bench.lock_nodes:member",
     "mixed-receiver": "fdn.bench.mixed_nodes:receiver",
     "mixed-sender": "fdn.bench.mixed_nodes:sender",
+    "node-hub": "fdn.bench.nodes:hub",
     "node-receiver": "fdn.bench.nodes:receiver",
     "node-sender": "fdn.bench.nodes:sender",
     "overload-client": "fdn.bench.overload_nodes:client",

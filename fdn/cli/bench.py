@@ -18,9 +18,18 @@ from fdn.cli import (
     bench_switch,
     bench_telemetry,
 )
-from fdn.cli.benching import Keep, name_ignored_settings, number, own_processes_only, progress, save_option, size
+from fdn.cli.benching import (
+    Keep,
+    name_ignored_settings,
+    number,
+    own_processes_only,
+    progress,
+    refused_target_options,
+    save_option,
+    size,
+)
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, UserPath, duration, output_options, stacked, target_options
+from fdn.cli.options import Invocation, UserPath, duration, output_options, stacked
 from fdn.cli.output import Column, note
 
 __all__ = ("command",)
@@ -43,7 +52,7 @@ def _options(command: _Command) -> _Command:
     return stacked(
         command,
         output_options,
-        target_options,
+        refused_target_options,
         click.option(
             "--duration", type=duration, default="3s", show_default=True, help="Duration per figure, over all rounds."
         ),
@@ -70,6 +79,13 @@ def _options(command: _Command) -> _Command:
 
 _keys_option = click.option(
     "--keys", is_flag=True, help="Also measure nodes with keys. Bodies from 64 KiB may use shared memory, unencrypted."
+)
+_clients_option = click.option(
+    "--clients",
+    type=click.Choice(["none", "sender", "both"]),
+    default="none",
+    show_default=True,
+    help="Which ends are clients of one further node, instead of members.",
 )
 _handler_option = click.option("--handler", type=click.Choice(list(_HANDLERS)), default="both", show_default=True)
 
@@ -102,6 +118,7 @@ for _command in (
 @_handler_option
 @click.option("--size", type=size, default="100", show_default=True, help="Bytes of data in each message.")
 @_keys_option
+@_clients_option
 @click.pass_obj
 def cast(invocation: Invocation, /, **options: Any) -> int:
     """Send one-way messages, each awaited singly and counted in the receiver's handler.
@@ -118,13 +135,14 @@ def cast(invocation: Invocation, /, **options: Any) -> int:
     )
 
 
-@examples("fdn bench call", "fdn bench call --transport ipc --handler async")
+@examples("fdn bench call", "fdn bench call --transport ipc --handler async", "fdn bench call --clients both --keys")
 @command.command("call")
 @_options
 @_handler_option
 @click.option("--size", type=size, default="64", show_default=True, help="Payload bytes of each request and reply.")
 @click.option("--in-flight", type=click.IntRange(1, 65536), default=256, show_default=True, help="Calls at once.")
 @_keys_option
+@_clients_option
 @click.pass_obj
 def call(invocation: Invocation, /, **options: Any) -> int:
     """Make calls: one at a time for the latency, many at once for the rate.
@@ -165,6 +183,8 @@ def call(invocation: Invocation, /, **options: Any) -> int:
     help="Number of subscriber processes, one node each.",
 )
 @click.option("--size", type=size, default="100", show_default=True, help="Bytes of data in each event.")
+@_keys_option
+@_clients_option
 @click.pass_obj
 def events(invocation: Invocation, /, form: str, **options: Any) -> int:
     """Publish from one node to subscriptions on others, and count what arrives in them.
@@ -181,10 +201,12 @@ def events(invocation: Invocation, /, form: str, **options: Any) -> int:
     result = measure_events(plan)
     keys = ("events_per_s", "lowest", "highest", "publisher_us", "subscriber_us", "lost")
     columns = (Column("subscribers"), Column("form"), *(Column(key, show=number) for key in keys))
-    status = keep.emit(invocation, result, lambda: invocation.emit(result["rows"], *columns))
+    keyed = [row | {"form": f"{row['form']}, with keys"} for row in result.get("keys", {}).get("rows", ())]
+    status = keep.emit(invocation, result, lambda: invocation.emit(result["rows"] + keyed, *columns))
     if not invocation.is_json:
+        receivers = "client" if plan.clients == "both" else "node"
         note(
-            f"{plan.size} bytes over {plan.transport}, subscriptions on {plan.processes} node(s) of their own; "
+            f"{plan.size} bytes over {plan.transport}, subscriptions on {plan.processes} {receivers}(s) of their own; "
             "medians of 5 interleaved rounds; us: processor time for an event published, or received"
         )
     return status
@@ -222,7 +244,7 @@ def stream(invocation: Invocation, /, **options: Any) -> int:
 @examples("fdn bench stall", "fdn bench stall --json")
 @command.command("stall")
 @output_options
-@target_options
+@refused_target_options
 @click.option(
     "--scenario", "names", multiple=True, metavar="NAME", help="Run only this scenario; may be repeated (default: all)."
 )
@@ -283,4 +305,4 @@ def _report(invocation: Invocation, result: dict[str, Any], keys: tuple[str, ...
     note(f"{result['size']} bytes over {result['transport']}; medians of {len(result['rounds'])} interleaved rounds")
     if "keys" in result:
         parts = ", ".join(f"{name} {part:.2f}" for name, part in result["keys"]["of_without"].items())
-        note(f"with keys, of the same without (cpu_us: processor time of both nodes): {parts}")
+        note(f"with keys, of the same without (cpu_us: processor time of all processes): {parts}")

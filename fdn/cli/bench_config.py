@@ -4,9 +4,9 @@ from pathlib import Path
 
 import click
 
-from fdn.cli.benching import Keep, own_processes_only, progress, save_option
+from fdn.cli.benching import Keep, own_processes_only, progress, refused_target_options, save_option
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.options import Invocation, duration, output_options
 
 __all__ = ("command",)
 
@@ -14,7 +14,7 @@ __all__ = ("command",)
 @examples("fdn bench config --json", "fdn bench config --trials 20 --watch 20s")
 @click.command("config")
 @output_options
-@target_options
+@refused_target_options
 @save_option
 @click.option("--nodes", type=click.IntRange(2, 64), default=5, show_default=True, help="Nodes, a process each.")
 @click.option("--changes", type=click.IntRange(1), default=300, show_default=True, help="Releases to time.")

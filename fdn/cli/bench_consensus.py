@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
-from fdn.cli.benching import Keep, number, own_processes_only, progress, save_option, size
+from fdn.cli.benching import Keep, number, own_processes_only, progress, refused_target_options, save_option, size
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, UserPath, duration, output_options, target_options
+from fdn.cli.options import Invocation, UserPath, duration, output_options
 from fdn.cli.output import Column, note
 
 __all__ = ("COMMANDS",)
@@ -19,7 +19,7 @@ _FAULTS = ("sigkill", "sigstop", "drop")
 @examples("fdn bench kv", "fdn bench kv --voters 5 --json")
 @click.command("kv")
 @save_option
-@target_options
+@refused_target_options
 @output_options
 @click.option(
     "--voters", type=click.IntRange(1, 9), default=3, show_default=True, help="Number of nodes, one process each."
@@ -65,7 +65,7 @@ def _kv(invocation: Invocation, /, save: Path | None, duration: float, **load: A
 @examples("fdn bench failover --trials 20", "fdn bench failover --voters 3 --fault sigkill --json")
 @click.command("failover")
 @save_option
-@target_options
+@refused_target_options
 @output_options
 @click.option("--trials", type=click.IntRange(1, 100_000), default=200, show_default=True, help="Trials per figure.")
 @click.option(

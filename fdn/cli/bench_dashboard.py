@@ -4,9 +4,9 @@ from pathlib import Path
 
 import click
 
-from fdn.cli.benching import Keep, own_processes_only, save_option
+from fdn.cli.benching import Keep, own_processes_only, refused_target_options, save_option
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.options import Invocation, duration, output_options
 from fdn.cli.output import note
 
 __all__ = ("command",)
@@ -15,7 +15,7 @@ __all__ = ("command",)
 @examples("fdn bench dashboard", "fdn bench dashboard --nodes 1000 --json")
 @click.command("dashboard")
 @output_options
-@target_options
+@refused_target_options
 @save_option
 @click.option("--nodes", type=click.IntRange(1, 10_000), default=1000, show_default=True, help="Simulated nodes.")
 @click.option("--seconds", type=duration, metavar="DURATION", default="20s", show_default=True, help="Time to watch.")

@@ -6,7 +6,7 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from fdn.cli.benching import Keep, number, own_processes_only, progress, save_option, size
+from fdn.cli.benching import Keep, number, own_processes_only, progress, refused_target_options, save_option, size
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, duration, output_options, stacked, target_options
 from fdn.cli.output import Column, note
@@ -236,7 +236,7 @@ def _shared(invocation: Invocation, /, duration: float, save: Path | None, **loa
 @examples("fdn bench blob", "fdn bench blob --cuts 2", "fdn bench blob --size 64MiB --times 1 --json")
 @click.command("blob")
 @save_option
-@target_options
+@refused_target_options
 @output_options
 @click.option("--size", type=size, default="1GiB", show_default=True, help="Bytes of the object.")
 @click.option("--times", type=click.IntRange(1, 100), default=3, show_default=True, help="Number of fetches.")

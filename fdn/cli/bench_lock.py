@@ -6,9 +6,9 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.benching import Keep, number, own_processes_only, progress, save_option
+from fdn.cli.benching import Keep, number, own_processes_only, progress, refused_target_options, save_option
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.options import Invocation, duration, output_options
 from fdn.cli.output import Column
 
 __all__ = ("command",)
@@ -19,7 +19,7 @@ _DURATION_S_MAX: Final = 600.0
 @examples("fdn bench lock", "fdn bench lock --contenders 10 --json")
 @click.command("lock")
 @output_options
-@target_options
+@refused_target_options
 @click.option("--duration", type=duration, default="6s", show_default=True, help="Duration per rate, over all rounds.")
 @save_option
 @click.option("--voters", type=click.IntRange(1, 7), default=3, show_default=True, help="Number of voters.")

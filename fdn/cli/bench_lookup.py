@@ -5,9 +5,9 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.benching import Keep, own_processes_only, save_option
+from fdn.cli.benching import Keep, own_processes_only, refused_target_options, save_option
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.options import Invocation, duration, output_options
 from fdn.cli.output import Column, note
 
 __all__ = ("command",)
@@ -25,7 +25,7 @@ _KINDS: Final = {
 @examples("fdn bench lookup", "fdn bench lookup --services 100 --instances 10000 --json")
 @click.command("lookup")
 @output_options
-@target_options
+@refused_target_options
 @save_option
 @click.option("--services", type=click.IntRange(1, 10_000), default=100, show_default=True, help="Number of services.")
 @click.option(

@@ -5,9 +5,9 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.benching import Keep, number, own_processes_only, progress, save_option
+from fdn.cli.benching import Keep, number, own_processes_only, progress, refused_target_options, save_option
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.options import Invocation, duration, output_options
 from fdn.cli.output import Column, note
 
 __all__ = ("COMMANDS",)
@@ -16,7 +16,7 @@ __all__ = ("COMMANDS",)
 @examples("fdn bench balance", "fdn bench balance --instances 3 --slow 20 --json")
 @click.command("balance")
 @output_options
-@target_options
+@refused_target_options
 @save_option
 @click.option(
     "--duration", type=duration, default="6s", show_default=True, help="Duration per algorithm, over all rounds."
@@ -55,7 +55,7 @@ def _balance(invocation: Invocation, /, duration: float, save: Path | None, **lo
 @examples("fdn bench storm", "fdn bench storm --slow 10 --json")
 @click.command("storm")
 @output_options
-@target_options
+@refused_target_options
 @save_option
 @click.option(
     "--slow", type=click.FloatRange(1, 1000), default=5.0, show_default=True, help="Slowdown factor during the storm."

@@ -5,9 +5,9 @@ from typing import Any
 
 import click
 
-from fdn.cli.benching import Keep, number, own_processes_only, progress, save_option, size
+from fdn.cli.benching import Keep, number, own_processes_only, progress, refused_target_options, save_option, size
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, UserPath, duration, output_options, target_options
+from fdn.cli.options import Invocation, UserPath, duration, output_options
 from fdn.cli.output import Column, note
 
 __all__ = ("command",)
@@ -16,7 +16,7 @@ __all__ = ("command",)
 @examples("fdn bench streams --json", "fdn bench streams --scale")
 @click.command("streams")
 @save_option
-@target_options
+@refused_target_options
 @output_options
 @click.option("--size", type=size, default="100", show_default=True, help="Bytes of an event.")
 @click.option("--in-flight", type=click.IntRange(1, 4096), default=256, show_default=True, help="Events at once.")

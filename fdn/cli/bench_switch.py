@@ -5,10 +5,10 @@ from typing import Any
 
 import click
 
-from fdn.cli.benching import Keep, own_processes_only, progress, save_option
+from fdn.cli.benching import Keep, own_processes_only, progress, refused_target_options, save_option
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, output_options
 from fdn.cli.output import note
 
 __all__ = ("command",)
@@ -17,7 +17,7 @@ __all__ = ("command",)
 @examples("fdn bench switch --rounds 3", "fdn bench switch --nodes 12 --json")
 @click.command("switch")
 @output_options
-@target_options
+@refused_target_options
 @save_option
 @click.option(
     "--nodes", type=click.IntRange(2, 64), default=8, show_default=True, help="Number of nodes, all in one process."

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import click
 
-from fdn.cli.benching import Keep, own_processes_only, save_option
+from fdn.cli.benching import Keep, own_processes_only, refused_target_options, save_option
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, output_options
 
 __all__ = ("command",)
 
@@ -14,7 +14,7 @@ __all__ = ("command",)
 @examples("fdn bench telemetry", "fdn bench telemetry --json")
 @click.command("telemetry")
 @output_options
-@target_options
+@refused_target_options
 @save_option
 @click.option("--rounds", type=click.IntRange(1, 1000), default=9, show_default=True, help="Pairs of nodes compared.")
 @click.pass_obj

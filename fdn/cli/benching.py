@@ -5,17 +5,27 @@ import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, UserPath
+from fdn.cli.options import Invocation, UserPath, target_options
 from fdn.cli.output import note
 from fdn.values.units import parse_size
 
-__all__ = ("Keep", "name_ignored_settings", "number", "own_processes_only", "progress", "save_option", "size")
+__all__ = (
+    "Keep",
+    "name_ignored_settings",
+    "number",
+    "own_processes_only",
+    "progress",
+    "refused_target_options",
+    "save_option",
+    "size",
+)
 
+_Command = TypeVar("_Command", bound=Callable[..., Any])
 save_option = click.option(
     "--save", type=UserPath(path_type=Path), metavar="FILE", help="Write the result to this file as JSON."
 )
@@ -27,6 +37,11 @@ def size(text: str) -> int:
         return parse_size(text)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
+
+
+def refused_target_options(command: _Command) -> _Command:
+    """Parse `--join`, `--context` and `--timeout` without offering them, so that `own_processes_only` can explain."""
+    return target_options(command, hidden=True)
 
 
 def own_processes_only(invocation: Invocation) -> None:

@@ -18,6 +18,22 @@ def test_nothing_but_one_object_on_standard_output(cluster: ProcessCluster) -> N
     assert {"messages_per_s", "lost", "wire_bytes", "transport", "handler", "async", "raw", "rounds"} <= set(result)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("what", "clients"), [("cast", "sender"), ("events --subscribers 2", "both")])
+def test_clients_are_measured_with_and_without_keys(cluster: ProcessCluster, what: str, clients: str) -> None:
+    options = ("--clients", clients, "--keys", "--json", "--duration", "50ms", "--count", "500")
+    done = cluster.command("bench", *what.split(), *options, timeout_s=120)
+    assert done.returncode == 0, done.stderr
+    result = json.loads(done.stdout)
+    assert all(it["sent"] == it["received"] >= 500 for it in (result, result["keys"]))
+
+
+def test_the_help_offers_no_cluster_to_join(cluster: ProcessCluster) -> None:
+    shown = cluster.command("bench", "call", "--help").stdout
+    assert "--clients" in shown
+    assert "--join" not in shown
+
+
 def test_an_interrupt_ends_all_of_it(cluster: ProcessCluster) -> None:
     process = cluster.spawn("bench", "call", "--duration", "60s")
     workers = eventually("four workers run", lambda: four_children(process.pid))
