@@ -31,8 +31,8 @@ _BATCH_MESSAGES_MAX: Final = 64
 _BURST_MESSAGES: Final = 16  # in one batch
 _BURST_S: Final = 0.02  # for which such a batch makes its dialler count as busy
 _BUSY_MAX: Final = 1024  # diallers that are remembered as busy
-# The sender of these kinds needs to know at once whether the send succeeded.
-_NEVER_LATE: Final = frozenset({Kind.WELCOME, Kind.REFUSED, Kind.BYE})
+# The sender of these kinds needs to know at once whether the send succeeded. A RUN is a batch already.
+_NEVER_LATE: Final = frozenset({Kind.WELCOME, Kind.REFUSED, Kind.BYE, Kind.RUN})
 
 
 class SendOutcome(enum.Enum):

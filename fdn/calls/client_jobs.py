@@ -4,6 +4,9 @@ A job waits without a task until a client has room, and is then switched: see `f
 request stream, a client whose liveness is in doubt, or a full connection. The dispatcher begins and ends every job,
 so limits, counters and spans are those of any other service.
 
+Casts need no answer, so nothing slows them to a client's pace, and a client's queue holds 1,024. A client with the
+feature `event_runs` pauses its reading. For any other client, the node spreads a burst out while its mailbox has room.
+
 Interceptors and observers need a context for each job. A node that has any gives the name ordinary workers.
 """
 
@@ -23,9 +26,13 @@ from fdn.runtime.data.outlets import send_to_client
 from fdn.scopes.context import inherited_meta, set_scope
 from fdn.transports.parcel import Body
 from fdn.transports.wire.envelope import Envelope, MetaKey
+from fdn.transports.wire.runs import EVENT_RUNS
 
 __all__ = ("ClientJobs",)
 
+_CAST_S: Final = 50e-6  # between two casts of a burst that is spread out
+_AHEAD_S: Final = 512 * _CAST_S  # a shorter burst leaves at once
+_PAUSE_S: Final = 64 * _CAST_S
 # Plain numbers: looking up an enum member costs as much as making an envelope.
 _ORIGIN: Final = int(MetaKey.ORIGIN)
 _PARENT_SPAN: Final = int(MetaKey.PARENT_SPAN)
@@ -73,6 +80,8 @@ class ClientJobs(Workers):
         self._now = dispatcher.recorder.now
         self._unsent: collections.OrderedDict[_Passage, None] = collections.OrderedDict()
         self._is_held = False
+        self._casts_end_at = 0.0  # when the sent casts would have left, one in each `_CAST_S`
+        self._pause: asyncio.TimerHandle | None = None
         clients.on_room = self._wake_one
 
     async def close(self) -> None:
@@ -138,6 +147,8 @@ class ClientJobs(Workers):
                     unsent[passage] = None
                     if job.deadline_at:
                         passage.bucket = self._switch.deadlines.add(passage, job.deadline_at + GRACE_S)
+            elif self._pause is not None and self._room() > 1:
+                return
             elif unsent and not self._is_held and (provider := self._clients.take_turn()) is not None:
                 passage, _ = unsent.popitem(last=False)
                 passage.provider = provider
@@ -186,7 +197,18 @@ class ClientJobs(Workers):
         else:
             provider.running -= 1
             self._finish(passage, None, None)
+            if self._pause is None and EVENT_RUNS not in session.hello.features:
+                self._pace(now)
         return True
+
+    def _pace(self, now: float) -> None:
+        def resume() -> None:
+            self._pause = None
+            self._wake_one()
+
+        self._casts_end_at = max(self._casts_end_at, now) + _CAST_S / len(self._clients.providers)
+        if self._casts_end_at > now + _AHEAD_S:
+            self._pause = self._loop.call_later(_PAUSE_S, resume)
 
     def _finish(self, passage: _Passage, result: object, error: BaseException | None) -> None:
         self._switch.remove(passage)

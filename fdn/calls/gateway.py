@@ -26,6 +26,7 @@ import msgspec
 from fdn.background import start_task
 from fdn.calls.caller import Caller
 from fdn.calls.client_probe import ClientProbe
+from fdn.calls.pending_calls import error_in
 from fdn.calls.relay import relay
 from fdn.calls.retry import Retries, Retry
 from fdn.calls.stream_calls import OpenCall, StreamCaller
@@ -53,6 +54,8 @@ __all__ = ("Gateway",)
 
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 _TRIES_MAX = 3  # at nodes that are about to stop
+_REFUSAL_BYTES_MAX: Final = 1024
+_BURST_S: Final = 0.05  # for which equal refusals share a span
 _SYSTEM: Final = (*MEMBERS_ONLY, *DATA_REQUESTS)
 _PLAIN_META: Final = frozenset({MetaKey.TRACE, MetaKey.TRACESTATE, MetaKey.HEADERS, MetaKey.EXPIRES_MS})
 # Plain numbers: looking up an enum member costs as much as making an envelope.
@@ -94,6 +97,9 @@ class _Forwarded(SwitchedCall, eq=False):
 
     def pass_reply(self, body: Body) -> bool:
         return self.gateway.pass_reply(self, body)
+
+    def pass_refusal(self, body: Body) -> bool:
+        return self.gateway.pass_refusal(self, body)
 
     def promote(self) -> "asyncio.Task[None]":
         return self.task or self.gateway.promote(self)
@@ -143,6 +149,9 @@ class Gateway:
         self._default_timeout_s = settings.calls.timeout_s
         self._retries = Retries(Retry(settings.calls.retries), loop.time())
         self._window: Window = (settings.calls.stream_window_items, settings.calls.stream_window_bytes)
+        self._retries_refusals = settings.calls.retries > 0
+        self._refusal: tuple[object, str] = None, ""  # the body of the last refusal, and the name of its class
+        self._refusal_ends_at = 0.0
         self._switch = streams.switch
         self._now = caller.recorder.now
         self._meters = caller.recorder.tables["call.out"] if caller.recorder.is_on else None
@@ -208,6 +217,27 @@ class Gateway:
             meter.done(forwarded.began, forwarded.scope, forwarded.node, forwarded.call_id)
         if forwarded.first is not None:
             forwarded.first.set_result(None)
+        self._forget(forwarded)
+        return True
+
+    def pass_refusal(self, forwarded: _Forwarded, body: Body) -> bool:
+        """See `SwitchedCall.pass_refusal`. The first refusal of a burst is promoted, and gets a span."""
+        session, envelope = forwarded.origin, forwarded.envelope
+        if self._retries_refusals or forwarded.first is not None or len(body) > _REFUSAL_BYTES_MAX:
+            return False
+        known, kind = self._refusal
+        if body != known or self._now() > self._refusal_ends_at:
+            error = error_in(body)
+            if not error.facts.keys().isdisjoint(("mailbox_max", "refused_early")):
+                self._refusal = body.copy(), type(error).__name__
+                self._refusal_ends_at = self._now() + _BURST_S
+            return False
+        if not session.listener.send(session.source, Envelope(Kind.ERROR, "", envelope.id, 0, None, body)):
+            return False
+        if self._meters is not None:
+            meter = self._meters[envelope.to]
+            meter.observe(self._now() - forwarded.began)
+            meter.count_error(kind)
         self._forget(forwarded)
         return True
 

@@ -27,7 +27,7 @@ from fdn.transports.transport import Connection
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.values.numbering import process_numbers
 
-__all__ = ("PendingCalls", "lost_call")
+__all__ = ("PendingCalls", "error_in", "lost_call")
 
 _log = logging.getLogger("fdn.messaging.calls")
 _set_result: Final = asyncio.Future.set_result  # CPython 3.11 does not cache the methods of a future
@@ -100,14 +100,14 @@ class PendingCalls:
     def on_error(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """An ERROR came in."""
         if not envelope.id and not origin.is_client:  # about a cast or an event of ours, for which nobody waits
-            self._dispatcher.results.report_failed_cast(f"node {origin.peer}", _error_in(envelope))
+            self._dispatcher.results.report_failed_cast(f"node {origin.peer}", error_in(envelope.body))
             return
         pending = self._answered(origin, envelope)
         if pending is None:
             if not self.streams.on_error(origin, envelope):
                 self._n_stray += 1
         elif not pending[1].done():
-            pending[1].set_exception(_error_in(envelope))
+            pending[1].set_exception(error_in(envelope.body))
 
     def on_refused(self, node: str, message: Envelope, error: Error) -> None:
         """A node has not taken a large message of ours."""
@@ -225,8 +225,9 @@ def lost_call(node: str, reason: str) -> Unreachable:
     )
 
 
-def _error_in(envelope: Envelope) -> Error:
+def error_in(body: Body) -> Error:
+    """Return the error that the body of an ERROR or END holds."""
     try:
-        return from_wire(decode(envelope.body))
+        return from_wire(decode(body))
     except BadRequest as unreadable:
         return unreadable

@@ -14,13 +14,11 @@ import math
 from collections.abc import AsyncIterable, Callable, Container, Iterable, Sequence
 from typing import Any, Final
 
-import msgspec
-
 from fdn.background import start_task
 from fdn.calls.caller import Caller
-from fdn.calls.pending_calls import lost_call
-from fdn.calls.switch import Switch, SwitchedCall
-from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, Error, Overloaded, Unreachable, from_wire, may_have_run
+from fdn.calls.pending_calls import error_in, lost_call
+from fdn.calls.switch import CallSwitch, SwitchedCall
+from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, Error, Overloaded, Unreachable, may_have_run
 from fdn.handlers.stream_flow import (
     REPLY_STREAM,
     REQUEST_STREAM,
@@ -30,7 +28,7 @@ from fdn.handlers.stream_flow import (
     read_window,
 )
 from fdn.messages.observers import begin, end, instant, observed_items
-from fdn.messages.payloads import decode, encode
+from fdn.messages.payloads import encode
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.data.outlets import Outlet
 from fdn.runtime.data.send_options import SendOptions
@@ -204,7 +202,7 @@ class StreamCaller:
         self._open: dict[int, OpenCall] = {}
         self._closed = False
         self.overruns = 0
-        self.switch = Switch(loop)
+        self.switch = CallSwitch(loop)
         self.next_id = caller.next_id
         caller.streams = self
 
@@ -367,7 +365,7 @@ class StreamCaller:
         if call is None:
             self._caller.count_stray(origin, envelope)
         else:
-            self._end(call, None if envelope.body == NIL else _error(envelope.body))
+            self._end(call, None if envelope.body == NIL else error_in(envelope.body))
 
     def on_reply(self, origin: Origin, envelope: Envelope) -> bool:
         """A REPLY came. Whether it was to one of these calls."""
@@ -387,10 +385,13 @@ class StreamCaller:
 
     def on_error(self, origin: Origin, envelope: Envelope) -> bool:
         """An ERROR came. Whether it was to one of these calls."""
+        switched, sender = self.switch.calls.get(envelope.id), origin if origin.is_client else origin.peer
+        if switched is not None and switched.callee == sender and switched.pass_refusal(envelope.body):
+            return True
         call = self._call_of(origin, envelope)
         if call is None:
             return False
-        self._end(call, _error(envelope.body), at_once=True)
+        self._end(call, error_in(envelope.body), at_once=True)
         return True
 
     def on_credit(self, origin: Origin, envelope: Envelope) -> None:
@@ -543,10 +544,3 @@ async def _leave(items: Items) -> None:
         items.close()
     elif isinstance(items, AsyncIterable) and hasattr(items, "aclose"):
         await items.aclose()
-
-
-def _error(body: msgspec.Raw) -> Exception:
-    try:
-        return from_wire(decode(body))
-    except BadRequest as unreadable:
-        return unreadable

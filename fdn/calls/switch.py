@@ -17,7 +17,7 @@ import msgspec
 from fdn.messages.deadlines import Deadlines
 from fdn.transports.parcel import Body
 
-__all__ = ("Switch", "SwitchedCall")
+__all__ = ("CallSwitch", "SwitchedCall")
 
 
 class SwitchedCall(msgspec.Struct, eq=False, kw_only=True):  # a plain class costs three times as much to make
@@ -26,7 +26,7 @@ class SwitchedCall(msgspec.Struct, eq=False, kw_only=True):  # a plain class cos
     Attributes:
         call_id: The id under which the callee knows the call.
         callee: The id of a node, or the session of a client. None until the call is sent.
-        bucket: Where `Switch.deadlines` holds the call, or None.
+        bucket: Where `CallSwitch.deadlines` holds the call, or None.
     """
 
     call_id: int = 0
@@ -40,6 +40,10 @@ class SwitchedCall(msgspec.Struct, eq=False, kw_only=True):  # a plain class cos
         """Answer the caller, and leave the switch. Return False, without any effect, if the answer must wait."""
         raise NotImplementedError
 
+    def pass_refusal(self, body: Body) -> bool:
+        """Like `pass_reply`, for an ERROR that repeats a refusal. Under overload, a task for each costs too much."""
+        return False
+
     def promote(self) -> object:
         """Leave the switch, and continue in a task."""
         raise NotImplementedError
@@ -49,7 +53,7 @@ class SwitchedCall(msgspec.Struct, eq=False, kw_only=True):  # a plain class cos
         self.promote()
 
 
-class Switch:
+class CallSwitch:
     """The switched calls of one node.
 
     Attributes:

@@ -105,7 +105,7 @@ class Client(ClientVerbs):
         self._background: set[asyncio.Task[None]] = set()
         self._is_pumping = False
         self._checked_on = 0  # the thread that has passed `_bind` in this pass of the loop
-        self._queued = 0  # messages in this pass of the loop
+        self._queued = 0  # messages behind the first in this pass of the loop
         self._reads_on = False  # whether `_read_on` is scheduled
         self._closing = False
         self._timer: asyncio.TimerHandle | None = None
@@ -431,22 +431,27 @@ class Client(ClientVerbs):
 
     def _pump_soon(self) -> None:
         """The first of an idle period goes out at once; what follows within the same pass of the loop, as one batch."""
-        if self._soon is None and self._loop is not None and not self._loop.is_closed():
+        if self._soon is not None:
+            self._queued = self._queued or 1
+        elif self._loop is not None and not self._loop.is_closed():
             self._soon = self._loop.call_soon(self._push_again)
             self._push()
 
     def _send_soon(self, share: int) -> None:
         """Like `_pump_soon`, but send each full share of a burst at once, so that the node works beside the sender."""
-        self._queued = queued = self._queued + 1
         if self._soon is None:
             self._pump_soon()
-        elif not queued % share and queued <= _EARLY_MAX:
+            return
+        self._queued = queued = self._queued + 1
+        if not queued % share and queued <= _EARLY_MAX:
             self._push()
 
     def _push_again(self) -> None:
         self._soon = None
-        self._checked_on = self._queued = 0
-        self._push()
+        self._checked_on = 0
+        if self._queued:
+            self._queued = 0
+            self._push()
 
     def _push(self) -> None:
         self._pump(self._wires.push)

@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.client.addresses import SeedAddresses
+from fdn.client.brake import BurstBrake
 from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode, meta_of
 from fdn.client.connection import ClientConnection, Hang, LogNotice, OpenSocket, Owner, Sweep
 from fdn.client.failover import PartitionFailover
@@ -54,6 +55,9 @@ _REST_S: Final = 1.0  # how long new work is kept back from a node that drains, 
 _TO_CALLEE: Final = "request"  # `to` of what belongs to a request stream
 _TO_CALLER: Final = "reply"
 _CLOSED: Final = "the client was closed"
+# A node delivers faster than most handlers run. A burst that half fills a queue waits in the socket instead.
+_CROWDED_S: Final = 50e-6  # of pause for each message to such a queue
+_CROWDING_MAX: Final = 64  # messages that share one pause
 _WARNINGS_MAX: Final = 64  # told in all; a program that tries everything must not fill its log
 
 
@@ -83,8 +87,7 @@ class Core(Owner):
         denied: Why the node has not taken the last event or cast that it refused since then, or None.
         stream_changes: Rises whenever the subjects of durable streams may have changed; 0 without streams.
         members_asked: The last request for the members.
-        is_crowded: Set when a message finds its queue half full. The driver resets it, and lets the handlers catch up
-            before it reads on.
+        reads_at: The time until which the driver reads nothing, so that handlers can catch up; 0 for no pause.
     """
 
     def __init__(
@@ -128,7 +131,9 @@ class Core(Owner):
         self.events_unconfirmed = 0
         self.lost_events = False
         self.node_drains = False
-        self.is_crowded = False
+        self.reads_at = 0.0
+        self._crowding = 0  # messages that have found their queue half full since the last pause
+        self._brake = BurstBrake()
         self.stream_changes = 0
         self.denied: Error | None = None
         self._warnings: set[str] = set()  # that are in the log
@@ -172,6 +177,11 @@ class Core(Owner):
         """Time has passed."""
         self.connection.tick(now)
         self._ticked_at = now
+        if self.reads_at and now >= self.reads_at:
+            self.reads_at = 0.0
+        if self._brake.ends_at:
+            outbox = self._outboxes["data"]
+            outbox.is_held = self._brake.holds(len(self._calls) - len(outbox), len(outbox.line), now)
         if self._logs_drops_at and now >= self._logs_drops_at:
             self._log_drops()
         if self._members_at and now >= self._members_at:
@@ -190,7 +200,7 @@ class Core(Owner):
         """When to `tick` at the latest."""
         leaves_at = self._rests_until or self.failover.due_at
         times = self.connection.next_deadline(), self._members_at, self._serves_again_at, leaves_at, self._logs_drops_at
-        return min(filter(None, times), default=None)
+        return min(filter(None, (*times, self.reads_at, self._brake.ends_at)), default=None)
 
     def close(self) -> None:
         """Give up everything, and say goodbye. It can be used again."""
@@ -208,7 +218,8 @@ class Core(Owner):
             self._drops.report("cast", service.name, _CLOSED, service.clear())
         self._services.clear()
         self._clear_outboxes(_CLOSED)
-        self._members_at = self._rests_until = self._serves_again_at = 0.0
+        self._members_at = self._rests_until = self._serves_again_at = self.reads_at = self._brake.ends_at = 0.0
+        self._outboxes["data"].is_held = False
         self.failover.reset()
         self.connection.hang_up()
 
@@ -501,7 +512,7 @@ class Core(Owner):
             case Kind.REPLY | Kind.ERROR | Kind.ITEM | Kind.END if received.to != _TO_CALLEE:
                 self._on_answer(channel, received, now)
             case Kind.EVENT | Kind.RUN if received.id in self._inboxes:
-                self._on_events(self._inboxes[received.id], received)
+                self._on_events(self._inboxes[received.id], received, now)
             case Kind.CREDIT if received.to == _TO_CALLEE and received.id in self._calls:
                 self._calls[received.id].on_request_credit(received.body)
             case Kind.CREDIT if received.to == _TO_CALLER and received.id in self._jobs:
@@ -524,14 +535,23 @@ class Core(Owner):
             case Kind.UNDECODABLE:
                 self._on_undecodable(channel, received, now)
 
-    def _on_events(self, inbox: Inbox, received: ReceivedEnvelope) -> None:
+    def _on_events(self, inbox: Inbox, received: ReceivedEnvelope, now: float) -> None:
         if received.kind == Kind.EVENT:
-            dropped = 0 if inbox.put(event_of(received)) else 1
+            count, dropped = 1, 0 if inbox.put(event_of(received)) else 1
+        elif isinstance(received.body, list):
+            count, dropped = len(received.body), inbox.put_run(received)
         else:
-            dropped = inbox.put_run(received) if isinstance(received.body, list) else 0
-        if inbox.is_crowded:
-            self.is_crowded = True
+            return
+        if dropped:  # without a pause, so that a stuck reader slows no other
             self._drops.report("event", inbox.pattern, "the program reads too slowly", dropped)
+        elif inbox.is_crowded:
+            self._on_crowded(count, now)
+
+    def _on_crowded(self, messages: int, now: float) -> None:
+        self._crowding += messages
+        if self._crowding >= _CROWDING_MAX:
+            self.reads_at = max(self.reads_at, now) + self._crowding * _CROWDED_S
+            self._crowding = 0
 
     def _on_undecodable(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
         """Fail the one call or stream that the value belongs to; count and log an event or cast."""
@@ -579,6 +599,8 @@ class Core(Owner):
                 self.warn_once(f"denied by the node: {error.message}")
             elif pending is not None and channel == "data":  # also for streams, which the client does not repeat
                 self.failover.on_failed(error, pending.target, now)
+                if isinstance(error, Overloaded):
+                    self._brake.on_refused(now)
         if pending is not None and pending.channel == channel:
             cancels = pending.on_answer(received)
             if pending.over:
@@ -626,14 +648,14 @@ class Core(Owner):
                 self._drops.report("cast", received.to, "the client does not serve it any more")
             return
         job = ClientJob(service, received, self.connection.links["data"].epoch, now)
-        if not job.number and service.is_crowded:
-            self.is_crowded = True
         misfit = service.misfit(job)
         if misfit is None and ((begins := service.begin()) or service.admit(job)):
             if job.number:
                 self._jobs[job.number] = job
             if begins:
                 self._effects.append(StartJob(job))
+            elif service.is_crowded:
+                self._on_crowded(1, now)
         elif job.number:
             self._refuse(
                 job.number, misfit or Overloaded(f"{service.name} has too many requests waiting", hint="call it less")

@@ -98,13 +98,11 @@ class MemoryWire:
         return message
 
     def events(self) -> int:
-        """Return the value of `zmq.EVENTS`."""
+        """Return the value of `zmq.EVENTS`. As in ZeroMQ, that consumes the descriptor's edge."""
         with self._lock:
-            if self._messages:
-                return zmq.POLLOUT | zmq.POLLIN
             if self._is_readable and not self._ended_by:
                 self._is_readable = not os.read(self._reader, 1)
-        return zmq.POLLOUT
+        return zmq.POLLOUT | (zmq.POLLIN if self._messages else 0)
 
     @property
     def is_lost(self) -> bool:

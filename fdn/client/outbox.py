@@ -102,6 +102,7 @@ class ClientOutbox:
     Attributes:
         room: Fires when there is room again, and when all is sent.
         line: The signals of the senders that wait for room, oldest first.
+        is_held: Whether the messages that need credit wait as if there were none.
         takes_runs: Whether the connected node takes runs on this channel.
     """
 
@@ -116,6 +117,7 @@ class ClientOutbox:
         self.room = Signal()
         self.line: collections.OrderedDict[Signal, None] = collections.OrderedDict()
         self.takes_runs = False
+        self.is_held = False
 
     def __len__(self) -> int:
         return self._paid_count + len(self._exempt)
@@ -170,7 +172,7 @@ class ClientOutbox:
 
     def ready(self, credit: Credit) -> bool:
         """Whether something may be sent now."""
-        return bool(self._exempt) or (bool(self._paid) and not credit.spent)
+        return bool(self._exempt) or (bool(self._paid) and not credit.spent and not self.is_held)
 
     def next_batch(self, credit: Credit, now: float) -> bytes | None:
         """A frame to send now, if there is one; its credit is spent with that."""
@@ -179,7 +181,7 @@ class ClientOutbox:
             if self.room and not self:
                 self.room.fire()
             return frame or self.next_batch(credit, now)
-        if not self._paid or credit.spent:
+        if not self._paid or credit.spent or self.is_held:
             return None
         frame = self._batch(self._paid, now, credit)
         if not self._paid or not self.full:

@@ -245,14 +245,23 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         until = client._clock() + timeout_s
         client._core.report_handled(inbox)
         while isinstance(event := (yield from client._verbs.next_event(inbox, until)), ClientEvent):
-            try:
-                return event if self._convert is None else event._changed(payload=self._convert(event.payload))
-            except BadRequest as misfit:
-                client._core.warn(f"dropped an event of {event.subject}: {misfit.message}")
-                client._core.report_handled(inbox)
+            if (typed := self._typed(event)) is not None:
+                return typed
         if event is END and not inbox.has_handler:  # after a drain, the node has kept the subscription for the reports
             client._core.unsubscribe(inbox)
         return None
+
+    def _typed(self, event: ClientEvent | None) -> ClientEvent | None:
+        """Return the event with its payload converted, or None if that does not fit."""
+        if event is None or self._convert is None:
+            return event
+        try:
+            payload = self._convert(event.payload)
+        except BadRequest as misfit:
+            self._client._core.warn(f"dropped an event of {event.subject}: {misfit.message}")
+            self._client._core.report_handled(self._inbox)
+            return None
+        return event if payload is event.payload else event._changed(payload=payload)
 
     def _unsubscribe(self) -> None:
         self._client._now(self._client._core.unsubscribe, self._inbox)
@@ -336,12 +345,11 @@ class ClientSubscription(BaseSubscription[Decoded]):
         self._reader = load_asyncio().current_task()
         if self._inbox.unreported:
             self.mark_handled()
-        if self._convert is None and len(self._inbox):
-            return self._inbox.take()
-        return await self._client._finish(self._reading(timeout_s))
+        return self._typed(self._inbox.take_if_any()) or await self._client._finish(self._reading(timeout_s))
 
     def _taker(self) -> Callable[[], ClientEvent | None]:
-        return self._inbox.take_if_any if self._convert is None else super()._taker()
+        take = self._inbox.take_if_any
+        return take if self._convert is None else lambda: self._typed(take())
 
     async def _pause(self, seconds: float) -> None:
         await load_asyncio().sleep(seconds)

@@ -26,7 +26,8 @@ _log = logging.getLogger("fdn.client")
 def converter_for(kind: Any, *, checks: bool = False) -> Callable[[Any], Any]:
     """Return a function that converts plain values to `kind` with a node's decoder, or raises `BadRequest`."""
     decoder = decoder_for(kind, checks=checks)
-    return lambda value: decode(wire(encode(value)), decoder)
+    unchanged = kind if kind in (bytes, str, int, float, bool) else None
+    return lambda value: value if type(value) is unchanged else decode(wire(encode(value)), decoder)
 
 
 def converters_for(name: str, kinds: Mapping[str, Any], required: Collection[str]) -> dict[str, Callable[[Any], Any]]:

@@ -26,6 +26,7 @@ _MESSAGES_MAX: Final = 256  # taken in by one `pump`, so that a flood leaves a t
 # Plain numbers: an operation on a flag costs as much as a system call.
 _POLLIN: Final = int(zmq.POLLIN)
 _POLLOUT: Final = int(zmq.POLLOUT)
+_SEND_ORDER: Final = ("coordination", "events", "data", SCOUT)  # a task waits for its call, so its events came first
 _PROBE_MS: Final = 500
 _LINGER_MS: Final = 250
 # libzmq's own "never", -1, ends the whole endpoint with its connection, and with it what has come and is not read yet:
@@ -180,10 +181,10 @@ class Wires:
         now = self._clock()
         self._core.tick(now)
         self._obey()
-        for name, wire in self._open.items():
-            if not wire.is_full and self._links[name].has_frame:
+        for name in _SEND_ORDER:
+            if (wire := self._open.get(name)) is not None and not wire.is_full and self._links[name].has_frame:
                 self._send_all(wire, name, now)
-        return bool(self._unread)
+        return bool(self._unread) and not self._core.reads_at
 
     @property
     def is_idle(self) -> bool:
@@ -208,7 +209,6 @@ class Wires:
 
     def _read(self, wire: _Wire, name: str) -> None:
         core, budget = self._core, _MESSAGES_MAX
-        core.is_crowded = False
         while not wire.socket.closed:
             self._unread.add(name)  # also if a handler's exception ends this
             events = wire.events()
@@ -217,7 +217,7 @@ class Wires:
             if not events & _POLLIN:
                 self._unread.discard(name)
                 return
-            if not budget or core.is_crowded:
+            if not budget or core.reads_at:
                 return
             budget -= 1
             self._take_one(wire, name)

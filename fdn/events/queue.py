@@ -134,6 +134,8 @@ class EventQueue:
 
     def takes(self, count: int, size: int) -> bool:
         """Return whether some events with `size` bytes in all would neither wait nor cause a drop."""
+        if self._policy is not OverflowPolicy.WAIT and self.count >= _RUN_EVENTS_MAX:
+            return False  # the reader is behind, and single events give it more turns
         return not self.full and self.count + count <= self._events_max and self.size + size <= self._bytes_max
 
     def put(self, delivery: Delivery, ticket: Ticket) -> None:

@@ -5,7 +5,7 @@ Work whose deadline has passed, or that was cancelled while it waited, is droppe
 
 import asyncio
 import itertools
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 from fdn.errors import (
@@ -82,7 +82,7 @@ class QueuedJobs:
         self._calls: dict[tuple[str, int], CallJob] = {}  # (caller, id) of calls that are queued or running
         self._unfinished = 0  # jobs queued or running, and runs that have not been taken up
         self._quiet_waiters: list[asyncio.Future[None]] = []
-        self._refusals: dict[str, Any] = {}  # the encoded error of each target, during one burst
+        self._refusals: dict[tuple[str, str], Any] = {}  # the encoded error of each target and kind, during one burst
         self._refusals_end_at = 0.0
         self._n_expired = self._n_cancelled = self._n_overloaded = 0
 
@@ -173,15 +173,16 @@ class QueuedJobs:
         """The mailbox is full."""
         job.ticket.held -= 1
         self._unfinished -= 1
-        if self._all_observers is not None:
-            job.report_unbegun(self._all_observers, self._overloaded(job.method))
         self._n_overloaded += 1
         job.method.counts.overloaded += 1
-        if job.is_call:
+        if type(job) is CallJob:
             del self._calls[job.origin.peer, job.envelope.id]
-            self._answer_error(job.origin, job.envelope.id, self._overloaded(job.method))
-        else:
-            self._report_dropped(job, self._overloaded(job.method))
+            self._refuse_call(job, "Overloaded", self._overloaded)
+            return
+        error = self._overloaded(job.method)
+        if self._all_observers is not None:
+            job.report_unbegun(self._all_observers, error)
+        self._report_dropped(job, error)
 
     def _report_dropped(self, cast: Job, reason: object) -> None:
         self.recorder.drops.report("cast", cast.envelope.to, reason)
@@ -271,7 +272,7 @@ class QueuedJobs:
             if self._all_observers is not None:  # the caller has its own timer
                 job.report_unbegun(self._all_observers, DeadlineExceeded(f"{envelope.to} expired in the mailbox"))
         elif type(job) is CallJob and method.service.sheds and not job.admits(job.began):
-            self._refuse_early(job)
+            self._refuse_call(job, "DeadlineExceeded", lambda method: refusal(method.target))
         else:
             return False
         self._n_expired += 1
@@ -280,20 +281,20 @@ class QueuedJobs:
         self._finish(job)
         return True
 
-    def _refuse_early(self, job: CallJob) -> None:
-        """Answer a call that cannot finish in time. A burst shares one error and one span, which saves the capacity."""
-        target = job.method.target
-        if target not in self._refusals or job.began > self._refusals_end_at or self.observer is not None:
-            if job.began > self._refusals_end_at:
-                self._refusals.clear()
-                self._refusals_end_at = job.began + _BURST_S
-            error = refusal(target)
-            self._refusals[target] = self.results.error_body(error)
+    def _refuse_call(self, job: CallJob, kind: str, error_for: Callable[[Method], Error]) -> None:
+        """Answer a call that will not begin. A burst shares one error and one span, which saves the capacity."""
+        key, now = (job.method.target, kind), self._now()
+        if now > self._refusals_end_at:
+            self._refusals.clear()
+            self._refusals_end_at = now + _BURST_S
+        if key not in self._refusals or self.observer is not None:
+            error = error_for(job.method)
+            self._refusals[key] = self.results.error_body(error)
             if self._all_observers is not None:
                 job.report_unbegun(self._all_observers, error)
         elif self._call_meters is not None:
-            self._call_meters[target].failed_again("DeadlineExceeded")
-        job.origin.answer(Envelope(_ERROR, "", job.envelope.id, 0, None, self._refusals[target]))
+            self._call_meters[job.method.target].failed_again(kind)
+        job.origin.answer(Envelope(_ERROR, "", job.envelope.id, 0, None, self._refusals[key]))
 
     def end_job(self, job: Job, result: Any, error: BaseException | None, expired: bool) -> None:
         """Record the outcome of a job that has begun, and answer its caller."""

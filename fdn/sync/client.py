@@ -50,6 +50,10 @@ __all__ = ("Client", "ClientService")
 
 T = TypeVar("T")
 _EXIT_S: Final = 1.0  # what the end of a program may wait for one client
+_BURST_GAP_S: Final = 0.0002  # between two messages of a burst
+_BURST_MESSAGES: Final = 8  # that leave singly before a burst begins
+_BURST_SHARE: Final = 160  # messages in one frame
+_HOLD_S: Final = 0.001  # after which the client's thread sends the rest
 _open: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
@@ -92,6 +96,8 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
     def _set_up(self) -> None:
         self._lock = threading.Lock()  # around everything below, and the core
         self._watched: set[int] = set()
+        self._streak = 0  # casts and events that have followed one another closely
+        self._posted_at = 0.0
         self._watch_changes = 0
         self._waiter: Waiter | None = None
         self._workers: WorkerThreads | None = None
@@ -183,7 +189,9 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         match: str | None = None,
     ) -> None:
         """Send a one-way message, at most once and in order. `fdn.Client.call` describes the arguments."""
-        self._do(self._verbs.cast(target, payload, headers, meta_of(self, target, headers, key, priority, match)))
+        wishes = meta_of(self, target, headers, key, priority, match)
+        if not self._post(self._verbs.try_cast, target, payload, headers, wishes):
+            self._do(self._verbs.cast(target, payload, headers, wishes))
 
     def publish(
         self,
@@ -202,7 +210,8 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         if delivery is not None or id is not None or durable:
             self._check_expiry(delivery)
             return self._do(self._verbs.publish_surely(subject, payload, headers, wishes, delivery, id, durable))
-        self._do(self._verbs.publish(subject, payload, headers, wishes))
+        if not self._post(self._verbs.try_publish, subject, payload, headers, wishes):
+            self._do(self._verbs.publish(subject, payload, headers, wishes))
         return None
 
     def serve(
@@ -272,6 +281,23 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
             finally:
                 steps.close()
                 self._push()
+
+    def _post(self, queue: Callable[..., bool], *arguments: Any) -> bool:
+        """Send a cast or event, unless `queue` finds no room. In a burst, messages wait a moment for a shared frame."""
+        self._check_process()
+        with self._lock:
+            if self._in_memory or self._waiter is None or not queue(*arguments):
+                return False
+            now = time.monotonic()
+            self._streak = self._streak + 1 if now - self._posted_at < _BURST_GAP_S else 0
+            self._posted_at = now
+            if self._streak < _BURST_MESSAGES or not self._streak % _BURST_SHARE:
+                self._push()
+                self._posted_at = time.monotonic()
+            elif not self._waiter.sends_at:
+                self._waiter.sends_at = now + _HOLD_S
+                self._waiter.wake()
+            return True
 
     def _now(self, act: Callable[..., T], *arguments: Any) -> T:
         """Run an operation that needs no waiting."""

@@ -19,11 +19,13 @@ class Waiter:
 
     Attributes:
         until: When it wakes by itself.
+        sends_at: When it sends the rest of a burst; 0 outside a burst.
         watch_changes: The client's count when it last looked.
     """
 
     def __init__(self, client: "Client") -> None:
         self.until = 0.0
+        self.sends_at = 0.0
         self.watch_changes = 0
         self._client = client
         self._reads, self._writes = os.pipe()
@@ -62,7 +64,9 @@ class Waiter:
                     self._watch(poll, frozenset(client._watched))
                     self.watch_changes = client._watch_changes
                     deadline = client._core.next_deadline()
-                    self.until = FOREVER if deadline is None else deadline
+                    if self.sends_at <= time.monotonic():
+                        self.sends_at = 0.0
+                    self.until = min(deadline or FOREVER, self.sends_at or FOREVER)
                 readable = self._sleep(poll, 0.0 if more else self.until)
         finally:
             os.close(self._reads)

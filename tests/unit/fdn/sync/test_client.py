@@ -53,6 +53,15 @@ def test_hello_call_and_goodbye(node: FakeNode):
     assert 0 < call[3] <= 10_000
 
 
+def test_the_end_of_a_burst_leaves_without_a_further_request(node: FakeNode, monkeypatch):
+    monkeypatch.setattr("fdn.sync.client._BURST_GAP_S", 60.0)
+    with client(node) as made:
+        for number in range(50):
+            made.cast("log.line", number)
+        node.hears("data", CAST, 50)
+        assert [cast[5] for cast in node.said_by_client("data", CAST)] == list(range(50))
+
+
 def test_the_data_channel_opens_on_first_use(node: FakeNode):
     with client(node) as made:
         made.call("fdn.node.ping", channel="coordination")

@@ -1,0 +1,192 @@
+"""The plain messages of clients pass a node without tasks, and keep every promise of the general path."""
+
+import asyncio
+import contextlib
+import contextvars
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Any
+
+import pytest
+
+import fdn
+from fdn.client import connection
+from fdn.scopes.context import current_scope
+from fdn.testing import Cluster, virtual
+from tests.unit.fdn.calls.streaming import no_streams_left
+
+PLACES = ("its node", "another node", "a client of its node", "a client of another node")
+everywhere = pytest.mark.parametrize("place", PLACES)
+
+
+@contextlib.asynccontextmanager
+async def scene(place: str, handler: Callable[..., Any]) -> AsyncIterator[tuple[fdn.Client, Any, Cluster]]:
+    """Yield a client, the side that serves `job`, and the cluster. A first call with None has opened the way."""
+    async with Cluster(2) as cluster:
+        node = cluster[1 if "another" in place else 0]
+        async with cluster.client(cluster[0]) as client, cluster.client(node) as other:
+            side: Any = other if "client" in place else node
+            if side is other:
+                await other.serve("job", handler)
+            else:
+                node.serve("job", handler)
+            await asyncio.sleep(2)
+            await client.call("job")
+            yield client, side, cluster
+            await asyncio.sleep(0.1)
+            assert no_streams_left(cluster[0], cluster[1])
+
+
+@contextlib.contextmanager
+def started_tasks() -> Iterator[list[object]]:
+    """Collect the coroutines that get a task, except the test's own calls."""
+    started: list[object] = []
+
+    def factory(loop: Any, work: Any, **options: Any) -> Any:
+        if work.__qualname__ != "Client.call":
+            started.append(work)
+        return former(loop, work, **options) if former else asyncio.Task(work, loop=loop, **options)
+
+    loop = asyncio.get_running_loop()
+    former = loop.get_task_factory()
+    loop.set_task_factory(factory)
+    yield started
+    loop.set_task_factory(former)
+
+
+async def echo(value: Any = None) -> Any:
+    return value
+
+
+@everywhere
+@virtual
+async def test_plain_messages_cost_no_task_and_are_counted(place):
+    async with scene(place, echo) as (client, _, cluster):
+        with started_tasks() as started:
+            assert await asyncio.gather(*(client.call("job", it) for it in range(500))) == list(range(500))
+            await client.cast_many("job", range(500))
+            await client.call("job")
+        assert len(started) < 50
+        server = cluster[1 if "another" in place else 0]
+        for node, way in ((cluster[0], "out"), (server, "in")):
+            counts = {it.activity: it.read().count for it in node._dispatcher.recorder.meters() if it.target == "job"}
+            assert (counts[f"call.{way}"], counts[f"cast.{way}"]) == (502, 500)
+
+
+@everywhere
+@virtual
+async def test_no_plain_message_overtakes_one_with_a_task(place):
+    seen = []
+
+    async def job(number: Any = None) -> None:
+        seen.append(number)
+
+    async with scene(place, job) as (client, _, _):
+        ways: list[Callable[[int], Any]] = [
+            lambda it: client.cast("job", it),
+            lambda it: client.call("job", it, retry=1),
+            lambda it: client.call("job", it),
+            lambda it: client.cast("job", it, headers={"a": "b"}),
+        ]
+        await asyncio.gather(*(ways[it // 3 % 4](it) for it in range(300)))
+        await client.call("job", 300)
+        assert seen == [None, *range(301)]
+
+
+@everywhere
+@pytest.mark.parametrize("end", ["deadline", "cancellation", "goodbye"])
+@virtual
+async def test_the_end_of_a_switched_call_reaches_its_handler(place, end):
+    begun, cancelled = asyncio.Event(), asyncio.Event()
+
+    async def job(waits: Any = None) -> None:
+        if waits:
+            begun.set()
+            try:
+                await asyncio.Future()
+            finally:
+                cancelled.set()
+
+    async with scene(place, job) as (client, _, cluster):
+        call = asyncio.create_task(client.call("job", True, timeout=1 if end == "deadline" else 100))
+        await begun.wait()
+        assert cluster[0]._streams.switch.calls
+        if end == "cancellation":
+            call.cancel()
+        elif end == "goodbye":
+            await client.close()
+        await asyncio.wait_for(cancelled.wait(), 2)
+        await asyncio.gather(call, return_exceptions=True)
+
+
+@everywhere
+@virtual
+async def test_an_error_a_trace_and_headers_pass(place):
+    async def job(fails: Any = None) -> Any:
+        if fails:
+            raise ZeroDivisionError("over there")
+        scope = current_scope()
+        return scope and [scope.trace_id.hex(), scope.headers]
+
+    async with scene(place, job) as (client, _, _):
+        with pytest.raises(fdn.RemoteError, match="over there"):
+            await client.call("job", True)
+        with fdn.trace(f"00-{'ab' * 16}-{'cd' * 8}-01"):
+            assert await client.call("job", headers={"a": "b"}) == ["ab" * 16, {"a": "b"}]
+
+
+@everywhere
+@pytest.mark.parametrize("has_runs", [True, False])
+@virtual
+async def test_events_keep_their_order_and_headers_with_and_without_runs(place, has_runs, monkeypatch):
+    if not has_runs:
+        monkeypatch.setattr(connection, "_RUNS", {"data": "unknown", "events": "unknown"})
+    sent = [(f"a.{it // 70 % 2}", it, {"h": "1"} if it % 100 == 50 else {}) for it in range(700)]
+    async with scene(place, echo) as (client, side, _):
+        events = await side.subscribe("a.*")
+        for _ in range(2):  # the first turn opens the way
+            for subject, payload, headers in sent:
+                await client.publish(subject, payload, headers=headers)
+            received = [await events.next(1) for _ in sent]
+            assert [(it.subject, it.payload, it.headers) for it in received] == sent
+            assert {it.node_name for it in received} == {"n1"}
+
+
+@pytest.mark.parametrize("has_runs", [True, False])
+@virtual
+async def test_a_burst_of_casts_waits_for_a_handler_that_suspends(has_runs, monkeypatch):
+    if not has_runs:  # as a released client, which never pauses its reading
+        monkeypatch.setattr(connection, "_RUNS", {"data": "unknown", "events": "unknown"})
+        monkeypatch.setattr("fdn.client.core._CROWDING_MAX", 10**9)
+    seen = []
+
+    async def job(number: Any = None) -> None:
+        seen.append(number)
+        await asyncio.sleep(0.002)
+
+    async with scene(PLACES[2], job) as (client, _, _):
+        await client.cast_many("job", range(2500))
+        await asyncio.sleep(1)
+        assert seen == [None, *range(2500)]
+
+
+@virtual
+async def test_handlers_that_share_a_task_share_no_variable_and_no_cancellation():
+    variable = contextvars.ContextVar("variable", default="unset")
+
+    async def job(act: Any = None) -> str:
+        found = variable.get()
+        if act == "sets":
+            variable.set("set")
+        elif act == "times out":
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(1):
+                    await asyncio.Future()
+        ended.append(act)
+        return found
+
+    ended: list[Any] = []
+    async with scene(PLACES[2], job) as (client, _, _):
+        for act in ("sets", "times out"):
+            calls = (client.call("job", it) for it in [*range(5), act, *range(5)])
+            assert set(await asyncio.gather(*calls)) == {"unset"}
+        assert ended[-1] == "times out"

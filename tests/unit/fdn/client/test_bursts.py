@@ -1,0 +1,70 @@
+"""Runs, the line for room, and the brake."""
+
+import msgpack
+import pytest
+
+from fdn.client.codec import Kind, decode
+from fdn.client.outbox import ClientOutbox, Credit
+from fdn.errors import Overloaded, to_wire
+from tests.unit.fdn.client.virtual import Running, World
+
+
+@pytest.mark.parametrize(
+    ("takes_runs", "expected"),
+    [(True, [("a", [0, 1]), ("b", 2), ("a", 3)]), (False, [("a", 0), ("a", 1), ("b", 2), ("a", 3)])],
+)
+def test_a_run_leaves_in_the_form_of_the_next_node_and_costs_credit_for_each_message(takes_runs, expected):
+    outbox, credit = ClientOutbox(), Credit((4, 1000), 1)
+    for number, to in enumerate("aaba"):
+        outbox.put_plain(Kind.CAST, to, bytes([number]))
+    outbox.on_lost()
+    assert len(outbox) == 4
+    outbox.takes_runs = takes_runs
+    assert [(it.to, it.body) for it in decode(outbox.next_batch(credit, 0) or b"")] == expected
+    assert credit.spent
+    assert len(outbox) == 0
+
+
+def test_an_undecodable_event_costs_no_other_of_its_run():
+    frame = b"\x01" + msgpack.packb([[Kind.RUN, "a", 7, 0, None, [1, "zz", 3]]]).replace(b"zz", b"\xff\xff")
+    assert [(it.kind, it.id) for it in decode(frame)] == [(Kind.EVENT, 7), (Kind.UNDECODABLE, 7), (Kind.EVENT, 7)]
+
+
+def burst(size: int) -> tuple[World, list[Running]]:
+    world = World()
+    world.connect("data")
+    call = world.verbs.call
+    return world, [world.run(call("a", it, timeout=None, headers=None, retry=0, channel="data")) for it in range(size)]
+
+
+def leaving(world: World, calls: list[Running]) -> list[int]:
+    """Return the ids of the calls that leave now, and let the woken callers go on."""
+    world.settle()
+    sent = [it.id for it in world.sent("data")]
+    for call in calls:
+        call.go()
+    return sent
+
+
+def test_room_wakes_only_the_senders_that_it_holds_and_passes_on_if_they_give_up():
+    world, calls = burst(3000)
+    world.sent("data")
+    assert [number for number, call in enumerate(calls) if call._woken] == list(range(1024, 2048))
+    for call in calls[1024:2048]:
+        call.close()
+    leaving(world, calls)
+    assert [it.body for it in world.sent("data")] == list(range(2048, 3000))
+
+
+@pytest.mark.parametrize("service", ["answers", "hangs"])
+def test_after_a_refusal_the_rest_of_a_burst_waits_unless_the_service_hangs(service):
+    world, calls = burst(4000)
+    refused, *others = leaving(world, calls)
+    world.hear("data", (Kind.ERROR, "", refused, 0, None, to_wire(Overloaded("full"))))
+    assert not leaving(world, calls)
+    if service == "answers":
+        world.hear("data", *((Kind.REPLY, "", it, 0, None, None) for it in others))
+    else:
+        world.pass_time(1)
+    assert len(leaving(world, calls)) == 1024
+    assert bool(leaving(world, calls)) == (service == "hangs")
