@@ -127,6 +127,7 @@ class Caller(PendingCalls):
         self._large_bytes = min(settings.data.chunk_bytes, self._body_bytes_max)
         self._small_bytes = min(_SMALL_BYTES, self._large_bytes)
         self._chunk_bytes = data_limits(settings).chunk_bytes
+        self._whole_bytes = min(self._large_bytes, self._chunk_bytes)  # a body that travels in one piece
         self.sends_per_pass_max = settings.data.sends_per_pass_max
         self._turn_at = self.sends_per_pass_max  # the number of casts at which the loop has its turn
         self._sent = settled(None, loop)
@@ -452,7 +453,7 @@ class Caller(PendingCalls):
     def plain_route(self, target: str, body: Body) -> Route | None:
         """Return the route on which a client's message may be switched, or None if it needs the general path."""
         route = self._routes.get(target)
-        if route is None or self.observer is not None or type(body) is Parcel or len(body) > self._large_bytes:
+        if route is None or self.observer is not None or type(body) is Parcel or len(body) > self._whole_bytes:
             return None
         return None if route.is_actor and self._backlogs else route  # `call` refuses early under overload
 
@@ -467,6 +468,7 @@ class Caller(PendingCalls):
                 connections[node] = link.connection
         self._leave_run()  # or it would count these casts again
         to, expires_at = route.to, 0.0 if scope is None else expiry_of(scope)
+        began = self._now()
         rest, longest = iter(bodies), max(map(len, bodies))
         for body in rest:
             connection = connections.get(route.only or route.next())
@@ -478,7 +480,10 @@ class Caller(PendingCalls):
                 meta = None if scope is None else inherited_meta(scope)
                 (connection or self.here).send(Envelope(_CAST, to, 0, 0, meta, body), expires_at)
         self._n_casts += len(bodies)
-        self._cast_meters[to].untimed += len(bodies)
+        if scope is not None and scope.trace_id and connection is None:  # a local cast has a span; runs have no trace
+            self._cast_meters[to].done(began, scope, self._node)
+        else:
+            self._cast_meters[to].untimed += len(bodies)
         return True
 
     def on_relay_failed(self, error: Error, node: str, target: str, timeout_s: float) -> None:

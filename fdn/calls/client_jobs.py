@@ -206,7 +206,7 @@ class ClientJobs(Workers):
             self._pause = None
             self._wake_one()
 
-        self._casts_end_at = max(self._casts_end_at, now) + _CAST_S / len(self._clients.providers)
+        self._casts_end_at = max(self._casts_end_at, now) + _CAST_S / max(1, len(self._clients.providers))
         if self._casts_end_at > now + _AHEAD_S:
             self._pause = self._loop.call_later(_PAUSE_S, resume)
 

@@ -33,6 +33,8 @@ class JobTasks:
 
     def __init__(self, client: "Client") -> None:
         self._client = client
+        self._context = contextvars.copy_context()  # because a handler's answer may start the next job
+        self._context.run(own_subscription_var.set, None)
         self._queued: collections.deque[ClientJob] = collections.deque()
         self._series: asyncio.Task[None] | None = None  # until its first step has ended
         self._tasks: dict[ClientJob, asyncio.Task[None]] = {}
@@ -41,7 +43,8 @@ class JobTasks:
         """Begin a job in the next pass of the loop."""
         self._queued.append(job)
         if self._series is None and (loop := self._client._loop) is not None:
-            self._series = start_task(self._serve_series(), loop, name=f"fdn-client-{job.service.name}")
+            name = f"fdn-client-{job.service.name}"
+            self._series = start_task(self._serve_series(), loop, name=name, context=self._context.copy())
             loop.call_soon(self._end_series)
 
     def stop(self, job: ClientJob) -> None:
@@ -62,7 +65,6 @@ class JobTasks:
         assert task is not None
         now = client._clock()
         sends_at, ends_at = now + _HOLD_S, now + _SLICE_S
-        own_subscription_var.set(None)
         while queued and self._series is task and not task.cancelling():
             job = queued.popleft()
             self._tasks[job] = task
@@ -88,7 +90,7 @@ class JobTasks:
             self._start_alone(self._queued.popleft())
 
     def _start_alone(self, job: ClientJob) -> None:
-        context = contextvars.copy_context()
+        context = self._context.copy()
         context.run(_enter_scope, job)
         task = start_task(serve_job(self._client, job), name=f"fdn-client-{job.service.name}", context=context)
         self._tasks[job] = task
