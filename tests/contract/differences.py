@@ -46,6 +46,7 @@ def signature_differences():
     """Return the rows about signatures that the table must have."""
     found = _compare("", *CLASSES.values())
     found |= _compare("kv.", fdn.Kv, fdn.Kv, fdn.ClientKv, fdn.ClientKv)
+    found |= _compare("lock.", fdn.Lock, fdn.Lock, fdn.ClientClaim, fdn.sync.ClientClaim)
     return {subject: cells for subject, cells in found.items() if len(set(cells)) > 1}
 
 
@@ -61,7 +62,7 @@ def _compare(prefix, *classes):
             continue
         forms = [_parameters(verb, verbs[place - place % 2]) for place, verb in enumerate(verbs)]
         positional = [[it.name for it in form.values() if it.kind is not it.KEYWORD_ONLY] for form in forms]
-        rows[f"{prefix}{name}(...)"] = tuple(map(", ".join, positional))
+        rows[f"{prefix}{name}(...)"] = tuple(", ".join(each) or "none" for each in positional)
         for parameter in set().union(*forms):
             defaults = [repr(form[parameter].default) if parameter in form else "no" for form in forms]
             if len({*defaults} - {"no"}) > 1:

@@ -38,6 +38,10 @@ async def was_queued_once(node, name, result):
     return await node.queue(name).size() == 1
 
 
+async def was_stored_once(node, name, result):
+    return [event.payload async for event in node.replay(f"stored.{name}")] == [1]
+
+
 async def has_stepped_once(node, name, steps):
     return (steps, await node.actor(Walker, name).step()) == (1, 2)
 
@@ -60,7 +64,9 @@ VERBS = {
     "kv.put": (lambda api, name: api.kv.put(name, "0"), was_written_once),
     "kv.cas": (lambda api, name: api.kv.cas(name, "1", expected="0"), was_written_once),
     "kv.update": (lambda api, name: api.kv.update(name, int, lambda count: count + 1), was_written_once),
+    "kv.delete": (lambda api, name: api.kv.delete(name), was_deleted_once),
     "kv.txn": (lambda api, name: api.kv.txn(then=[fdn.Delete(name)]), was_deleted_once),
+    "publish": (lambda api, name: api.publish(f"stored.{name}", 1, durable=True), was_stored_once),
     "counter": (lambda api, name: api.counter(name).add(), was_counted_once),
     "queue": (lambda api, name: api.queue(name).put("job"), was_queued_once),
     "actor": (lambda api, name: api.actor(Walker, name).step(), has_stepped_once),
@@ -131,6 +137,7 @@ def stage():
 
     with running_cluster() as (cluster, run):
         run(give_each_verb_a_thread())
+        run(cluster[0].streams.create("stored", ["stored.*"]))
         yield cluster, run
 
 

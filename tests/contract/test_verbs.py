@@ -4,7 +4,9 @@ To add a case, write `async def case_...(api, scene)` in `cases/`. It runs on al
 """
 
 import ast
+import inspect
 import re
+from pathlib import Path
 
 import pytest
 
@@ -13,7 +15,7 @@ import fdn.sync
 from tests.contract.differences import BEHAVIOUR, CLASSES, SIGNATURES, public_names, signature_differences
 from tests.contract.stage import CASE_FILES, CASES, opened, play, running_cluster
 
-SOURCE = "\n".join(path.read_text() for path in CASE_FILES)
+SOURCE = "\n".join(path.read_text() for path in (*CASE_FILES, Path(__file__).with_name("test_closing.py")))
 
 
 @pytest.fixture(scope="module")
@@ -33,10 +35,15 @@ def test_each_class_passes(check, case, kind):
     check(kind, case)
 
 
+def _defaults(cls):
+    return {name: it.default for name, it in inspect.signature(cls).parameters.items()}
+
+
 def test_signatures_and_defaults_differ_exactly_as_listed():
     found = signature_differences()
     assert sorted(found.items() - SIGNATURES.items()) == [], "the reference lacks these rows"
     assert sorted(SIGNATURES.items() - found.items()) == [], "these rows are stale"
+    assert _defaults(fdn.Client) == _defaults(fdn.sync.Client)
 
 
 def test_each_listed_behaviour_differs_and_has_a_case():
@@ -47,7 +54,7 @@ def test_each_listed_behaviour_differs_and_has_a_case():
 
 def test_each_shared_verb_has_a_case():
     shared = set.intersection(*map(public_names, CLASSES.values()))
-    assert shared - set(re.findall(r"\bapi\.(\w+)", SOURCE)) == {"close"}
+    assert shared - set(re.findall(r"\bapi\.(\w+)", SOURCE)) == set()
     assert public_names(fdn.Kv) - set(re.findall(r"\bapi\.kv\.(\w+)", SOURCE)) == set()
 
 

@@ -134,3 +134,7 @@ async def case_registers_and_crdts_return_what_was_written(api, scene):
     assert (await registers.read("a")).value == b"1"
     await api.eventual.counter(scene.name).add(2)
     assert await api.eventual.counter(scene.name).value() == 2
+    await api.eventual.set(scene.name).add("x")
+    assert await api.eventual.set(scene.name).elements() == {"x"}
+    await api.eventual.map(scene.name).put("a", "1")
+    assert await api.eventual.map(scene.name).items() == {"a": b"1"}

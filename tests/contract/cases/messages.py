@@ -34,6 +34,8 @@ async def case_messages_take_headers_and_match(api, scene):
             assert await api.cast("shapes.tell", scene.name, **options) is None
             event = await events.next(PATIENCE_S)
             assert (event.payload, event.headers, event.node_name, event.node_id) == (node, {"a": "b"}, node, ids[node])
+    with fdn.headers({"tenant": "a"}):
+        assert (await api.call("shapes.about"))[1] == {"tenant": "a"}
     assert (await api.call("shapes.about"))[1] == {}
 
 
@@ -44,6 +46,7 @@ async def case_replies_have_the_wanted_type(api, scene):
     assert [it async for it in api.stream("shapes.points", 2, returns=Point)] == [Point(0), Point(1)]
     async with aclosing(api.stream("shapes.points", 100, returns=Point)) as points:
         assert await anext(points) == Point(0)
+    assert [point async for point in points] == []
     assert await api.proxy(Shapes, "shapes").point(3) == Point(3)
     assert [it async for it in api.proxy(Shapes, "shapes").points(1)] == [Point(0)]
 

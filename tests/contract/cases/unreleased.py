@@ -1,6 +1,20 @@
 """The options and mended results that the last release lacks. Move each case to its feature after the next release."""
 
-from tests.contract.forms import PATIENCE_S, Inbox
+import json
+from contextlib import aclosing, contextmanager, suppress
+from unittest import mock
+
+import fdn
+from tests.contract.app import Point
+from tests.contract.forms import PATIENCE_S, Inbox, resolved, together
+
+
+@contextmanager
+def warnings():
+    """Collect the ids of warnings. The log would omit a place that the node has reported for another class."""
+    ids = []
+    with mock.patch("fdn.warnings.log.WarningLog.warn", lambda log, kind, *_: ids.append(kind.id)):
+        yield ids
 
 
 async def case_many_casts_arrive(api, scene):
@@ -32,3 +46,71 @@ async def case_handlers_run_at_once_keep_the_order_of_a_key_and_drain(api, scene
     await subscription.drain()
     assert sorted(ended, key=lambda it: it[0]) == ["a1", "a2", "b1"]
     assert subscription.pending == 0
+
+
+async def case_a_block_releases_on_another_task_or_thread(api, scene):
+    name = scene.name
+    await api.queue(name).put("job")
+    for claim in (
+        api.lock(name),
+        api.rwlock(name).shared(),
+        api.semaphore(name, 2),
+        api.election(name),
+        api.queue(name),
+    ):
+        (hold,) = await together(claim.__aenter__)
+        await claim.__aexit__(None, None, None)
+        assert hold.state == "expired"
+        line = await claim.look()
+        assert line is None or not line.holders
+
+
+async def case_an_update_keeps_the_lifetime_and_unknown_fields(api, scene):
+    await api.kv.put(scene.name, '{"x": 1, "newer": true}', ephemeral=True)
+    session = (await api.kv.get(scene.name)).session
+    with warnings() as warned:
+        assert await api.kv.update(scene.name, Point, lambda point: Point(point.x + 1)) == Point(2)
+    row = await api.kv.get(scene.name)
+    assert row.session == session != 0
+    assert (json.loads(row.value)["newer"], warned) == (True, [])
+
+
+async def case_cas_warns_when_it_makes_an_ephemeral_key_permanent(api, scene):
+    with warnings() as warned:
+        await api.kv.cas(scene.name, "1", revision=0, ephemeral=True)
+        await api.kv.cas(scene.name, "2", expected="1", ephemeral=True)
+        assert (await api.kv.get(scene.name)).session
+        assert warned == []
+        await api.kv.cas(scene.name, "3", expected="2")
+    assert ((await api.kv.get(scene.name)).session, warned) == (0, ["ephemeral_key_made_permanent"])
+
+
+async def case_a_watch_follows_a_listing(api, scene):
+    for number, returns in enumerate((None, None, int)):  # the first listing is empty
+        listing = await api.kv.list(scene.name, returns=returns)
+        revision = await api.kv.put(scene.name, str(number))
+        async with aclosing(api.kv.watch(scene.name, since=listing.revision + 1)) as changes:
+            assert (await anext(changes)).revision == revision
+
+
+async def case_a_deletion_has_a_count_and_a_revision(api, scene):
+    revision = await api.kv.put(scene.name, "1")
+    first, second = [await api.kv.delete(scene.name) for _ in range(2)]
+    assert (first.count, second.count) == (1, 0)
+    assert revision < first.revision <= second.revision
+    with warnings() as warned:
+        assert first
+        assert warned == []
+        is_true = bool(second)
+    assert warned == (["deletion_always_true"] if is_true else [])
+
+
+async def case_a_wrong_plain_type_is_refused_or_warned_of(api, scene):
+    async def twice(cents: int):
+        return 2 * cents
+
+    await resolved(api.serve(scene.name, twice))
+    result = None
+    with warnings() as warned, suppress(fdn.BadRequest):
+        result = await api.call(scene.name, "fifty")
+    assert (result, warned) == (("fiftyfifty", ["wrong_plain_type"]) if scene.is_client else (None, []))

@@ -1,4 +1,4 @@
-"""Clients under contention. tests/integration/client/test_parity.py compares each verb with a node's."""
+"""Clients under contention. tests/contract/ compares each verb with a node's."""
 
 import asyncio
 import concurrent.futures

@@ -65,21 +65,6 @@ def nodes() -> Iterator[tuple[fdn.sync.Node, fdn.sync.Node]]:
 Nodes = tuple[fdn.sync.Node, fdn.sync.Node]
 
 
-def test_calls(nodes: Nodes):
-    _, node = nodes
-    assert node.call("math.add", {"a": 2, "b": 3}) == 5
-    assert node.call("math.add", [2, 3], returns=float, timeout=5.0, retry=1) == 5.0
-    with pytest.raises(fdn.RemoteError, match="no"):
-        node.call("math.fails")
-    with pytest.raises(fdn.DeadlineExceeded):
-        node.call("math.hangs", timeout=0.05)
-    with pytest.raises(fdn.NotFound):
-        node.call("math.ad")
-    node.cast("math.add", [1, 2])
-    with fdn.headers({"tenant": "a"}):
-        assert node.call("headers") == {"tenant": "a"}
-
-
 def test_many_threads_at_once(nodes: Nodes):
     _, node = nodes
     found: list[int] = []
@@ -92,17 +77,6 @@ def test_many_threads_at_once(nodes: Nodes):
     for thread in threads:
         thread.join(20)
     assert sorted(found) == list(range(1, 21))
-
-
-def test_streams(nodes: Nodes):
-    _, node = nodes
-    assert list(node.stream("math.count", 5)) == [0, 1, 2, 3, 4]
-    assert list(node.stream("math.count", 3, returns=float)) == [0.0, 1.0, 2.0]
-    with node.stream("math.count", 10**9) as stream:
-        assert next(stream) == 0
-    assert list(stream) == []
-    assert node.call("math.total", items=range(100)) == 4950
-    assert node.call("math.total", items=(number for number in range(100))) == 4950
 
 
 def test_an_iterator_that_blocks_blocks_nobody_else(nodes: Nodes):

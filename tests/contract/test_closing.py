@@ -1,0 +1,35 @@
+"""What `close` does to the locks, other holds and ephemeral keys that a program has left."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from fdn.testing import Cluster, until, virtual
+from tests.contract.differences import CLASSES
+from tests.contract.stage import Scene, blocks, call, opened
+
+
+@pytest.mark.parametrize("kind", CLASSES)
+@virtual
+async def test_close_ends_holds_and_ephemeral_keys(kind):
+    async with Cluster(2) as cluster, opened(kind, cluster, cluster[1]) as api:
+        observer = cluster[0]
+        await call(kind, lambda: api.kv.put("present", "", ephemeral=True))
+        permit = await call(kind, lambda: api.semaphore("left", 1).try_acquire())
+        lock = await call(kind, lambda: api.lock("left").try_acquire())
+        await call(kind, api.close)
+        assert await observer.kv.get("present") is None
+        fate = "is released"
+        if await observer.lock("left").look():
+            # A blocking client lives in real time, and the virtual clock must not run ahead of it.
+            with asyncio.get_running_loop().hold_clock(real_speed=True) if blocks(kind) else contextlib.nullcontext():
+                await until(lambda: lock.state == "expired" or api.connections > 1)
+            fate = "expires with its lease"
+            if api.connections > 1:
+                fate = "stays held; the client reconnects"
+                await call(kind, lock.release)
+                await call(kind, permit.release)
+        Scene(kind).differs("A `lock` that is held at `close`", fate)
+        async with observer.lock("left", timeout=60), observer.semaphore("left", 1, timeout=60):
+            assert (lock.state, permit.state) == ("expired", "expired")
