@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from fdn.hosting.processes.launcher import launch
 from fdn.testing import ProcessCluster, eventually
 from tools.benches.peers import environment, machine, servers
 from tools.clients.typescript_build import build
@@ -85,10 +86,7 @@ def _nodes(copies: int) -> Iterator[str]:
 
 
 def _measure(program: Path, system: str, address: str, seconds: float) -> dict[str, int]:
-    with subprocess.Popen(["node", program, system, "worker", address], stdout=sys.stderr) as worker:
-        try:
-            client: list[str | Path] = ["node", program, system, "client", address, str(seconds)]
-            rates: dict[str, int] = json.loads(subprocess.check_output(client, timeout=_CLIENT_S_MAX))
-        finally:
-            worker.kill()
+    with launch(["node", program, system, "worker", address], stdout=sys.stderr):
+        client: list[str | Path] = ["node", program, system, "client", address, str(seconds)]
+        rates: dict[str, int] = json.loads(subprocess.check_output(client, timeout=_CLIENT_S_MAX))
     return rates

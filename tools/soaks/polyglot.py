@@ -13,8 +13,6 @@ import contextlib
 import itertools
 import random
 import signal
-import socket
-import subprocess
 import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -22,6 +20,8 @@ from pathlib import Path
 from typing import Final
 
 from fdn.errors import Error
+from fdn.hosting.processes.launcher import launch
+from fdn.hosting.processes.ports import free_port
 from fdn.sync import Client
 from fdn.testing import ProcessCluster, eventually
 from tools.clients import go_build
@@ -70,7 +70,7 @@ class _Worker:
         endpoints = _rotated([node.endpoint for node in cluster.nodes], self._first)  # a restart changes a port
         environment = cluster.environment | {"FDN_CLUSTER": cluster.name, "FDN_JOIN": ",".join(endpoints)}
         with (cluster.folder / "workers.log").open("ab") as log:
-            self._process = subprocess.Popen(self._command, cwd=cluster.folder, env=environment, stderr=log)
+            self._process = launch(self._command, cwd=cluster.folder, env=environment, stderr=log)
 
     def block(self) -> None:
         pid = str(self._process.pid)
@@ -100,7 +100,7 @@ def run(arguments: Sequence[str]) -> int:
     parser.new_folder()
     options = parser.parse_args(arguments)
     say(f"seed {options.seed}")
-    port = _free_ports(3)
+    port = free_port(3)
     gateways = [f"http://127.0.0.1:{port + it}" for it in range(3)]
     environment = {"FDN_GATEWAY__LISTEN": f"127.0.0.1:{port}+"}  # each node takes the first free one
     with ProcessCluster(options.folder, environment=environment) as cluster, contextlib.ExitStack() as stack:
@@ -132,16 +132,6 @@ def run(arguments: Sequence[str]) -> int:
 
 def _rotated(items: list[str], first: int) -> list[str]:
     return items[first:] + items[:first]
-
-
-def _free_ports(count: int) -> int:
-    """Return the first of `count` free ports in a row, below those that the system hands out."""
-    while True:
-        first = random.randrange(15_000, 30_000)
-        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-            for port in range(first, first + count):
-                stack.enter_context(socket.create_server(("127.0.0.1", port)))
-            return first
 
 
 def _failed_unbegun(attempts: Iterable[str]) -> int:
