@@ -7,10 +7,11 @@ import contextlib
 import contextvars
 import os
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from fdn.client.port import ClientPort
+from fdn.client.request_line import RequestLine
 from fdn.client.sessions import asking
 from fdn.client.signals import Signal
 from fdn.client.verbs import Steps
@@ -28,6 +29,7 @@ _RENEWALS: Final = 3  # within a session's time
 _FRESH_SHARE: Final = 0.1  # of the pause between renewals, in which a lease needs none
 _PAUSE_S: Final = 0.1  # after a failed renewal; also the least time of a request
 _GOODBYE_TRIES: Final = 4
+_OPENINGS_MAX: Final = 256  # at once; about as many claims and releases follow them
 
 
 async def ask_consensus(
@@ -36,6 +38,21 @@ async def ask_consensus(
     """Send a request about a session or a claim."""
     limit_s = port.timeout_s if timeout is None else max(timeout, _PAUSE_S)
     return await port.ask_plain(request, fields | {"timeout_s": port.node_timeout_s(limit_s)}, repetition, limit_s)
+
+
+@contextlib.asynccontextmanager
+async def _turn_to_open(port: ClientPort, timeout: float | None) -> AsyncIterator[float | None]:
+    """Wait among the openings of a burst, and yield the remaining timeout. Its threads bound a blocking client."""
+    if port.blocks:
+        yield timeout
+        return
+    line = port.kept(RequestLine, lambda port: RequestLine(port.client._verbs, port.steady, _OPENINGS_MAX))
+    limit_s = port.timeout_s if timeout is None else max(timeout, _PAUSE_S)
+    left_s = await port.client._finish(line.enter("fdn.session.open", limit_s))
+    try:
+        yield left_s
+    finally:
+        line.leave()
 
 
 class ClientLease(HeldLease):
@@ -50,9 +67,10 @@ class ClientLease(HeldLease):
     ) -> Self:
         """Open a session. A session whose handle is lost on the way stays empty, and expires."""
         clock = port.steady if port.client._in_memory else _since_boot
-        lease = Lease(ttl_s, clock())
         fields = {"owner": f"{os.uname().nodename} pid {os.getpid()}", "ttl_s": ttl_s, "delay_s": delay_s}
-        opened = cls(await ask_consensus(port, "fdn.session.open", "idempotent", timeout, **fields), lease, clock)
+        async with _turn_to_open(port, timeout) as left_s:
+            lease = Lease(ttl_s, clock())
+            opened = cls(await ask_consensus(port, "fdn.session.open", "idempotent", left_s, **fields), lease, clock)
         opened._port = port
         opened._changed = Signal() if changed is None else changed
         return opened

@@ -11,6 +11,7 @@ import math
 from typing import Any, Final
 
 from fdn.client.port import ClientPort
+from fdn.client.request_line import RequestLine
 from fdn.client.signals import Signal
 from fdn.client.verbs import Steps
 from fdn.coordination.requests.session import SessionRequests
@@ -20,6 +21,7 @@ __all__ = ("EphemeralSessions", "WriteSessions", "asking")
 
 _TRIES: Final = 16  # through other nodes, within the timeout
 _OWN_SHARE: Final = 0.6  # of its timeout: with less left, a write waits for no other write's opening
+_WRITES_MAX: Final = 1024  # at once, which is half of what a node answers for one caller
 _RENEWALS: Final = 3  # within a session's time
 _GOODBYE_S: Final = 1.0  # to close a session; otherwise it expires
 
@@ -46,9 +48,17 @@ class WriteSessions:
         self._replaced_at = 0.0
         self._openers = 0
         self._changed = Signal()
+        self._line = RequestLine(self._verbs, port.steady, _WRITES_MAX)
 
     def write(self, request: str, payload: dict[str, Any], timeout_s: float) -> Steps[Any]:
         """Send a numbered request, and return its answer."""
+        timeout_s = yield from self._line.enter(request, timeout_s)
+        try:
+            return (yield from self._write(request, payload, timeout_s))
+        finally:
+            self._line.leave()
+
+    def _write(self, request: str, payload: dict[str, Any], timeout_s: float) -> Steps[Any]:
         ends_at = self._port.steady() + timeout_s
         while (session := self._session) is None or session.full or self._port.steady() > self._replaced_at:
             left_s = ends_at - self._port.steady()

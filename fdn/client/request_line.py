@@ -1,0 +1,58 @@
+"""Lets a burst of requests to consensus wait in the client, in its order.
+
+A node refuses a caller's requests beyond a limit, whether they begin work or would finish it. A burst would thus use up
+the sessions, and finish little. These requests run no user code, so a fixed number of them keeps consensus busy.
+"""
+
+import collections
+from collections.abc import Callable
+
+from fdn.client.signals import Signal
+from fdn.client.verbs import Steps, Verbs
+from fdn.runner.admission import refusal
+
+__all__ = ("RequestLine",)
+
+
+class RequestLine:
+    """Keeps at most `open_max` requests open. On a blocking client, use it only within a step."""
+
+    def __init__(self, verbs: Verbs, clock: Callable[[], float], open_max: int) -> None:
+        self._verbs = verbs
+        self._clock = clock
+        self._free = open_max
+        self._waiting: collections.OrderedDict[Signal, None] = collections.OrderedDict()
+
+    def enter(self, request: str, timeout_s: float) -> Steps[float]:
+        """Wait for a slot, and return the request's timeout. `leave` must follow.
+
+        The request keeps half of `timeout_s` at least. With almost no time, it would only get an unknown outcome.
+
+        Raises:
+            DeadlineExceeded: No slot was free within `timeout_s`.
+        """
+        if self._free:
+            self._free -= 1
+            return timeout_s
+        ends_at = self._clock() + timeout_s
+        self._waiting[turn := Signal()] = None
+        try:
+            while turn in self._waiting:
+                if (left_s := ends_at - self._clock()) <= 0:
+                    raise refusal(request)
+                yield from self._verbs.sleep(left_s, turn)
+                self._verbs._check_open()
+        except BaseException:
+            if turn in self._waiting:
+                del self._waiting[turn]
+            else:
+                self.leave()
+            raise
+        return max(ends_at - self._clock(), timeout_s / 2)
+
+    def leave(self) -> None:
+        """Free a slot, or pass it to the first waiter."""
+        if self._waiting:
+            self._waiting.popitem(last=False)[0].fire()
+        else:
+            self._free += 1
