@@ -13,7 +13,6 @@ import json
 import operator
 import os
 import platform
-import signal
 import statistics
 import subprocess
 import sys
@@ -25,6 +24,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import fdn
+from fdn.hosting.processes.launcher import launch
 from fdn.soak.keyed import OPERATOR_KEY, KeyedCluster
 from fdn.testing import ProcessCluster, eventually
 from tools.benches.peers import environment, machine, servers
@@ -166,13 +166,8 @@ def _beside_worker(
 def _running(command: Sequence[str], folder: str, variables: dict[str, str]) -> Iterator[Path]:
     """Run a worker in a process group of its own, and yield its log."""
     log = Path(folder, "worker.log")
-    with log.open("wb") as file:
-        worker = subprocess.Popen(command, cwd=folder, env=variables, stdout=file, stderr=file, process_group=0)
-    try:
+    with launch(command, cwd=folder, env=variables, log=log):
         yield log
-    finally:
-        os.killpg(worker.pid, signal.SIGKILL)
-        worker.wait()
 
 
 def _medians(runs: Sequence[Any]) -> Any:

@@ -230,8 +230,9 @@ class Activation:
             if self._taking is not None:
                 self._taking.cancel()
                 await asyncio.wait([self._taking])
-            for helper in filter(None, (self._committing, self._reviewing)):
-                helper.cancel()
+            for helper in (self._committing, self._reviewing):
+                if helper is not None:
+                    helper.cancel()
             self._committing = None
             if isinstance(self._instance, IsolatedInstance):
                 await self._instance.place.close()
