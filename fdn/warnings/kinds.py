@@ -32,6 +32,10 @@ class WarningKind(NamedTuple):
     remedy: str
     is_refused: bool = False
 
+    def line(self, sentence: str) -> str:
+        """Return the text of one occurrence."""
+        return f"{sentence}; {self.remedy} [fdn warning {self.id}]"
+
 
 def kinds_of(area: str) -> list[WarningKind]:
     """Return the kinds of one of `AREAS`, sorted by id."""

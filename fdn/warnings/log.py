@@ -59,6 +59,10 @@ class WarningLog:
         self._lock = threading.RLock()  # a finaliser may warn while its thread holds the lock
         self._seen: dict[WarningKind, dict[str, _Sighting]] = {}
 
+    def is_on(self, kind: WarningKind) -> bool:
+        """Return whether `warn` reports this kind."""
+        return kind.id not in self._off
+
     def refuses(self, kind: WarningKind) -> bool:
         """Return whether `warn_or_refuse` raises for this kind."""
         return self._is_strict and kind.is_refused and kind.id not in self._off
@@ -89,7 +93,7 @@ class WarningLog:
             times = places[place].times + 1 if place in places else 1
             places[place] = _Sighting(self._clock(), times, sentence)
         if times == 1:
-            _log.warning("%s; %s [fdn warning %s]", sentence, kind.remedy, kind.id)
+            _log.warning("%s", kind.line(sentence))
 
     def problems(self) -> "list[Problem]":
         """Return a notice for each of the newest warnings of the last hour."""

@@ -6,16 +6,25 @@ from fdn.warnings.kinds import WarningKind
 
 __all__ = (
     "ALARM_REPLACED",
+    "AWAIT_DROPPED",
+    "CANCELLED_STEP_RUNS",
     "DUE_RUN_DROPPED",
     "EXPIRED_TASK_RETRIED",
+    "LATE_CHANGE_DROPPED",
+    "LOCK_OVER_WAIT",
     "MERGE_IGNORES_OPTION",
     "PRIORITY_IGNORED",
     "SCHEDULE_STOPPED",
     "SHARED_LIMIT_DIFFERS",
     "SIGNAL_ID_REUSED",
+    "SIGNAL_LOST_IN_RACE",
     "STEP_IGNORES_LIMITS",
+    "STEP_KEY_IN_DOUBT",
+    "STEP_REPLACED",
+    "STEP_SKIPPED",
     "TASK_ID_REUSED",
     "UNIQUE_KEY_CHANGED",
+    "UNLOADING_IGNORED",
     "WORKFLOW_CONCURRENCY",
 )
 
@@ -24,6 +33,17 @@ ALARM_REPLACED: Final = WarningKind(
     harm="An alarm without `name=` replaces a pending alarm of its method that has other arguments.",
     remedy="give each alarm its own name=, or pass one name= to replace the alarm",
     is_refused=True,
+)
+AWAIT_DROPPED: Final = WarningKind(
+    id="await_dropped",
+    harm="A workflow's branch has awaited a lock, an event or a queue for five minutes, beside a wait. "
+    "It stops until that wait ends.",
+    remedy="move the await into a step",
+)
+CANCELLED_STEP_RUNS: Final = WarningKind(
+    id="cancelled_step_runs",
+    harm="A replay can run a cancelled step: the code has lost its time limit, or the history has 200 cancellations.",
+    remedy="limit the step with its timeout=, and keep a former limit under flow.patched",
 )
 DUE_RUN_DROPPED: Final = WarningKind(
     id="due_run_dropped",
@@ -34,6 +54,16 @@ EXPIRED_TASK_RETRIED: Final = WarningKind(
     id="expired_task_retried",
     harm="A retry makes a failed or cancelled task ready after its `expires=` has passed. The task runs.",
     remedy="submit a new task to run stale work, and keep such work out of retry_all with since=",
+)
+LATE_CHANGE_DROPPED: Final = WarningKind(
+    id="late_change_dropped",
+    harm="A task or a thread that an actor's failed call has left running changes `state`. The change is not saved.",
+    remedy="end a method's work before the method ends, as asyncio.TaskGroup does",
+)
+LOCK_OVER_WAIT: Final = WarningKind(
+    id="lock_over_wait",
+    harm="A workflow waits while its code holds a lock or a semaphore of the cluster. The hold does not last.",
+    remedy="declare the workflow with concurrency= and per=, or take the lock inside one step",
 )
 MERGE_IGNORES_OPTION: Final = WarningKind(
     id="merge_ignores_option",
@@ -63,10 +93,31 @@ SIGNAL_ID_REUSED: Final = WarningKind(
     remedy="give each signal and update its own id=",
     is_refused=True,
 )
+SIGNAL_LOST_IN_RACE: Final = WarningKind(
+    id="signal_lost_in_race",
+    harm="A branch receives a signal, and loses its race before it has finished a step. No later wait gets the signal.",
+    remedy="race each flow.signal by itself, and act on its value after the race",
+)
 STEP_IGNORES_LIMITS: Final = WarningKind(
     id="step_ignores_limits",
     harm="`flow.step` calls a task's function. The task's `concurrency`, `rate`, `key_rate` and `unique` do not apply.",
     remedy="run the task with flow.child, or pass a function without @app.task",
+)
+STEP_KEY_IN_DOUBT: Final = WarningKind(
+    id="step_key_in_doubt",
+    harm="Changed code resumes at two functions with one name and equal arguments. One may get the other's stable key.",
+    remedy="give one of the two steps a name=",
+)
+STEP_REPLACED: Final = WarningKind(
+    id="step_replaced",
+    harm="Changed code runs a new step or child in place of a finished one. After a renaming, the effect repeats.",
+    remedy="pass the old name as name=, or select the new step with flow.patched",
+)
+STEP_SKIPPED: Final = WarningKind(
+    id="step_skipped",
+    harm="A workflow ends without a step that its code calls: "
+    "in `finally` after a cancellation, or in an unawaited task.",
+    remedy="clean up with undo=, and await each step before the workflow returns",
 )
 TASK_ID_REUSED: Final = WarningKind(
     id="task_id_reused",
@@ -78,6 +129,11 @@ UNIQUE_KEY_CHANGED: Final = WarningKind(
     id="unique_key_changed",
     harm="A rollout changes the parameters of a unique key. A new task can then run beside an unfinished equal one.",
     remedy="name the key's parameters in unique=, and change them only while no task is unfinished",
+)
+UNLOADING_IGNORED: Final = WarningKind(
+    id="unloading_ignored",
+    harm="A workflow's loop catches the cancellation that unloads it. The clean-up around that loop may not run.",
+    remedy="write `except Exception:`, or raise CancelledError again",
 )
 WORKFLOW_CONCURRENCY: Final = WarningKind(
     id="workflow_concurrency",

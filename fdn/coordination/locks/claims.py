@@ -7,6 +7,7 @@ coroutines without an event loop, so they await only the subclass, the ticket an
 """
 
 import abc
+import contextvars
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -23,9 +24,11 @@ if TYPE_CHECKING:
     from fdn.coordination.requests.messages import LineIs, LineShown
     from fdn.port import Port
 
-__all__ = ("ClaimService", "Hold")
+__all__ = ("ClaimService", "Hold", "on_hold_var")
 
 _EXPLAIN_S: Final = 0.5  # to find the holders for the error of a failed wait
+# A workflow sets it, because its unloading ends the holds of its code.
+on_hold_var: Final = contextvars.ContextVar[Callable[[ClaimTicket], None] | None]("fdn_on_hold", default=None)
 
 
 class Hold(Handle):
@@ -164,6 +167,8 @@ class ClaimService(abc.ABC):
                     await ticket.tell(b"")
                 is_valid = ticket.state is not LeaseState.EXPIRED
                 if is_valid and ticket.token and ticket.hand_over(hold := Hold(ticket)):
+                    if (note := on_hold_var.get()) is not None:
+                        note(ticket)
                     return hold
             except BaseException:
                 await ticket.withdraw()

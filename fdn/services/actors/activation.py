@@ -35,7 +35,7 @@ from fdn.services.actors.messages import (
 )
 from fdn.services.actors.replies import KeptReplies
 from fdn.values.backoff import Backoff
-from fdn.warnings.work import ALARM_REPLACED
+from fdn.warnings.work import ALARM_REPLACED, LATE_CHANGE_DROPPED
 
 if TYPE_CHECKING:
     from fdn.services.actors.host import ActorHost
@@ -224,6 +224,8 @@ class Activation:
             await self._serve()
             assert self._leaving is not None
             await self._release(*self._leaving)
+            if isinstance(self._instance, ActorInstance) and (loss := self._instance.last_loss()):
+                self._host.note("state_inexact", self.actor, loss)
         except Error as error:
             self._end = error
         finally:
@@ -430,6 +432,9 @@ class Activation:
         self._apply(effects, turn.alarm)
         for kind, detail in effects.warnings:
             self._host.note(kind, self.actor, detail)
+        if effects.has_late_change:
+            detail = "a task or a thread has changed the state after a failed call, and that change is not saved"
+            self._host.peers.warnings.warn(LATE_CHANGE_DROPPED, f"actor {self._host.declared.name}", detail)
         return effects
 
     def _apply(self, effects: TurnEffects, fired: str) -> None:

@@ -35,6 +35,7 @@ class TurnEffects(msgspec.Struct):
         alarms: The alarms that the call has set by name. None cancels an alarm.
         unnamed: For each name in `alarms` that the call first set without `name=`, that first alarm.
         replaced: The method of an alarm without `name=` that has replaced another alarm of this call, or empty.
+        has_late_change: Whether what a failed call has left running has changed its copy of the state.
         outbox: Requests to other tenants, each as partition, tenant and request.
         warnings: Problems of the state, each as its kind and detail.
         began_at: The start of the call, in monotonic time.
@@ -53,6 +54,7 @@ class TurnEffects(msgspec.Struct):
     is_constrained: bool = True
     unnamed: dict[str, ActorAlarm] = {}
     replaced: str = ""
+    has_late_change: bool = False
 
     def time(self) -> float:
         """Return the present seconds since 1970. A delay counts from the line that asks for it."""

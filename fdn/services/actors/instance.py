@@ -1,23 +1,26 @@
 """One actor's object in memory: runs a method, and returns its effects. It works in a worker process too."""
 
 import contextlib
+import functools
 import inspect
 import itertools
 import typing
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
 
-from fdn.errors import ConfigError
+from fdn.errors import BadRequest, ConfigError
 from fdn.messages.interceptors import FunctionRun
 from fdn.runner.runner import Runner
 from fdn.runner.surroundings import Hooks, call_off_loop, call_surrounded
 from fdn.scopes.context import Context
 from fdn.services.actors.context import ActorContext, TurnEffects, chain_var
 from fdn.services.actors.declaration import ActorClass
+from fdn.services.actors.fence import StateFence, fences_var
 from fdn.services.actors.messages import pack
 from fdn.services.actors.state import LoadedState
+from fdn.services.actors.type_notes import describe
 
 __all__ = ("ActorInstance", "IsolatedInstance", "TurnInput")
 
@@ -59,6 +62,9 @@ class ActorInstance:
         self._initial = b"", b""  # the encoded state of a fresh actor, and its notes
         self._loaded: tuple[bytes, bytes] | None = None  # the stored state and notes that the object's `state` equals
         self._state = LoadedState(None)
+        self._is_written = False
+        self._fence: StateFence | None = None  # from the object's first failed call on
+        self._fences: list[StateFence] | None = None  # of the object's last call
 
     async def __call__(self, turn: TurnInput) -> TurnEffects:
         """Run one method."""
@@ -66,14 +72,20 @@ class ActorInstance:
         arguments, effects = method.decode(turn.arguments, checks=not turn.is_alarm), TurnEffects(turn.now)
         effects.is_constrained = turn.is_constrained
         if self._object is None:
-            self._object = self._make()
+            self._object = self._make(turn)
         stored = turn.state, turn.notes
-        if declared.is_saved and self._loaded != stored:
-            encoded, notes = stored if turn.state else self._initial
-            self._state = declared.codec.load(
-                self._actor, encoded, turn.version if turn.state else declared.version, notes
-            )
-            self._object.state = self._state.value
+        if declared.is_saved:
+            former, self._fences = self._fences, []
+            fences_var.set(self._fences)
+            if self._loaded != stored:
+                load = self._loader(*stored, turn.version)
+                if former is not None:  # the last call has raised, or its effects were refused
+                    self._fence = self._fence or StateFence(self._object, load)
+                    former.append(self._fence)
+                self._state = load()
+                self._object.state = self._state.value
+            if self._fence is not None:
+                self._fence.is_in_call = True
         for name, kind in method.injected.items():
             arguments[name] = turn.context if kind is Context else self._injected[kind]
         chain_var.set(turn.chain)
@@ -91,16 +103,41 @@ class ActorInstance:
             self._me._effects = None
         effects.result = pack(result, f"the result of {method.target}")
         if effects.state is not None:
-            self._object = None
+            self._object = self._fence = self._fences = None
         elif declared.is_saved:
             state = self._state
             state.value = self._object.state
             if (saved := declared.codec.save(self._actor, state)) is not None:
                 effects.state, effects.notes = saved
+                self._is_written = True
             if state.losses or state.notes.undeclared:
                 effects.warnings = self._warnings()
             self._loaded = saved or stored
+            if (fence := self._fence) is not None:
+                effects.has_late_change = fence.copy is not None and self._is_changed(fence.copy)
+                fence.load = self._loader(*self._loaded, declared.version if saved else turn.version)
+                fence.copy = None
+                fence.is_in_call = False
         return effects
+
+    def last_loss(self) -> str:
+        """Return what the next load will not restore, or an empty text. The saves look only at a sample of states."""
+        losses: list[str] = []
+        if self._is_written and self._loaded is not None and not self._is_changed(self._state):
+            describe(self._state.value, self._loader(*self._loaded, self._declared.version)().value, "state", losses)
+        return losses[0][:300] if losses else ""
+
+    def _is_changed(self, state: LoadedState) -> bool:
+        try:
+            return self._declared.codec.save(self._actor, state) is not None
+        except BadRequest:
+            return True
+
+    def _loader(self, encoded: bytes, notes: bytes, version: int) -> Callable[[], LoadedState]:
+        if not encoded:
+            encoded, notes = self._initial
+            version = self._declared.version
+        return functools.partial(self._declared.codec.load, self._actor, encoded, version, notes)
 
     def _warnings(self) -> tuple[tuple[str, str], ...]:
         state, found = self._state, []
@@ -114,12 +151,15 @@ class ActorInstance:
             )
         return tuple(found)
 
-    def _make(self) -> Any:
+    def _make(self, turn: TurnInput) -> Any:
+        """Return a new object. Its constructor reads a copy of the saved state, so its writes cannot replace that."""
         declared, kind = self._declared, self._declared.target
         made: Any = object.__new__(kind)
         for name, wanted in declared.injected.items():
             setattr(made, name, self._injected.get(wanted))
-        if declared.is_saved and not hasattr(kind, "state"):
+        if declared.is_saved and turn.state and inspect.getattr_static(kind, "__init__") is not object.__init__:
+            made.state = self._loader(turn.state, turn.notes, turn.version)().value
+        elif declared.is_saved and not hasattr(kind, "state"):
             with contextlib.suppress(TypeError, ValueError):  # the constructor may assign it
                 made.state = (typing.get_origin(declared.state_type) or declared.state_type)()  # type: ignore[misc]
         made.__init__(**{name: self._injected[wanted] for name, wanted in declared.constructor.items()})
@@ -127,7 +167,7 @@ class ActorInstance:
             hint = f"write `state: TYPE` in {kind.__name__}, with a default or a type that needs no arguments"
             what = "no first value" if declared.is_saved else "no annotation, so it would not be saved"
             raise ConfigError(f"the state of actor {declared.name} has {what}", hint=hint)
-        if declared.is_saved:
+        if declared.is_saved and not turn.state:
             self._initial = declared.codec.save(self._actor, LoadedState(made.state)) or self._initial
         return made
 

@@ -116,6 +116,7 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
         waits_for: What a `scheduled` workflow waits for, such as `signal picked_up`; at most five entries.
         unread: The number of stored messages that a workflow has not read, by words such as `signal picked_up`.
             A list leaves it empty.
+        warnings: The first eight warnings about a workflow's code. A list leaves it empty.
     """
 
     id: str
@@ -143,6 +144,7 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
     labels: dict[str, str] = {}
     waits_for: list[str] = []
     unread: dict[str, int] = {}
+    warnings: list[str] = []
 
     _columns = ("id", "name", "state", "attempts", "node", "error")
 

@@ -374,6 +374,9 @@ class TaskLeader:
                 if message.has_arguments:
                     page.packed, page.file = record.packed, record.file
                 return page
+            case messages.NoteFlow():
+                self._check(sender, "serve", f"fdn.task.{name}")
+                queue.note_flow(message)
             case messages.RecordRuns():
                 return [self._apply_to_flow(sender, queue, it, now) for it in message.records]
             case messages.RecordSteps():

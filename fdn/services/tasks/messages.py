@@ -34,6 +34,7 @@ __all__ = (
     "LoadSchedules",
     "LoadSteps",
     "LoadTaskChunk",
+    "NoteFlow",
     "NoteWaits",
     "PullAnswer",
     "PullTasks",
@@ -362,6 +363,15 @@ class RecordRuns(_Message, tag="records"):
     records: list[RecordSteps]
 
 
+class NoteFlow(_Message, tag="note_flow"):
+    """Adds to a workflow's `FlowRow.warnings`, or sets `FlowRow.cleanup` as the run with `token` has left it."""
+
+    id: str
+    warning: str = ""
+    cleanup: str = ""
+    token: int = 0
+
+
 class DeliverSignal(_Message, tag="signal"):
     """Stores a signal, and wakes its workflow. Stores `start` first if no workflow has the id.
 
@@ -460,6 +470,7 @@ ToTaskLeader: TypeAlias = (
     | LoadSteps
     | RecordSteps
     | RecordRuns
+    | NoteFlow
     | DeliverSignal
     | AwaitAnswer
     | RewindFlow

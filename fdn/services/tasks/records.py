@@ -64,6 +64,8 @@ HEADER: Final = "header:"  # begins the name of a header in `per` and `unique`
 _RATE_SLACK_S: Final = 0.02  # a late timer may catch up by this much
 # The prefixes of three kinds of keys in a history. Version 0.2.0 takes their entries for removed steps.
 BEFORE: Final = "before/"  # holds the undo that was registered before a step
+_WARNINGS_MAX: Final = 8  # of one workflow
+_WARNING_CHARACTERS_MAX: Final = 500
 FIRED_TIMERS_MAX: Final = 200  # in one history's head, which each step writes anew
 FORMER: Final = "former/"  # a step that an operator has repeated, and whose undo is still owed
 MARKER: Final = "marker:"  # the answer of `flow.patched`
@@ -368,8 +370,11 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
         swept_at: When the old ids of signals were last deleted.
         reopened: The number of the signals that have begun this run, and the last one's sequence number.
         timers: The last sequence number before the end of each fired timer of `asyncio`, and its delay, by key.
+            A cancelled step has such an entry too.
         intact: The entries up to this sequence number are older than each outcome that led to `rewound`.
         is_constrained: The record's field, for the reader of an exported history. It is not stored.
+        warnings: The first warnings about the workflow's code.
+        cleanup: The step that the code calls when it is cancelled at its present place, as in `finally`.
     """
 
     submitted_at: float = 0.0
@@ -408,6 +413,15 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
     timers: dict[str, tuple[int, float]] = {}
     intact: int = 0
     is_constrained: bool = False
+    warnings: tuple[str, ...] = ()
+    cleanup: str = ""
+
+    def add_warning(self, text: str) -> bool:
+        """Keep a warning. Return False if it is known, or has no room."""
+        text = text[:_WARNING_CHARACTERS_MAX]
+        if is_new := text not in self.warnings and len(self.warnings) < _WARNINGS_MAX:
+            self.warnings += (text,)
+        return is_new
 
     @property
     def is_workflow(self) -> bool:

@@ -112,6 +112,10 @@ class FlowCursor:
         """Return the entries that the code must still reach to catch up."""
         return self._unmatched_after(self.reached)
 
+    def is_own(self, sequence: int) -> bool:
+        """Return whether this very build has run the code that follows an outcome, and no operator has excused it."""
+        return sequence > self._own_from or not self._own_from
+
     def is_astray(self) -> bool:
         """Return whether the code goes on without the youngest entries of its history."""
         return bool(self._unmatched_after(self._passed))

@@ -122,7 +122,7 @@ class Flow:
                 that arrive as themselves. `name` replaces the function's name in the history. `kwargs` holds keyword
                 arguments whose names are those of options.
         """
-        self._replay.check()
+        await self._replay.enter(function)
         chosen, policy, kwargs, undo_before, raises = _split(options) if options else _NO_OPTIONS
         step = define_step(function, chosen.get("name", ""), **policy)
         signature = step_signature(step.name, function)
@@ -139,11 +139,18 @@ class Flow:
         known = self._replay.find(call)
         if undo_before is not None:
             await self._register_before(call, undo_before, policy)
-        row = await self._attempts(call, known, step, values, raises)
+        if self._replay.is_cancelled(call):
+            await self._replay.await_canceller(call)
+        try:
+            row = await self._attempts(call, known, step, values, raises)
+        except asyncio.CancelledError:
+            self._replay.note_cancelled(call)
+            raise
         return await self._outcome(call, row, signature.read_result, raises)
 
     async def sleep(self, duration: Duration) -> None:
         """Wait for a time, such as `"1d"`, without a worker. An outage does not extend the wait."""
+        await self._replay.enter()
         seconds = _wait_s("duration", duration)
         call = self._next("sleep", "sleep", seconds)
         call.row.due_at = seconds
@@ -152,6 +159,7 @@ class Flow:
 
     async def sleep_until(self, moment: datetime.datetime | float) -> None:
         """Wait without a worker until a `datetime`, or seconds since 1970. A past time ends the wait at once."""
+        await self._replay.enter()
         at: Any = moment.timestamp() if isinstance(moment, datetime.datetime) else moment
         if not isinstance(at, int | float) or not _MOMENT_MIN <= at < NEVER:
             hint = "pass a datetime or seconds since 1970; flow.sleep takes a duration"
@@ -163,6 +171,7 @@ class Flow:
 
     async def now(self) -> datetime.datetime:
         """Return the cluster's time in UTC. The time is stored, so each replay gets the same one."""
+        await self._replay.enter()
         call = self._next("step", "now", None, is_named=True)
         call.row.state = "succeeded"
         self._history.deliver(call, known := await self._noted(call, self._replay.find(call)))
@@ -249,6 +258,7 @@ class Flow:
         `undo=` gets the result of a child that has succeeded, if this workflow fails or is cancelled.
         A child into which another submission has merged goes on instead, and is not undone.
         """
+        await self._replay.enter(task)
         name, definition = definition_of(task)
         undo = _pop_function(kwargs, "undo")
         call = self._next("child", name, definition.signature.bind(args, kwargs) if definition else (args, kwargs))
@@ -277,6 +287,7 @@ class Flow:
         Args:
             *branches: Calls of this object's methods, or coroutines that use them, not yet awaited.
         """
+        await self._replay.enter()
         if not branches or not all(map(inspect.iscoroutine, branches)):
             raise BadRequest("flow.race takes coroutines", hint='such as flow.race(flow.signal("a"), flow.sleep("1d"))')
         call = self._next("race", "race", None, race=self._history.races.tag(branches))
@@ -312,7 +323,7 @@ class Flow:
 
         The answer is stored, and holds for all markers of this name until `restart`.
         """
-        self._replay.check()
+        await self._replay.enter()
         if name not in self._markers:
             row = StepRow(f"{MARKER}{valid_task_name(name)}::1", "step", name, is_named=True)
             call = Call(row, MARKER, "", number=len(self._history.calls), returns_nothing=True)
@@ -327,6 +338,7 @@ class Flow:
 
     async def restart(self, /, *args: Any, **kwargs: Any) -> NoReturn:
         """Continue afresh: run the workflow with new arguments and an empty history. The id and unread signals stay."""
+        await self._replay.enter()
         packed = pack_arguments(self.name, args, kwargs)
         _check_size("the arguments of flow.restart", packed, STEP_BYTES_MAX)
         self._workflow.signature.read(packed)
@@ -407,6 +419,7 @@ class Flow:
             state, packed = "failed", pack_error(error)
         if update_id in self._replay.handling:
             self._replay.handling[update_id] = FlowAnswer(state, packed)
+            self._replay.handled.add(update_id)
         call = self._next("step", f"answer-{name}", update_id, is_named=True)
         call.row.state, call.row.packed, call.row.update_id = state, packed, update_id
         call.returns_nothing = True
@@ -418,6 +431,7 @@ class Flow:
         return is_accepted, result
 
     async def _received(self, name: str, timeout: Duration | None) -> tuple[Call, bytes]:
+        await self._replay.enter()
         call = self._next("signal", name, None)
         call.row.due_at = 0.0 if timeout is None else _wait_s("timeout", timeout)
         return call, await self._outcome(call, await self._waited(call), bytes)

@@ -7,23 +7,32 @@ import heapq
 import math
 import sys
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
+from fdn.background import done_within
 from fdn.exits import contained
 from fdn.failures import message_of
 from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.records import FORMER, StepRow
 from fdn.services.tasks.requests import FlowAnswer, NewTask
+from fdn.services.workflows.abandoning import abandon
 from fdn.services.workflows.calls import Call
 from fdn.services.workflows.cursor import FlowCursor
-from fdn.services.workflows.scheduler import Scheduler
+from fdn.services.workflows.outside import PATIENCE_S, OutsideAwait, OutsideWork
+from fdn.services.workflows.scheduler import Scheduler, owner_var
 from fdn.services.workflows.shown import ShownState
+from fdn.warnings import WarningKind
+from fdn.warnings.work import UNLOADING_IGNORED
 
 if TYPE_CHECKING:
     from fdn.services.workflows.flow import Flow
 
 __all__ = ("Body", "Pass", "Undo", "Work", "is_broken_code", "is_cause", "undo_key")
 
+# Unloaded code that calls more operations for each task, or calls them for longer, swallows its cancellation.
+_REFUSALS_MAX: Final = 100
+_REFUSALS_S_MAX: Final = 5.0
+_LAG_POLL_S: Final = 1.0
 Body = Callable[["Pass"], Coroutine[Any, Any, Any]]  # calls the workflow's function, with arguments of its own
 Work = Callable[[], Coroutine[Any, Any, str]]  # calls a step's function, and returns why the workflow must park
 
@@ -42,12 +51,15 @@ class Pass:
     Every outcome, stored or new, reaches the code as a turn: alone, by its sequence number, and while the code is at
     rest. No other wake-up of an operation runs the workflow's own code. So a replay takes the path of the first run.
 
+    Outside work, such as a thread, runs again in a replay. Later outcomes wait for a branch that lags behind that way.
+
     Attributes:
         flow: The object that the code uses, once the function has been called.
         dead_ends: The keys of the new calls whose branch was cancelled before their start.
         undos: The calls that have a compensation.
         raised: The errors that stored outcomes have raised into the workflow, by key.
         handling: For each update whose handler has begun, by id: its answer if the handler goes no further.
+        handled: The ids among these whose handler has ended.
         interrupted: Those of these answers that hold, until the leader has them.
     """
 
@@ -57,11 +69,16 @@ class Pass:
         "_futures",
         "_highest_turn",
         "_hint",
+        "_is_lagging",
         "_is_misfit",
+        "_is_patient",
         "_is_undoing",
         "_is_unloaded",
         "_last_turn",
+        "_outside",
         "_parking",
+        "_refusals",
+        "_refused_at",
         "_restart",
         "_rested",
         "_scheduler",
@@ -72,6 +89,7 @@ class Pass:
         "build",
         "dead_ends",
         "flow",
+        "handled",
         "handling",
         "history",
         "id",
@@ -92,6 +110,7 @@ class Pass:
         self.undos: dict[Call, Undo] = {}
         self.raised: dict[str, BaseException] = {}
         self.handling: dict[str, FlowAnswer] = {}
+        self.handled: set[str] = set()
         self.interrupted: dict[str, FlowAnswer] = {}
         self.shown = ShownState()
         self._turns: list[tuple[float, int, int, asyncio.Future[None]]] = []  # a heap
@@ -110,6 +129,11 @@ class Pass:
         self._hint = ""
         self._is_misfit = False
         self._is_unloaded = False
+        self._outside: OutsideWork | None = None
+        self._is_lagging = False  # whether the next outcome waits for a branch
+        self._is_patient = True  # until a branch has lagged for `PATIENCE_S`
+        self._refusals = 0
+        self._refused_at = 0.0
 
     @property
     def is_replaying(self) -> bool:
@@ -122,6 +146,43 @@ class Pass:
         if self._is_unloaded:
             raise asyncio.CancelledError
         self.stir()
+
+    async def enter(self, work: object = None) -> None:
+        """Begin an operation, or refuse it after the unloading. `work` is the function of a step or a child."""
+        if not self._is_unloaded:
+            return
+        loop = asyncio._get_running_loop()
+        task = asyncio.current_task() if loop and owner_var.get() is self._scheduler else None
+        if loop is None or task is None:  # the coroutine is being closed, and only a suspension ends its loop
+            await asyncio.sleep(0)
+            raise asyncio.CancelledError
+        if work is not None:
+            self._on_skipped(work)
+        self._refusals += 1
+        self._refused_at = self._refused_at or loop.time()
+        is_late = loop.time() - self._refused_at > _REFUSALS_S_MAX and sys.exception() is None
+        if is_late or self._refusals > _REFUSALS_MAX * (1 + len(self._scheduler.tasks)):
+            self.warn(UNLOADING_IGNORED, "", "the code catches CancelledError in a loop, so fdn abandons that loop")
+            stubborn = (it for it in self._scheduler.tasks if it.cancelling())
+            loop.call_soon(abandon, dict.fromkeys(filter(None, (task, self._body, *stubborn))))
+            await loop.create_future()
+        raise asyncio.CancelledError
+
+    def warn(self, kind: WarningKind, part: str, detail: str) -> None:
+        """Report a warning about a part of the workflow, such as `step pack`. A pass without effects has none."""
+
+    def _on_skipped(self, work: object) -> None:
+        """Note a step or a child that the code calls after the unloading."""
+
+    def note_cancelled(self, call: Call) -> None:
+        """Note that a step is cancelled before the code has its outcome."""
+
+    def is_cancelled(self, call: Call) -> bool:
+        """Return whether a step must `await_canceller`, because an earlier run has cancelled it."""
+        return False
+
+    async def await_canceller(self, call: Call) -> None:
+        """Raise the step's cancellation, or return if changed code lets the step run."""
 
     def stir(self, *_: object) -> None:
         """Make the driver look at the state again."""
@@ -230,7 +291,7 @@ class Pass:
         if has_code or not all(it.done() and not it.cancelled() and it.exception() is None for it in tasks):
             await asyncio.gather(*tasks, return_exceptions=True)
         # Without these cycles, the pass needs no garbage collection.
-        self.flow = self._body = None
+        self.flow = self._body = self._outside = None
         self.history.races.forget_tasks()
 
     def _future(self) -> "asyncio.Future[None]":
@@ -277,15 +338,33 @@ class Pass:
             heapq.heappop(turns)
         # After the end, a step that still finishes must not change the result.
         has_turn = bool(turns and (not self._has_ended() or self._is_undoing or self.history.unmatched))
+        self._is_lagging = self._is_patient and self._lags(turns[0][0] if has_turn else math.inf)
+        has_turn &= not self._is_lagging
         if self._fire_timer(min(turns[0][0], sys.maxsize) if has_turn else math.inf):
             return True
         if has_turn:
             _, self._last_turn, _, turn = heapq.heappop(turns)
             self._highest_turn = max(self._highest_turn, self._last_turn)
+            self._scheduler.is_in_turn = True
             turn.set_result(None)
         elif self._rested is not None:
             self._rested.set()
         return has_turn
+
+    def _lags(self, upcoming: float) -> bool:
+        """Whether a branch awaits outside work, while the code has not reached an entry before the next outcome."""
+        if not (self._scheduler.tasks and self.history.unmatched) or self._is_undoing or self._has_ended():
+            return False
+        later = (it.sequence for it in self.history.unmatched.values() if it.sequence > self._highest_turn)
+        return next(later, math.inf) < upcoming and self._outside_await() is not None
+
+    def _outside_await(self) -> OutsideAwait | None:
+        """Return what a branch awaits beside the operations of the others."""
+        if not self._scheduler.tasks or self._is_undoing or self.flow is None or self._body is None:
+            return None
+        module = self.flow._workflow.function.__module__ or ""
+        self._outside = self._outside or OutsideWork(module, self._scheduler, self._futures)
+        return self._outside.longest(self._body)
 
     def _fire_timer(self, upcoming: float = math.inf) -> bool:
         timers = self._scheduler.timers
@@ -294,9 +373,17 @@ class Pass:
     async def _settle(self) -> None:
         """Return when the code has received all outcomes, and is at rest."""
         self._scheduler.run_now()
-        while self._scheduler.is_busy:
+        lagged_s = 0.0
+        while self._scheduler.is_busy or self._is_lagging:
             self._rested = asyncio.Event()
-            await self._rested.wait()
+            if self._scheduler.is_busy:
+                await self._rested.wait()
+                continue
+            began = (loop := asyncio.get_running_loop()).time()
+            await done_within(_LAG_POLL_S, self._rested.wait())
+            lagged_s += loop.time() - began
+            self._is_patient = lagged_s < PATIENCE_S  # an edit may have removed the entry beside an endless await
+            self._scheduler.wake()
         self._stirred.clear()
 
 

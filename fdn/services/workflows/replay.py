@@ -12,6 +12,8 @@ from typing import Any, Final
 import msgspec
 
 from fdn.background import cancel, start_task
+from fdn.coordination.locks.claims import on_hold_var
+from fdn.coordination.locks.ticket import ClaimTicket
 from fdn.errors import DeadlineExceeded, Error, to_wire
 from fdn.services.tasks import messages
 from fdn.services.tasks.decisions.misfits import parking
@@ -23,19 +25,32 @@ from fdn.services.tasks.values import joined
 from fdn.services.tasks.worker.runner import RunInterrupted
 from fdn.services.workflows.calls import Call, function_of
 from fdn.services.workflows.cursor import FlowCursor
+from fdn.services.workflows.losses import doubtful_keys, replaced_by, swallowed_signals
+from fdn.services.workflows.notices import FlowNotices
 from fdn.services.workflows.playing import Body, Pass, Undo, Work, is_cause, undo_key
 from fdn.services.workflows.rehearsal import Rehearsal
 from fdn.services.workflows.scheduler import owner_var
-from fdn.services.workflows.steps import define_step
+from fdn.services.workflows.steps import define_step, name_of
 from fdn.services.workflows.timers import has_timer
 from fdn.services.workflows.waits import OpenWaits
 from fdn.values.units import format_duration
+from fdn.warnings import WarningKind
+from fdn.warnings.work import (
+    AWAIT_DROPPED,
+    CANCELLED_STEP_RUNS,
+    LOCK_OVER_WAIT,
+    SIGNAL_LOST_IN_RACE,
+    STEP_KEY_IN_DOUBT,
+    STEP_REPLACED,
+    STEP_SKIPPED,
+)
 
 __all__ = ("Replay",)
 
 _log = logging.getLogger(__name__)
 _POLL_S: Final = 0.25
 _BATCH_MAX: Final = 500
+_BETWEEN: Final = 0.5  # puts a turn between two sequence numbers
 _ROWS: Final = list[StepRow]
 _AFTER_ALL_KEYS: Final = "\U0010ffff"
 _RESTORE: Final = "start a node with code that fits"
@@ -47,6 +62,7 @@ class Replay(Pass):
 
     Args:
         ask: Repeats a message until the leader answers, and returns the plain answer.
+        notices: Takes the warnings.
         limit_s: The time limit of the whole workflow; 0 for none.
 
     Attributes:
@@ -61,6 +77,7 @@ class Replay(Pass):
         build: str,
         settings: TaskSettings,
         ask: Callable[[messages.ToTaskLeader], Awaitable[Any]],
+        notices: FlowNotices,
         limit_s: float = 0.0,
     ) -> None:
         head = FlowRow(submitted_at=grant.submitted_at, has_bare_keys=grant.has_bare_keys)
@@ -85,6 +102,14 @@ class Replay(Pass):
         self._limit_s = limit_s
         self._limit: asyncio.TimerHandle | None = None
         self._is_late = False  # whether the time limit has passed during this run
+        self._notices = notices
+        self._has_cleanup = False  # whether the unloaded code has called a step
+        self._is_final = False  # whether no later pass goes on from where this pass stops
+        self._follows_other_code = bool(grant.crashes)  # or may do so, because no entry tells the build
+        self._tickets: list[ClaimTicket] = []  # of the locks that the code has taken outside steps
+        self._doomed: set[asyncio.Future[None]] = set()  # the turns of the steps that await their canceller
+        self._omitted: Container[str] = ()  # the entries that the last rehearsal has not reached
+        self._replacing: dict[str, StepRow] = {}  # the new calls, by the key of the entry in whose place they run
 
     # -- for the workflow's tasks
 
@@ -133,6 +158,44 @@ class Replay(Pass):
             await self._until(future)
         return self.history.steps.get(call.row.key)
 
+    def note_cancelled(self, call: Call) -> None:
+        timers = self._scheduler.timers
+        if self._is_unloaded or self._scheduler.is_in_turn or self._has_ended():  # a replay repeats each turn
+            return
+        if not timers.note_cancelled(call.row.key, self._highest_turn):
+            detail = "the history has no room for another cancellation, so a replay may run the step"
+            self.warn(CANCELLED_STEP_RUNS, f"step {call.row.name}", detail)
+
+    def is_cancelled(self, call: Call) -> bool:
+        return self._scheduler.timers.is_cancelled(call.row.key)
+
+    async def await_canceller(self, call: Call) -> None:
+        last = self._scheduler.timers.cancelled[call.row.key]
+        self._doomed.add(future := self._future())
+        self._queue_turn(last + _BETWEEN, last, future)
+        try:
+            await self._until(future)
+        finally:
+            self._doomed.remove(future)
+        # No timer and no outside work is left that could cancel the step.
+        if self.history.is_own(last):
+            raise asyncio.CancelledError
+        if call.row.key not in self.history.steps:
+            detail = "an earlier run has cancelled the step, and the changed code runs it"
+            self.warn(CANCELLED_STEP_RUNS, f"step {call.row.name}", detail)
+        self._scheduler.timers.note_cancelled(call.row.key)
+
+    def warn(self, kind: WarningKind, part: str, detail: str) -> None:
+        self._notices.warn(self.id, self.history.head, kind, part, detail)
+
+    def _on_skipped(self, work: object) -> None:
+        if self._is_final:
+            detail = "the workflow has ended, so the call in its finally or except block does not run"
+            self.warn(STEP_SKIPPED, f"step {name_of(work)}", detail)
+        elif not self._has_cleanup:
+            self._has_cleanup = True
+            self._notices.note_cleanup(self.id, self._token, name_of(work))
+
     def _on_worked(self, future: "asyncio.Future[None]", task: "asyncio.Task[str]") -> None:
         step = self._working.pop(task)
         self._stopping.discard(task)
@@ -166,6 +229,7 @@ class Replay(Pass):
             has_undone |= bool(self.history.head.undoing_from)
             is_expired = await self._watch_limit(now)
             self._must_undo = has_undone or self.history.head.is_cancelling or is_expired
+            on_hold_var.set(functools.partial(_note_hold, self._tickets))
             code = self._begin(body)
         head, tasks = self.history.head, [code]
         self.is_loaded = False
@@ -193,12 +257,14 @@ class Replay(Pass):
             undoing.add_done_callback(self.stir)
             await self._drive(undoing, body)
             undoing.result()
+            self._is_final = True
             if error is None or head.is_cancelling:
                 raise RunInterrupted(RunReport(self._token, "cancelled"))
             raise error
         finally:
             if self._limit is not None:
                 self._limit.cancel()
+            self._warn_of_edits()
             if not self.is_loaded:
                 await self._unload(*tasks, *self._working)
             if self._unstored:  # a cancellation has overtaken their results
@@ -252,6 +318,19 @@ class Replay(Pass):
             self._limit = asyncio.get_running_loop().call_later(left_s, on_limit)
         return left_s <= 0
 
+    def _warn_of_edits(self) -> None:
+        """Name the effects that this run may have repeated. Only its end shows which entries the code has left out."""
+        while self._replacing:
+            key, new = self._replacing.popitem()
+            if (old := self.history.unmatched.get(key)) is not None and new.key in self.history.steps:
+                self.warn(
+                    STEP_REPLACED, f"{new.kind} {new.name}", f"it runs in place of the finished {old.kind} {old.name}"
+                )
+        for name in doubtful_keys(self.history, self._stored_until) if self._follows_other_code else ():
+            detail = "two functions share this name and its arguments, and either may have had the first stable key"
+            self.warn(STEP_KEY_IN_DOUBT, f"step {name}", detail)
+        self._follows_other_code = False
+
     def _causes(self, error: BaseException | None) -> list[str]:
         return [key for key, it in self.raised.items() if is_cause(it, error)]
 
@@ -277,8 +356,14 @@ class Replay(Pass):
         self._check_determinism()
         if self._parking:
             raise self._parked()
-        if error is not None:  # a retry lets the handlers go on
-            self.interrupted.clear()
+        self._is_final = True
+        if error is not None:  # a retry lets the unfinished handlers go on
+            self.interrupted = {
+                key: it for key, it in (self.interrupted | self.handling).items() if key in self.handled
+            }
+        for call, start in self._starts if error is None else ():
+            if not start.done() and (call.function is not None or call.row.kind == "child"):
+                self.warn(STEP_SKIPPED, f"{call.row.kind} {call.row.name}", "the workflow ends before it has begun")
         await self._show()
         if restarts:
             unread = (it for it in self.history.unmatched.values() if (it.kind, it.state) == ("signal", "succeeded"))
@@ -360,6 +445,8 @@ class Replay(Pass):
         while not page.is_last:
             steps += (page := await self._page(steps[-1].key)).steps
         self.history = FlowCursor(page.head, steps, self.build, page.now)
+        if page.head.build:
+            self._follows_other_code = page.head.build != self.build
         self.size = page.head.size
         self.shown.labels.update(page.head.labels)
         return page.now
@@ -388,12 +475,36 @@ class Replay(Pass):
             elif self._starts or not (awaited := self._waits.next_keys()):
                 await self._stirred.wait()
             elif not await self._poll(awaited) and not (self._stirred.is_set() or self._scheduler.is_busy):
-                if not self._working:
-                    warning = self._timer_warning()
-                    self.is_loaded = not (warning or self._is_undoing or self._scheduler.is_spinning)
-                    raise RunInterrupted(RunReport(self._token, "suspended", warning))
+                if not self._working and not self._works_outside():
+                    raise self._suspended()
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._stirred.wait(), _POLL_S)
+
+    def _works_outside(self) -> bool:
+        if (found := self._outside_await()) is None:
+            return False
+        if is_over := found.until <= asyncio.get_running_loop().time():
+            self.warn(AWAIT_DROPPED, found.function, "its await cannot end while the workflow waits")
+        return not is_over
+
+    def _suspended(self) -> RunInterrupted:
+        held = [it.wanted for it in self._tickets if not it.is_released]
+        for wanted in held:
+            self.warn(
+                LOCK_OVER_WAIT,
+                "",
+                f"a wait unloads the code that holds the {wanted.kind}, which excludes no other run then",
+            )
+        warning = b"" if held else self._timer_warning()  # a lease has timers of its own
+        self.is_loaded = not (held or warning or self._is_undoing or self._scheduler.is_spinning)
+        return RunInterrupted(RunReport(self._token, "suspended", warning))
+
+    def _lags(self, upcoming: float) -> bool:
+        """Also whether the next turn is that of a cancelled step, whose canceller may still come."""
+        if self._doomed and self._turns and self._turns[0][-1] in self._doomed and not self._has_ended():
+            is_timed = self._scheduler.timers.has_work or has_timer(self._scheduler, self.history.races.tasks())
+            return is_timed or self._outside_await() is not None
+        return super()._lags(upcoming)
 
     def _timer_warning(self) -> bytes:
         if not has_timer(self._scheduler, self.history.races.tasks()):
@@ -407,6 +518,7 @@ class Replay(Pass):
         """Also start the new calls that need no decision of the driver."""
         if not self._starts or self._turns or not self._is_plain(len(self._starts)):
             return super()._on_rest()
+        self._is_lagging = False
         if self._fire_timer():
             return True
         starts, self._starts = self._starts, []
@@ -472,9 +584,12 @@ class Replay(Pass):
                 self._check_determinism(new, next(filter(None, map(rehearsal.misfit, rehearsal.new.values())), ""))
             harmless = (it for it in rehearsal.new.values() if not rehearsal.misfit(it))
             self._cleared |= {it.row.key: rehearsal.is_inserted(it) for it in harmless}
+            self._omitted = rehearsal.history.unmatched
         if not history.ahead() and not any(map(history.namesakes, doubted)):
             self._check_determinism(new)
         for call in new:
+            if (old := replaced_by(call, history)) is not None and old.key in self._omitted:
+                self._replacing.setdefault(old.key, call.row)
             is_inserted = self._cleared.get(call.row.key, False)
             history.place(call, "inserted" if is_inserted else "astray" if history.is_astray() else "")
 
@@ -485,7 +600,12 @@ class Replay(Pass):
             size, count = size + len(step.packed) + (len(child.packed) if child else 0), count + 1
         batch, self._writes = self._writes[:count], self._writes[count:]
         children = {step.key: child for step, child, _ in batch if child is not None}
-        stored = await self._record(steps=[it[0] for it in batch], children=children)
+        # A query that follows an answer must see the handler's changes, and waits for those of the code after it.
+        has_answer = bool(self.handled) and any(it[0].update_id for it in batch)
+        news = self._news() if has_answer else {}
+        stored = await self._record(steps=[it[0] for it in batch], children=children, **news)
+        if has_answer:
+            self.history.head.is_behind = bool(self.history.head.exposed)
         steps = self.history.steps
         for (step, _, _), row in zip(batch, stored, strict=True):
             steps[step.key] = msgspec.structs.replace(
@@ -508,7 +628,13 @@ class Replay(Pass):
 
     def _drop_losers(self, race: str) -> None:
         """Forget the waits that the leader removes with the decision of a race."""
-        for step in [it for it in self.history.steps.values() if it.is_lost_with(race) and not it.is_owed_if_done]:
+        prefix = f"{race}/"
+        inside = [it for key, it in self.history.steps.items() if key.startswith(prefix)]
+        for name in swallowed_signals(self.history.steps[race], inside):
+            self.warn(
+                SIGNAL_LOST_IN_RACE, f"signal {name}", "a branch has received it, and has then lost its flow.race"
+            )
+        for step in [it for it in inside if it.is_lost_with(race) and not it.is_owed_if_done]:
             del self.history.steps[step.key]
             self.history.unmatched.pop(step.key, None)
             if (future := self._waits.pop(step.key)) is not None:  # a background task has outlived its branch
@@ -559,6 +685,11 @@ async def _replaced_undo() -> None:
 
 
 _REPLACED: Final = Undo(define_step(_replaced_undo, "replaced"), None)
+
+
+def _note_hold(tickets: list[ClaimTicket], ticket: ClaimTicket) -> None:
+    if owner_var.get() is not None:  # a step's function has no owner
+        tickets[:] = [*(it for it in tickets if not it.is_released), ticket]
 
 
 def _orders(head: FlowRow) -> tuple[object, ...]:

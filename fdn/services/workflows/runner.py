@@ -1,5 +1,6 @@
 """Runs the workflows of one name on this node: a run replays the history, or resumes a loaded workflow."""
 
+import contextlib
 import contextvars
 import weakref
 from typing import Any, Final
@@ -10,13 +11,14 @@ from fdn.errors import BadRequest, Denied
 from fdn.runner.runner import Runner
 from fdn.scopes.context import Scope
 from fdn.services.tasks.face.definition import TaskDefinition
-from fdn.services.tasks.messages import RecordSteps, TaskGrant, ToTaskLeader
+from fdn.services.tasks.messages import NoteFlow, RecordSteps, TaskGrant, ToTaskLeader
 from fdn.services.tasks.values import pack_value, too_large
 from fdn.services.tasks.worker.held_runs import RunInterrupted
 from fdn.services.tasks.worker.runner import HeldRun, RunnerHost, TaskRunner
 from fdn.services.workflows.cache import FlowCache
 from fdn.services.workflows.calls import build_of
 from fdn.services.workflows.flow import Flow
+from fdn.services.workflows.notices import FlowNotices
 from fdn.services.workflows.playing import Pass
 from fdn.services.workflows.recording import StepBatcher
 from fdn.services.workflows.replay import Replay
@@ -36,6 +38,7 @@ class WorkflowRunner(TaskRunner):
         self._build = build_of(definition.function)
         self._steps = StepWorkers(definition, host)
         self._batcher = StepBatcher(host.ask, self._background.spawn)
+        self._notices = FlowNotices(self._name, host.warnings, self._send_note)
         self._cache = _caches.setdefault(host.runner, FlowCache(host.settings))
 
     async def close(self) -> None:
@@ -71,7 +74,9 @@ class WorkflowRunner(TaskRunner):
             return msgspec.Raw(stored)
 
         replay = await self._resumed(run)
-        replay = replay or Replay(self._name, run.grant, self._build, settings, self._ask, self._definition.limit_s)
+        replay = replay or Replay(
+            self._name, run.grant, self._build, settings, self._ask, self._notices, self._definition.limit_s
+        )
         try:
             return await replay.run(play)
         finally:
@@ -83,6 +88,14 @@ class WorkflowRunner(TaskRunner):
     async def _ask(self, message: ToTaskLeader) -> Any:
         batched = self._batcher.add(message) if isinstance(message, RecordSteps) and self.held > 1 else None
         return (batched and await batched) or await self._insist(message, Denied)
+
+    def _send_note(self, note: NoteFlow) -> None:
+        async def send() -> None:
+            with contextlib.suppress(BadRequest, Denied):  # a leader of an earlier release keeps no notes
+                await self._insist(note, BadRequest, Denied)
+
+        if not self._is_closed:
+            self._background.spawn(send())
 
     async def _resumed(self, run: HeldRun) -> Replay | None:
         """Return the loaded pass of a run's workflow, if that pass can go on."""

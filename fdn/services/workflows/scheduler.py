@@ -10,6 +10,8 @@ import contextvars
 import functools
 import itertools
 import operator
+import sys
+import types
 import weakref
 import zlib
 from collections.abc import Callable, Coroutine
@@ -28,6 +30,7 @@ _YIELDS_MAX: Final = 100_000
 _CALLBACKS_MAX: Final = 2_000_000
 # The timers of `sleep`, `wait`, `wait_for`, `as_completed` and `timeout`. Any other timer may serve several callers.
 _TIMER_MODULES: Final = frozenset({"asyncio.futures", "asyncio.tasks", "asyncio.timeouts"})
+_STARTING_MODULES: Final = ("asyncio.", "anyio.", __package__)  # they start a task for their caller
 
 # The scheduler of the running code. A step's function has none.
 owner_var: "contextvars.ContextVar[Scheduler | None]" = contextvars.ContextVar("fdn_flow_owner", default=None)
@@ -35,6 +38,8 @@ owner_var: "contextvars.ContextVar[Scheduler | None]" = contextvars.ContextVar("
 
 class _NumberedTask(asyncio.Task[_T]):
     """A task whose place in a set, such as those of `asyncio.wait`, is equal in each replay."""
+
+    starter: dict[str, Any]  # the globals of the code that has started the task
 
     def __init__(self, coroutine: Coroutine[Any, Any, _T], number: int, **options: Any) -> None:
         self._number = number
@@ -53,6 +58,7 @@ class Scheduler:
 
     Attributes:
         is_busy: Whether the code has not come to rest since the last `wake`.
+        is_in_turn: Whether an outcome of the history has set off the running code, and no timer or outside work.
         tasks: The tasks that the workflow's code has started.
         on_frozen: While it is set, it is called in place of any callback of the workflow.
     """
@@ -71,6 +77,7 @@ class Scheduler:
         self.timers = TimerTurns(history, self.wake)
         self.tasks: weakref.WeakSet[asyncio.Task[Any]] | tuple[()] = ()  # most workflows start none
         self.is_busy = False
+        self.is_in_turn = False
         self.on_frozen: Callable[[], None] | None = None
         self.router: _Router | None = _Router.join(self._loop)
 
@@ -145,6 +152,7 @@ class Scheduler:
         if self._running is not None:
             self.tasks = self.tasks or weakref.WeakSet()
             self.tasks.add(task)
+            task.starter = _starter()
         if self._running is not None and (rank := rank_in_as_completed(coroutine)) is not None:
             self._unordered.append((rank, self._ready.pop()))
         return task
@@ -170,6 +178,7 @@ class Scheduler:
             if not ready:
                 self._yields = self._callbacks = 0
                 self._running = self._context
+                self.is_in_turn = False
                 if not self._on_rest():
                     self.is_busy = False
                     return
@@ -236,10 +245,12 @@ class _Router:
         self, set_timer: Any, zero: Callable[[], float], time: float, callback: Any, *args: Any, context: Any = None
     ) -> Any:
         owner = owner_var.get() if context is None else context.get(owner_var)
-        if owner is None or owner.router is not self or getattr(callback, "__module__", "") not in _TIMER_MODULES:
+        if owner is None or owner.router is not self or (family := _family_of(callback)) is None:
             return set_timer(time, callback, *args, context=context)
         context = contextvars.copy_context() if context is None else context
-        return owner.timers.arm(functools.partial(set_timer, time), time - zero(), callback, *args, context=context)
+        # A scope of anyio reads the clock when its timer fires, and a replay fires that timer early.
+        call = (setattr, callback.__self__, "deadline", self._loop.time()) if family == "anyio" else (callback, *args)
+        return owner.timers.arm(functools.partial(set_timer, time), family, time - zero(), *call, context=context)
 
     def _route_task(self, coro: Any, **options: Any) -> Any:
         context = options.get("context")
@@ -247,6 +258,27 @@ class _Router:
         if owner is None or owner.router is not self:
             return self._create_task(coro, **options)
         return owner.create_task(coro, options)
+
+
+def _family_of(callback: Any) -> str | None:
+    """Return the prefix of a timer's key, or None for a timer that is no outcome of the workflow."""
+    module = getattr(callback, "__module__", None) or ""
+    target = getattr(callback, "__self__", None)
+    if module in _TIMER_MODULES:
+        return ""
+    if module.startswith("anyio.") and hasattr(target, "deadline"):
+        return "anyio"
+    return "limit" if module == "async_timeout" or isinstance(target, _NumberedTask) else None
+
+
+def _starter() -> dict[str, Any]:
+    """Return the globals of the code that starts a task. A task such as that of `wait_for` passes its own on."""
+    frame: types.FrameType | None = sys._getframe(3)
+    while frame is not None and frame.f_code is not _run.__code__:
+        if not frame.f_globals.get("__name__", "").startswith(_STARTING_MODULES):
+            return frame.f_globals
+        frame = frame.f_back
+    return getattr(asyncio.current_task(), "starter", globals())
 
 
 def _run(handle: asyncio.Handle) -> None:

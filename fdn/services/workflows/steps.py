@@ -22,19 +22,29 @@ from fdn.warnings.work import STEP_IGNORES_LIMITS
 if TYPE_CHECKING:
     from fdn.services.tasks.worker.runner import RunnerHost
 
-__all__ = ("StepWorkers", "define_step", "step_signature")
+__all__ = ("StepWorkers", "define_step", "name_of", "step_signature")
 
 
 def define_step(function: Callable[..., Any], name: str, **options: Any) -> TaskDefinition:
     """Check the options of a step, which are those of a task.
 
     Raises:
-        BadRequest: `function` cannot be called, or has no name.
+        BadRequest: `function` cannot be called.
         ConfigError: An option is invalid.
     """
     if inspect.isfunction(function) and type(name) is str and not options:
         return _plain_step(function, name or function.__name__.strip("<>"))
     return _checked_step(function, name, options)
+
+
+def name_of(work: object) -> str:
+    """Return the name of a function or a task. A partial and a mock have that of the function that they stand for."""
+    if isinstance(work, str):
+        return work
+    name = getattr(work, "__name__", "") or getattr(work, "_mock_name", "")
+    if not name and isinstance(work, functools.partial):
+        return name_of(work.func)
+    return (name or type(work).__name__).strip("<>")
 
 
 @functools.lru_cache(maxsize=1024)
@@ -48,9 +58,7 @@ def _checked_step(function: Callable[..., Any], name: str, options: dict[str, An
         if inspect.iscoroutine(function):
             function.close()
         raise BadRequest(f"{function!r:.80} is not a function", hint="write flow.step(charge, user), without a call")
-    name = name or getattr(function, "__name__", "").strip("<>")
-    if not name:
-        raise BadRequest(f"{function!r:.80} has no name", hint="pass name= to flow.step")
+    name = name or name_of(function)
     checked = define_task(lambda: None, name=name, **options) if options or type(name) is not str else _defaults(name)
     return TaskDefinition(**vars(checked) | {"function": function})
 

@@ -2,6 +2,9 @@
 
 A timer that ends beside an operation of the workflow is stored with its place among the other outcomes. A replay fires
 it at that place, without waiting. Every other timer waits its full time again.
+
+A step that anything but an outcome has cancelled is stored beside the timers. So it stays cancelled in a replay, also
+if its canceller is a thread, an unknown library's timer, or a timer that the replay does not recognise.
 """
 
 import asyncio
@@ -16,6 +19,8 @@ from fdn.services.workflows.cursor import FlowCursor
 
 __all__ = ("TimerTurns",)
 
+_CANCELLED: Final = "cancelled "  # before a step's key
+_VOID: Final = -1  # the place of a cancellation that changed code has overruled
 _SLACK: Final = 0.1  # in seconds and as a share, by which the delay of one timer may differ between two passes
 
 
@@ -30,10 +35,13 @@ class _Timer:
 class TimerTurns:
     """The timers of one pass. A timer's key is the last outcome before it, and its number since that outcome.
 
+    Each family of timers counts for itself, so that a further family changes no stored key.
+
     Args:
         wake: Asks the scheduler for a turn.
 
     Attributes:
+        cancelled: The last sequence number before the cancellation of each step, by the step's key.
         unsent: The timers that the leader must store before the next effect. See `FlowRow.timers`.
     """
 
@@ -41,8 +49,11 @@ class TimerTurns:
         self._history = history
         self._wake: Callable[[], None] | None = wake
         self._stored = {key: (place, *it) for place, (key, it) in enumerate(history.head.timers.items())}
-        self._room = FIRED_TIMERS_MAX - len(self._stored)
-        self._counted = (0, 0)
+        self.cancelled = {
+            key.removeprefix(_CANCELLED): it[1] for key, it in self._stored.items() if key.startswith(_CANCELLED)
+        }
+        self._room = FIRED_TIMERS_MAX - len(self._stored) + len(self.cancelled)
+        self._counted: dict[str, tuple[int, int]] = {}
         self._replayed: dict[_Timer, tuple[int, int, float]] = {}
         self._expired: list[_Timer] = []
         self.unsent: dict[str, tuple[int, float]] = {}
@@ -53,17 +64,36 @@ class TimerTurns:
         return bool(self._replayed or self._expired)
 
     def arm(
-        self, set_timer: Callable[..., asyncio.TimerHandle], delay_s: float, *call: Any, context: contextvars.Context
+        self,
+        set_timer: Callable[..., asyncio.TimerHandle],
+        family: str,
+        delay_s: float,
+        *call: Any,
+        context: contextvars.Context,
     ) -> asyncio.TimerHandle:
         """Return the handle of a timer that makes a call in its turn. `set_timer` sets the loop's own timer."""
         reached = self._history.reached
-        self._counted = reached, (self._counted[1] + 1 if self._counted[0] == reached else 1)
-        timer = _Timer("{}:{}".format(*self._counted), delay_s, lambda: context.copy().run(*call))
+        after, count = self._counted.get(family, (0, 0))
+        count = count + 1 if after == reached else 1
+        self._counted[family] = reached, count
+        timer = _Timer(f"{family}{reached}:{count}", delay_s, lambda: context.copy().run(*call))
         timer.handle = set_timer(self._on_expired, timer, context=context)
         stored = self._stored.get(timer.key)
         if stored is not None and math.isclose(stored[2], delay_s, rel_tol=_SLACK, abs_tol=_SLACK):
             self._replayed[timer] = stored
         return timer.handle
+
+    def note_cancelled(self, key: str, last: int = _VOID) -> bool:
+        """Store that a step was cancelled after an outcome, or else that it runs. Return False without room."""
+        if key not in self.cancelled and len(self.cancelled) >= FIRED_TIMERS_MAX:
+            return False
+        self.cancelled[key] = last
+        self.unsent[_CANCELLED + key] = last, 0.0
+        return True
+
+    def is_cancelled(self, key: str) -> bool:
+        """Return whether the cancellation of a step is stored."""
+        return self.cancelled.get(key, _VOID) != _VOID
 
     def fire_next(self, last: int, upcoming: float, *, is_stored: bool) -> bool:
         """Fire one timer whose turn it is, and return whether there was one.

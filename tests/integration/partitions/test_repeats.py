@@ -31,7 +31,7 @@ TABLE = {
     **dict.fromkeys(["LoadGroup", "LoadSteps", "AwaitAnswer", "NoteWaits", "TraceWaits"], READS),
     **dict.fromkeys(["AddTasksOnce", "StoreTaskChunk", "PullTasks", "ReportRuns", "AskCredits", "GiveCredits"], STATE),
     **dict.fromkeys(["RecordSteps", "DeliverSignal", "AdoptChild", "CancelChild", "EndChild"], STATE),
-    **dict.fromkeys(["AskParent", "ReleaseChild", "RecordRuns"], STATE),
+    **dict.fromkeys(["AskParent", "ReleaseChild", "RecordRuns", "NoteFlow"], STATE),
     **dict.fromkeys(["AddTasks", "SteerTasks", "RewindFlow", "SetPause", "ChangeSchedule", "DropQueue"], ORDER),
     # actors
     **dict.fromkeys(["ScanActors", "ScanStates", "InspectActor"], READS),

@@ -312,6 +312,7 @@ def _facts(task: TaskInfo) -> dict[str, str]:
         "state": task.state,
         "waits for": ", ".join(task.waits_for),
         "unread": ", ".join(f"{words} ({count:,})" for words, count in task.unread.items()),
+        "warnings": " ".join(task.warnings),
         "labels": _pairs(task.labels),
         "priority": str(task.priority or ""),
         "attempts": str(task.attempts),

@@ -30,7 +30,7 @@ from fdn.services.tasks.schedules import AHEAD_S
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.values import outline_of
 from fdn.warnings import WarningKind
-from fdn.warnings.work import TASK_ID_REUSED
+from fdn.warnings.work import STEP_SKIPPED, TASK_ID_REUSED
 
 __all__ = ("TaskQueue",)
 
@@ -39,6 +39,7 @@ _EXPIRY_BATCH_S: Final = 0.25
 _EXPIRY_LEAD_MAX: Final = 20
 _TIES_S: Final = 0.0005
 _USUAL_FADE: Final = 0.999
+_CLEANUP_CHARACTERS_MAX: Final = 200
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -450,6 +451,24 @@ class TaskQueue:
                     self._store(start, now, is_promised=True)
             del self._reopening[task_id]
 
+    def note_flow(self, note: messages.NoteFlow) -> None:
+        """Keep what a worker has noticed in a workflow's code. The note may arrive after the workflow's end."""
+        if (record := self.ledger.get(note.id)) is None:
+            return
+        head = self.ledger.flows.head(note.id)
+        if note.warning:
+            head.add_warning(note.warning)
+        elif note.token >= head.poll[0]:  # no later run has moved on
+            head.cleanup = note.cleanup[:_CLEANUP_CHARACTERS_MAX]
+            self._warn_of_cleanup(record, head)
+        self.ledger.flows.save(note.id, head)
+
+    def _warn_of_cleanup(self, record: TaskRecord, head: FlowRow) -> None:
+        if head.cleanup and record.state == "cancelled":
+            detail = f"the cancellation skips the step {head.cleanup} of a finally or except block"
+            self.ledger.warnings[STEP_SKIPPED] = detail
+            head.add_warning(STEP_SKIPPED.line(detail))
+
     def _end_flow(self, record: TaskRecord, head: FlowRow) -> None:
         flows, key = self.ledger.flows, head.key
         if record.state == "cancelled" and (skipped := flows.owed(record.id)):
@@ -457,6 +476,7 @@ class TaskQueue:
             hint = "undo these steps by hand, or resume(undo=True)"
             record.error = _encode(to_wire(Error(f"cancelled without the undos of {names}", hint=hint)))
             flows.mark("x", record.id, True)
+        self._warn_of_cleanup(record, head)
         flows.end(record.id, head)
         self.granter.suspended.discard(record.id)
         if head.unread:

@@ -62,6 +62,7 @@ def info_of(ledger: TaskLedger, record: TaskRecord, *, is_full: bool) -> TaskInf
         details["traceback"] = str((_plain(record.error) or {}).get("traceback", ""))
     if (head := ledger.flows.find(record.id)) is not None:
         details["labels"] = head.labels
+        details["warnings"] = [*head.warnings] if is_full else []
         details["unread"] = ledger.flows.inbox.counts(record.id) if is_full and head.unread else {}
         details["waits_for"] = head.awaited if head.is_suspended and record.state == "scheduled" else []
     return TaskInfo(

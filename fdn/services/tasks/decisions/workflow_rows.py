@@ -140,6 +140,7 @@ class FlowHistories:
         """Store a run's steps, and return them as stored, followed by the awaited steps that can go on."""
         head, stored = self.head(task_id), []
         head.has_undo |= message.has_undo
+        head.cleanup = ""
         if head.build != message.build:
             head.build, head.built_from = message.build, head.sequence
         if message.limit_s:
@@ -167,6 +168,7 @@ class FlowHistories:
                     self._drop_losers(task_id, head, step.key)
                 if step.update_id and step.state != "waiting":
                     self.inbox.put_answer(task_id, step.update_id, FlowAnswer(step.state, step.packed))
+                    head.is_behind = bool(head.exposed)
                 known = step
             stored.append(msgspec.structs.replace(known, packed=b""))
         for update_id, answer in message.answers.items():

@@ -301,6 +301,11 @@ export function taskPage({ name, id }) {
       signalButton(row),
       buttons(row),
     ),
+    row.warnings?.length > 0 &&
+      ui.card(
+        "Warnings",
+        row.warnings.map((text) => h("p", text)),
+      ),
     row.steps.length > 0 && stepsCard(row),
     ui.card("Arguments", h("pre", row.arguments.join("\n") || "None."), ui.quiet(bytes(row.arguments_bytes))),
     row.state === "succeeded" &&

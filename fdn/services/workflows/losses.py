@@ -1,0 +1,44 @@
+"""Finds what a pass has dropped or repeated, for the warnings about a workflow's code. Pure."""
+
+from collections.abc import Iterable, Iterator
+
+from fdn.messages.payloads import PLAIN
+from fdn.services.tasks.records import BEFORE, MARKER, StepRow
+from fdn.services.workflows.calls import Call
+from fdn.services.workflows.cursor import FlowCursor
+
+__all__ = ("doubtful_keys", "replaced_by", "swallowed_signals")
+
+
+def swallowed_signals(race: StepRow, inside: Iterable[StepRow]) -> list[str]:
+    """Return the signals that the losers of a race have received, and have not followed with a step or a child."""
+    unused: dict[str, list[str]] = {}  # by branch
+    for step in sorted((it for it in inside if not it.is_open), key=lambda it: it.sequence):
+        branch = step.key.removeprefix(f"{race.key}/").partition("/")[0]
+        if step.title[0] == "signal" and step.has_effect:
+            unused.setdefault(branch, []).append(step.name)
+        elif step.kind in ("step", "child"):
+            unused.pop(branch, None)
+    unused.pop(str(PLAIN.decode(race.packed)), None)
+    return [name for names in unused.values() for name in names]
+
+
+def replaced_by(call: Call, history: FlowCursor) -> StepRow | None:
+    """Return the finished step or child that the history has where the code makes a new call of a function."""
+    after = max(call.position, history.head.accepted)
+    following = (it for it in history.unmatched.values() if it.sequence > after and not it.key.startswith(BEFORE))
+    if (call.function is None and call.row.kind != "child") or (step := next(following, None)) is None:
+        return None
+    is_work = step.kind == "child" or (step.kind == "step" and step.attempts and not step.key.startswith(MARKER))
+    return step if is_work and step.has_effect else None
+
+
+def doubtful_keys(history: FlowCursor, stored_until: int) -> Iterator[str]:
+    """Yield the steps that began where an interrupted run had stopped, before a namesake with the same arguments."""
+    first: dict[str, Call] = {}
+    for call in history.calls.values():
+        step = history.steps.get(call.row.key)
+        if call.row.function and (step is None or step.sequence > stored_until):
+            twin = first.setdefault(call.stem + call.digest, call)
+            if twin.position <= stored_until and twin.row.function != call.row.function:
+                yield call.row.name

@@ -1,0 +1,36 @@
+"""Reports the warnings about a workflow's code: in this node's log, and on the page of the single workflow.
+
+The leader learns of them apart from the steps, because some arise while a workflow is unloaded and has no grant.
+"""
+
+from collections.abc import Callable
+
+from fdn.services.tasks.messages import NoteFlow
+from fdn.services.tasks.records import FlowRow
+from fdn.warnings import WarningKind
+from fdn.warnings.log import WarningLog
+from fdn.warnings.work import STEP_SKIPPED
+
+__all__ = ("FlowNotices",)
+
+
+class FlowNotices:
+    """The warnings of one workflow name. `send` takes a message to the leader in the background."""
+
+    def __init__(self, name: str, log: WarningLog, send: Callable[[NoteFlow], object]) -> None:
+        self._name = name
+        self._log = log
+        self._send = send
+
+    def warn(self, workflow_id: str, head: FlowRow, kind: WarningKind, part: str, detail: str) -> None:
+        """Report a warning about a part of a workflow, or with an empty part about the whole."""
+        place = f"{part} of workflow {self._name}" if part else f"workflow {self._name}"
+        self._log.warn(kind, place, detail)
+        text = kind.line(f"{part}: {detail}" if part else detail)
+        if self._log.is_on(kind) and head.add_warning(text):
+            self._send(NoteFlow(self._name, workflow_id, warning=text))
+
+    def note_cleanup(self, workflow_id: str, token: int, step: str) -> None:
+        """Name the step that a cancellation would skip. The leader cancels a workflow without undos by itself."""
+        if self._log.is_on(STEP_SKIPPED):
+            self._send(NoteFlow(self._name, workflow_id, cleanup=step, token=token))

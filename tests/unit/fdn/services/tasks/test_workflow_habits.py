@@ -1,0 +1,264 @@
+"""Ordinary Python in a workflow: each await and each cancellation is recorded, or causes a warning."""
+
+import asyncio
+import concurrent.futures
+import contextlib
+import contextvars
+import functools
+import gc
+import re
+import textwrap
+from typing import Any
+from unittest import mock
+
+import anyio
+import pytest
+
+import fdn
+from fdn.testing import Cluster, virtual
+
+UNCACHED = {"tasks": {"cache_bytes_max": 0}}
+effects: list[Any] = []
+
+
+@pytest.fixture(autouse=True)
+def _no_effects():
+    effects.clear()
+
+
+async def note(what: Any, seconds: float = 0) -> Any:
+    effects.append(what)
+    await asyncio.sleep(seconds)
+    return what
+
+
+async def renamed(what: str, currency: str) -> None:
+    effects.append(what)
+
+
+def later(seconds: float, callback: Any) -> None:
+    asyncio.get_running_loop().call_later(seconds, callback, context=contextvars.Context())
+
+
+def thread() -> "asyncio.Future[None]":
+    """Stand for a job that takes two virtual seconds. A real thread stops the clock."""
+    job = concurrent.futures.Future[None]()
+    job.set_running_or_notify_cancel()
+    later(2, functools.partial(job.set_result, None))
+    return asyncio.wrap_future(job)
+
+
+def app_of(source: str, **names: Any) -> fdn.App:
+    app, names = fdn.App("shop"), globals() | {"anyio": anyio} | names
+    body = textwrap.indent(textwrap.dedent(source), "    ")
+    exec(f"async def order(flow: fdn.Flow, node: fdn.Node):\n{body}", names)  # noqa: S102
+    app.workflow(names["order"])
+
+    @app.service("price")
+    async def price() -> None:
+        await asyncio.sleep(2)
+
+    return app
+
+
+async def warned(run: Any) -> list[str]:
+    await asyncio.sleep(3)
+    return re.findall(r"\[fdn warning (\w+)]", "".join((await run.info()).warnings))
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "await thread()",
+        "await asyncio.gather(thread(), thread())",
+        "await asyncio.wait_for(thread(), 9)",
+        "await node.call('price')",
+        "await asyncio.wait_for(node.call('price'), 9)",
+        "await lock.acquire(); later(2, lock.release); await lock.acquire(); lock.release()",
+    ],
+)
+@virtual
+async def test_a_branch_goes_on_after_outside_work_and_a_replay_waits_for_it(line):
+    source = f"""
+        async def work():
+            {line}
+            await flow.step(note, "shipped")
+            await flow.sleep(999)
+        await flow.race(work(), flow.signal("abort"))
+        return await flow.step(note, "aborted")
+    """
+    async with Cluster(1, app=app_of(source, lock=asyncio.Lock()), parts=UNCACHED) as cluster:
+        run = await cluster[0].submit("order")
+        await cluster.advance(5)
+        assert (effects, await run.status()) == (["shipped"], "scheduled")
+        await run.signal("abort")
+        assert (await run.result(10), effects, await warned(run)) == ("aborted", ["shipped", "aborted"], [])
+
+
+@virtual
+async def test_branches_that_wait_for_each_other_are_at_rest():
+    source = """
+        async def hold(lock):
+            async with lock:
+                await flow.signal("go")
+        async def promise():
+            await asyncio.Future()
+        send, receive = anyio.create_memory_object_stream()
+        async with send, receive, anyio.create_task_group() as group:
+            for lock in 2 * [shared, anyio.Lock(), anyio.Semaphore(1), anyio.CapacityLimiter(1)]:
+                group.start_soon(hold, lock)
+            for wait in (promise, anyio.Event().wait, asyncio.Queue().get, receive.receive):
+                group.start_soon(wait)
+    """
+    async with Cluster(1, app=app_of(source, shared=asyncio.Lock())) as cluster:
+        run = await cluster[0].submit("order")
+        assert (await warned(run), await run.status()) == ([], "scheduled")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "with anyio.move_on_after(1): return await buy",
+        "with anyio.fail_after(1): return await buy",
+        "task = asyncio.create_task(buy); loop.call_later(1, task.cancel); return await task",
+        "task = asyncio.create_task(buy); loop.call_later(1, lambda: task.cancel()); return await task",
+        "task = asyncio.create_task(buy); await thread(); task.cancel(); return await task",
+        "task = asyncio.create_task(buy); effects or later(1, task.cancel); return await task",
+    ],
+)
+@virtual
+async def test_a_cancelled_step_stays_cancelled(line):
+    source = f"""
+        loop, buy = asyncio.get_running_loop(), flow.step(note, "buy", 30)
+        with contextlib.suppress(TimeoutError, asyncio.CancelledError):
+            {line}
+        await flow.step(note, "fallback")
+        await flow.sleep(5)
+        return "gave up"
+    """
+    async with Cluster(1, app=app_of(source), parts=UNCACHED) as cluster:
+        run = await cluster[0].submit("order")
+        assert (await run.result(20), effects, await warned(run)) == ("gave up", ["buy", "fallback"], [])
+
+
+@virtual
+async def test_a_query_sees_an_answered_update_and_a_failure_keeps_the_answer():
+    source = """
+        seen, last = [], asyncio.Event()
+        flow.expose("seen", seen)
+        async def pay(cents):
+            seen.append(await flow.step(note, cents))
+            if cents == 2:
+                last.set()
+            return cents
+        await flow.answer("pay", pay)
+        await asyncio.sleep(0.5)
+        seen.append("after")
+        handler = asyncio.create_task(flow.answer("pay", pay))
+        await last.wait()
+        raise ValueError
+    """
+    async with Cluster(1, app=app_of(source)) as cluster:
+        run = await cluster[0].submit("order")
+        assert (await run.update("pay", 1), await run.query("seen")) == (1, [1, "after"])
+        assert await run.update("pay", 2) == 2
+        with pytest.raises(fdn.RemoteError):
+            await run.result(5)
+
+
+@pytest.mark.parametrize("handler", ["pass", "await asyncio.sleep(3)"])
+@pytest.mark.parametrize("wait", ["flow.sleep(20)", "asyncio.create_task(flow.sleep(20))"])
+@virtual
+async def test_a_bare_except_spares_the_node_and_the_workflow(wait, handler):
+    source = f"""
+        while True:
+            try:
+                await {wait}
+                return await flow.step(note, "paid")
+            except:
+                {handler}
+    """
+    async with Cluster(1, app=app_of(source)) as cluster:
+        run = await cluster[0].submit("order")
+        assert (await run.result(30), effects, await warned(run)) == ("paid", ["paid"], ["unloading_ignored"])
+    gc.collect(1)
+
+
+FINALLY = "try: await flow.{}\nfinally: await flow.step(note, 'destroy')"
+RACE = (
+    "async def both():\n await flow.signal('go')\n {}\n await flow.signal('b')\nawait flow.race(both(), flow.sleep(1))"
+)
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        (FINALLY.format("sleep(99)"), "step_skipped"),
+        (FINALLY.format("step(note, 1, 99)"), "step_skipped"),
+        ("await flow.step(note, 1, undo=note)\n" + FINALLY.format("sleep(99)"), "step_skipped"),
+        (FINALLY.format("sleep(3)") + "\nawait flow.sleep(99)", ""),
+        ("asyncio.create_task(flow.step(note, 1))", "step_skipped"),
+        (RACE.format("pass"), "signal_lost_in_race"),
+        (RACE.format("await flow.step(note, 1)"), ""),
+        ("async with node.lock('device'): await flow.sleep(1)", "lock_over_wait"),
+        ("async with node.semaphore('devices', 2): await flow.sleep(1)", "lock_over_wait"),
+        ("async with node.lock('device'): await flow.step(note, 1)\nawait flow.sleep(1)", ""),
+        ("async def take():\n await lock.acquire()\nawait flow.race(take(), flow.sleep(99))", "await_dropped"),
+    ],
+)
+@virtual
+async def test_a_loss_shows_in_the_log_and_on_the_workflow(source, expected, caplog, monkeypatch):
+    monkeypatch.setattr("fdn.services.workflows.outside.PATIENCE_S", 1)
+    async with Cluster(1, app=app_of(source, lock=asyncio.Semaphore(0))) as cluster:
+        run = await cluster[0].submit("order")
+        with contextlib.suppress(fdn.Conflict):
+            await run.signal("go")
+        await cluster.advance(6)
+        await run.cancel()
+        assert {*await warned(run)} == {*re.findall(r"\[fdn warning (\w+)]", caplog.text)} == {*expected.split()}
+
+
+class Other:
+    @staticmethod
+    async def note(what: Any, seconds: float) -> None:
+        pass
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ("await flow.step(note, 'a')", "await flow.step(renamed, 'a', 'EUR')", "step_replaced"),
+        ("await flow.step(note, 'a')", "await flow.step(renamed, 'a', 'EUR'); await flow.step(note, 'a')", ""),
+        ("await flow.step(note, 'a')", "pass", ""),
+        (
+            "with anyio.move_on_after(1): await flow.step(note, 1, 2)",
+            "await flow.step(note, 1, 2)",
+            "cancelled_step_runs",
+        ),
+        (
+            "await flow.step(note, 1, 9)",
+            "await flow.step(Other.note, 1, 9); await flow.step(note, 1, 9)",
+            "step_key_in_doubt",
+        ),
+    ],
+)
+@virtual
+async def test_an_edit_that_may_repeat_an_effect_is_named(old, new, expected):
+    old, new = (app_of(f"await flow.now()\n{it}\nawait flow.signal('go')") for it in (old, new))
+    async with Cluster(1) as cluster:
+        await cluster.start("old", old, stateless=True)
+        run = await cluster[0].submit("order")
+        await cluster.advance(4)
+        cluster.kill("old")
+        await cluster.start("new", new, stateless=True)
+        await run.signal("go")
+        await run.result(90)
+        assert await warned(run) == expected.split()
+
+
+@virtual
+async def test_a_mock_and_a_partial_are_steps_with_their_functions_names():
+    source = "return await flow.step(charge, 1), await flow.step(functools.partial(note, 2))"
+    async with Cluster(1, app=app_of(source, charge=mock.MagicMock(name="charge", return_value=1))) as cluster:
+        run = await cluster[0].submit("order")
+        assert (await run.result(9), [it.name for it in await run.steps()]) == ([1, 2], ["charge", "note"])
