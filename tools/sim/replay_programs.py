@@ -5,15 +5,18 @@ any other order of two callbacks shows.
 """
 
 import asyncio
+import concurrent.futures
 import contextlib
+import contextvars
 import dataclasses
 import random
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from typing import Any, Final
 
 import fdn
 
-__all__ = ("COMPLETE", "CONSTRUCTS", "Interpreter", "Tree", "generate")
+__all__ = ("COMPLETE", "CONSTRUCTS", "Interpreter", "Tree", "generate", "with_habits")
 
 _LEAVES: Final = ("equal", "equal", "step", "sleep", "signal", "update", "child", "now", "yields")
 # These run each of their parts to its end, whichever outcome comes first.
@@ -22,7 +25,9 @@ COMPLETE: Final = (
     *("lock", "semaphore", "condition", "generator", "recursion", "catch"),
 )
 _NESTING: Final = (*COMPLETE, "race", "background", "wait", "branch")
-CONSTRUCTS: Final = (*dict.fromkeys(_LEAVES), *_NESTING)
+_HABITS: Final = ("thread", "scope", "tenacity", "finally", "bare_except")  # each encloses one construct
+CONSTRUCTS: Final = (*dict.fromkeys(_LEAVES), *_NESTING, *_HABITS)
+_MOMENT_S: Final = 1e-4  # threads and time limits end long before the scenario's next action
 _ERRORS: Final = (fdn.Error, ExceptionGroup)
 
 
@@ -59,6 +64,31 @@ def generate(rng: random.Random, size: int, constructs: tuple[str, ...] = _NESTI
     return tree(size)
 
 
+def with_habits(rng: random.Random, tree: Tree) -> Tree:
+    """Return a program in which habits of ordinary Python enclose some constructs, or none."""
+    habits = rng.sample(_HABITS, rng.randint(0, len(_HABITS)))
+    numbers = iter(rng.sample(range(1000), 1000))
+
+    def visit(tree: Tree) -> Tree:
+        tree = dataclasses.replace(tree, parts=tuple(map(visit, tree.parts)))
+        return Tree(rng.choice(habits), next(numbers), (tree,)) if habits and rng.random() < 0.25 else tree
+
+    return visit(tree)
+
+
+def _on_thread(seconds: float) -> "asyncio.Future[None]":
+    """Return the future of a thread's job, as `run_in_executor` does. Virtual time decides when the job ends."""
+    job = concurrent.futures.Future[None]()
+    job.set_running_or_notify_cancel()
+
+    def end() -> None:
+        (thread := threading.Thread(target=job.set_result, args=[None])).start()
+        thread.join()
+
+    asyncio.get_running_loop().call_later(seconds, end, context=contextvars.Context())
+    return asyncio.wrap_future(job)
+
+
 class Interpreter:
     """One pass through a program.
 
@@ -70,6 +100,7 @@ class Interpreter:
         self._flow: Any = flow
         self._function = step
         self._seen: list[Any] = []
+        self._limited = asyncio.Lock()
         self._strays: list[asyncio.Future[Any]] = []
 
     async def main(self, tree: Tree) -> list[Any]:
@@ -134,6 +165,47 @@ class Interpreter:
     async def _yields(self, number: int, parts: tuple[Tree, ...]) -> None:
         for _ in range(number % 40):
             await asyncio.sleep(0)
+
+    # -- habits of ordinary Python
+
+    async def _thread(self, number: int, parts: tuple[Tree, ...]) -> None:
+        """No history orders the end of a thread among the branches, so a step of its own follows it."""
+        await _on_thread(_MOMENT_S / 1000)
+        await self._flow.step(self._function, ["thread", number])
+        await self._run(parts[0])
+
+    async def _scope(self, number: int, parts: tuple[Tree, ...]) -> None:
+        import anyio
+
+        async with self._limited:  # a replay begins each pending timer anew, so two could end in either order
+            with contextlib.suppress(TimeoutError), (anyio.fail_after, anyio.move_on_after)[number % 2](_MOMENT_S):
+                self._seen.append(await self._flow.step(self._function, ["scope", number]))
+        await self._run(parts[0])
+
+    async def _tenacity(self, number: int, parts: tuple[Tree, ...]) -> None:
+        import tenacity
+
+        pauses: Any = {"sleep": self._flow.sleep, "wait": tenacity.wait_fixed(1)} if number % 2 else {}
+        async for attempt in tenacity.AsyncRetrying(stop=tenacity.stop_after_attempt(2), reraise=True, **pauses):
+            with attempt:
+                if await self._equal(0, ()) % 2:
+                    raise fdn.Conflict("odd")
+        await self._run(parts[0])
+
+    async def _finally(self, number: int, parts: tuple[Tree, ...]) -> None:
+        try:
+            await self._run(parts[0])
+        finally:
+            await self._flow.step(self._function, ["finally", number])
+
+    async def _bare_except(self, number: int, parts: tuple[Tree, ...]) -> None:
+        while True:
+            try:
+                await self._flow.step(self._function, ["bare", number])
+                break
+            except:  # noqa: E722
+                self._seen.append(number)
+        await self._run(parts[0])
 
     # -- constructs of asyncio and Python
 

@@ -28,7 +28,7 @@ from fdn.services.tasks.worker.runner import RunnerHost, TaskRunner
 from fdn.services.workflows.runner import WorkflowRunner
 from fdn.testing.clock import VirtualLoop
 from tools.sim.faults import Fault
-from tools.sim.replay_programs import CONSTRUCTS, Interpreter, Tree, generate
+from tools.sim.replay_programs import CONSTRUCTS, Interpreter, Tree, generate, with_habits
 from tools.sim.report import Figures, Scenario, Violation
 from tools.sim.simulation import Simulation
 
@@ -38,7 +38,7 @@ Mode = Literal["whole", "unloaded", "killed"]
 _Action = tuple[str, str]  # "step" with a stable key, "signal" with a name, or "tick"
 _SETTINGS: Final = TaskSettings()
 _QUIET_S: Final = 0.26  # while a step runs, a workflow looks at its waits four times a second
-_ACTIONS_MAX: Final = 60
+_ACTIONS_MAX: Final = 100
 _KILL_TURNS_MAX: Final = 30
 _encode = msgspec.msgpack.encode
 
@@ -238,6 +238,7 @@ def _plan(simulation: Simulation, nodes: int) -> tuple[Fault, ...]:
 def _play(simulation: Simulation, nodes: int, faults: Sequence[Fault]) -> Figures:
     rng, disabled = simulation.world.rng("program"), logging.root.manager.disable
     tree = generate(rng, rng.randint(3, 7) if rng.random() < 0.95 else 16)
+    tree = with_habits(simulation.world.rng("habits"), tree)
     logging.disable(logging.CRITICAL)  # failed steps and abandoned tasks are the story
     try:
         with asyncio.Runner(loop_factory=VirtualLoop) as runner:
