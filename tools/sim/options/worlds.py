@@ -185,6 +185,9 @@ class _DirectWorld(Port):
         answer = await dispatch(type(request).from_client(request.to_payload()), self._part)
         return request.read_answer(plain(answer))
 
+    async def ask_once(self, request: Request[Any], timeout_s: float | None) -> Any:
+        return await self.ask(request)
+
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
         raise NotImplementedError
 

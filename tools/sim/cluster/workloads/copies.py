@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+from collections.abc import Iterator
 from typing import Any, Final
+from unittest import mock
 
 from fdn.testing import until
 from tools.sim.cluster.workloads._drills import Drills
@@ -16,7 +18,7 @@ _FAILOVER_S: Final = 8.0
 
 
 class Copies(Drills):
-    """An event's payload is its number. A drill ends with the suspect copy as the leader, whose log the judge reads."""
+    """An event's payload is its number. The judge reads the log of the copy that leads after the drill."""
 
     NAME = "copies"
     DRILLS = (
@@ -29,6 +31,7 @@ class Copies(Drills):
         "follower_returns_to_a_snapshot",
         "answers_are_lost",
         "sealed_copy_hears_its_former_leader",
+        "longest_copy_misses_the_seal",
     )
 
     def __init__(self, world: World) -> None:
@@ -103,19 +106,34 @@ class Copies(Drills):
     async def sealed_copy_hears_its_former_leader(self) -> None:
         """The leader's last batch is held up until the other copies have begun the next epoch."""
         leader, one, other = await self._create()
-        part: Any = self.cluster[one]._parts.get("streaming")
-        copy = part._holder.copies[_STREAM]
-        held_up: list[Any] = []
-        deliver = copy.on_message
-        copy.on_message = lambda message, now: held_up.append(message)
-        await self._publish(leader)
-        await asyncio.sleep(0.2)
-        copy.on_message = deliver
+        with self._deaf(one) as held_up:
+            await self._publish(leader)
+            await asyncio.sleep(0.2)
         self.crash(leader)
         self.cluster.slow(one, other, 0.02)
-        await until(lambda: not copy.row.leader, "the seal begins")
+        await until(lambda: not self._copy(one).row.leader, "the seal begins")
         for message in held_up:
-            deliver(message, self.world.now)
+            self._copy(one).on_message(message, self.world.now)
+
+    async def longest_copy_misses_the_seal(self) -> None:
+        leader, one, other = await self._create()
+        with self._deaf(other):
+            await self._publish(leader, 2)
+            self.crash(leader)
+            await asyncio.sleep(0.2)
+        with self._deaf(one):
+            await asyncio.sleep(_FAILOVER_S)
+
+    def _copy(self, name: str) -> Any:
+        part: Any = self.cluster[name]._parts.get("streaming")
+        return part._holder.copies[_STREAM]
+
+    @contextlib.contextmanager
+    def _deaf(self, name: str) -> Iterator[list[Any]]:
+        """Keep a copy's messages from it, and yield them. A cut would stop the node's consensus too."""
+        held_up: list[Any] = []
+        with mock.patch.object(self._copy(name), "on_message", lambda message, now: held_up.append(message)):
+            yield held_up
 
     async def _miss_events(self, **retention: int) -> None:
         leader, one, _ = await self._create(**retention)
