@@ -22,9 +22,10 @@ __all__ = ("feed_pulls", "feed_subs", "forward", "submit")
 _log = logging.getLogger(__name__)
 # Marks an event that was a single frame. Its value is the subject, because a handler's own events inherit headers.
 _ONE_FRAME: Final = "zmq-word"
-_SLOW: Final = "the program reads too slowly"
+_SLOW: Final = "events arrive faster than the bridge or the program takes them"
 _STORE_S: Final = 60.0
 _SUBMISSIONS: Final = 64  # at once; events are stored one at a time by default, which keeps their order
+_UNCONFIRMED_MAX: Final = 512  # events of a PUSH; a client's whole credit would overflow even a quick subscriber
 _CONFIRM_S: Final = 1.0
 _SUB_PAUSES_S: Final = (0.001, 0.003, 0.01, 0.03, 0.05)  # a full SUB may delay the other SUBs by their sum
 _SUBSCRIBE: Final = b"\1"
@@ -59,6 +60,8 @@ async def forward(socket: BridgeSocket, client: Client) -> None:
                 await client.cast(name, payload)
             else:
                 await client.publish(name, payload, headers=headers)
+                if options.kind == "push" and not socket.received % _UNCONFIRMED_MAX:
+                    await _flush(socket, client)
         except Error as error:
             socket.drop(error)
         except asyncio.CancelledError:
@@ -93,17 +96,23 @@ async def _store(socket: BridgeSocket, client: Client, name: str, payload: Any, 
 
 
 async def _confirm(socket: BridgeSocket, client: Client) -> None:
-    """Ask whether the node has refused or missed messages. The answer has no number, so it counts as one drop."""
+    """Flush once a second while messages arrive."""
     confirmed = 0
     while not socket.is_stopping:
         await socket.during(asyncio.sleep(_CONFIRM_S), lambda: True)
-        if confirmed != (confirmed := socket.received):
-            try:
-                await client.flush()
-            except DeadlineExceeded:  # back-pressure loses nothing
-                confirmed = 0
-            except Error as error:
-                socket.drop(f"the true number is unknown: {error}")
+        if (received := socket.received) != confirmed and await _flush(socket, client):
+            confirmed = received
+
+
+async def _flush(socket: BridgeSocket, client: Client) -> bool:
+    """Count the messages that the node has refused or missed as one drop. Return False if the node is too slow."""
+    try:
+        await client.flush()
+    except DeadlineExceeded:  # back-pressure loses nothing
+        return False
+    except Error as error:
+        socket.drop(f"the true number is unknown: {error}")
+    return True
 
 
 # -- SUB and PULL

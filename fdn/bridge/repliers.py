@@ -69,11 +69,14 @@ class _Repliers:
             return
         async with await self._register() as service:
             _log.info("%s offers %s", socket, self._options.name)
-            await socket.during(service.wait(), lambda: socket.is_writable)
-            if self._options.use == "work":  # a withdrawal spares running tasks, but fails running calls
-                await service.withdraw()
-            while socket.is_stopping and service.running:  # noqa: ASYNC110  # a service has no event for that
-                await asyncio.sleep(0.01)
+            try:
+                await socket.during(service.wait(), lambda: socket.is_writable)
+                if self._options.use == "work":  # a withdrawal spares running tasks, but fails running calls
+                    await service.withdraw()
+                while socket.is_stopping and service.running:  # noqa: ASYNC110  # a service has no event for that
+                    await asyncio.sleep(0.01)
+            finally:
+                socket.drops.count += service.dropped  # the client has logged them
         _log.info("%s has withdrawn %s", socket, self._options.name)
 
     async def read(self) -> None:

@@ -152,6 +152,8 @@ def advice_for(path: Sequence[str], arguments: Sequence[str]) -> str:
         return _WATCH_KEYS
     if "kv" in path and options & {"r", "recurse", "recursive", "prefix"}:
         return "`fdn kv ls PREFIX` lists keys by prefix; `fdn kv del PREFIX --prefix` removes them"
+    if list(path) == ["bridge"] and sum("=" in word for word in arguments) > len(options):
+        return "put the words of each socket in quotes: --req 'bind=5555 call=greet'"
     if list(path) == ["sub"] and not arguments:
         return _EVENTS
     return ADVICE.get(" ".join([*path, *arguments[:1]]), "")

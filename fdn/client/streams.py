@@ -47,6 +47,11 @@ class BaseService:
         return f"<service {self.name!r} running={self.running}>"
 
     @property
+    def dropped(self) -> int:
+        """The number of casts that found the queue full, or did not fit."""
+        return self._service.dropped
+
+    @property
     def running(self) -> int:
         """The number of running calls."""
         return self._service.running

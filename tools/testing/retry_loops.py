@@ -69,7 +69,6 @@ STAYING: Final = {
         "services/tasks/worker/runner:_pull_all",
     ),
     "Periodic rounds and heartbeats skip a failed round.": (
-        "bridge/one_way:_confirm",
         "calls/client_workers:_probe",
         "coordination/key_value/keys_copy:_keep",
         "coordination/key_value/resting:_poll",

@@ -210,7 +210,7 @@ def test_a_dealer_gets_replies_in_order_unless_it_sends_ids(link, logged):
     logged("offers turn")
     for frames in ([b"1"], [b"2"], [b"id", b"", b"3"], [b"4"]):
         dealer.send_multipart(frames)
-    first, *others = (router.recv_multipart() for _ in range(3))
+    first, *others = sorted((router.recv_multipart() for _ in range(3)), key=lambda frames: frames[-1])
     for frames in others:
         router.send_multipart(frames)
     assert dealer.recv_multipart() == [b"id", b"", b"3"]
@@ -283,6 +283,17 @@ def test_a_push_casts_and_a_malformed_message_is_counted(link, logged):
     assert [casts.get(timeout=PATIENCE_S) for _ in range(600)] == [*range(600)]
     logged("not valid JSON")
     assert bridge.socket.drops.count == 1
+
+
+def test_casts_that_overflow_at_a_slow_rep_are_counted(link, logged, client):
+    bridge = link("rep serve=stuck")
+    bridge.program()
+    logged("offers stuck")
+    for _ in range(1200):
+        client.cast("stuck")
+    logged("too many requests wait")
+    bridge.close()
+    assert bridge.socket.drops.count
 
 
 def test_raw_events_arrive_once_and_byte_for_byte(link, logged):
