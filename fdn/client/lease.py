@@ -17,7 +17,7 @@ from fdn.client.signals import Signal
 from fdn.client.verbs import Steps
 from fdn.coordination.locks.lease import HeldLease, Lease
 from fdn.errors import Error, is_outage
-from fdn.repetition import repeat
+from fdn.repetition import Clock, repeat
 
 if TYPE_CHECKING:
     from fdn.port import Repetition
@@ -55,7 +55,7 @@ async def _turn_to_open(port: ClientPort, timeout: float | None) -> AsyncIterato
         line.leave()
 
 
-class ClientLease(HeldLease):
+class ClientLease(HeldLease, Clock):
     """One session of a client."""
 
     _port: ClientPort
@@ -114,12 +114,8 @@ class ClientLease(HeldLease):
         await self._port.client._finish(waiting())
 
     def steady(self) -> float:
-        """With `sleep` and `is_closed`, this makes a lease the clock of its renewals."""
+        """Return the lease's time. As a clock, a lease never closes: `is_wanted` ends its renewals."""
         return self._clock()
-
-    def is_closed(self) -> bool:
-        """Return False, because `is_wanted` decides whether renewals reopen a closed client."""
-        return False
 
     def closing(self, timeout_s: float, *first: tuple[str, dict[str, Any]]) -> Steps[None]:
         """Send the requests `first`, and close the session. After a failure, the session expires by itself."""

@@ -100,6 +100,8 @@ def fields_of(cls: type) -> dict[str, FieldEntry]:
         for node in body:
             if isinstance(node, ast.AnnAssign | ast.Assign):
                 name = ast.unparse(node.target if isinstance(node, ast.AnnAssign) else node.targets[0])
+                if name.startswith("_"):
+                    continue
                 annotation = ast.unparse(node.annotation).strip("'") if isinstance(node, ast.AnnAssign) else ""
                 found[name] = FieldEntry(annotation, _default(base, name, node.value), _comment(lines, node.lineno))
             elif isinstance(node, ast.FunctionDef) and node.name == "__init__":

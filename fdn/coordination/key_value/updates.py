@@ -141,11 +141,11 @@ class Updates:
         transact = functools.partial(self._kv.txn, when, otherwise=[{"op": "get", "key": key}], **options)
         has_ttl = options["ttl"] is not None
         if has_ttl or not revision or not self._may_read_expiries or len((EXPIRIES + key).encode()) > _KEY_BYTES_MAX:
-            return await transact([put])
+            return await transact(then=[put])
         try:
-            return await transact([put, {"op": "get", "key": EXPIRIES + key}])
+            return await transact(then=[put, {"op": "get", "key": EXPIRIES + key}])
         except Denied:  # an older node demands a permission of its own for the expiry's row
-            result = await transact([put])
+            result = await transact(then=[put])
             self._may_read_expiries = False
             return result
 

@@ -122,7 +122,8 @@ class _NodeTicket(ClaimTicket):
 
     async def join(self, ends_at: float) -> bool:
         self._service.asked_ms = max(self._service.asked_ms + 1, wall_ms())  # `again` finds the claim by this time
-        operation = Enter(*self._line, *self.wanted[2:], self._service.asked_ms, self.lease.session)
+        fields = self.wanted._asdict() | {"kind": self._line[0]}
+        operation = Enter(**fields, asked_ms=self._service.asked_ms, session=self.lease.session)
         while True:
             entered = self._settle(operation)
             try:
