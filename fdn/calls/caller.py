@@ -28,6 +28,7 @@ from fdn.messages.deadlines import TICKS_PER_S
 from fdn.messages.directory import Directory, Route
 from fdn.messages.observers import begin, end, report_fault
 from fdn.messages.payloads import MISFITS, does_not_fit, encode, open_parcel
+from fdn.messages.samples import PayloadSamples
 from fdn.messages.settled import settled
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.outlets import LinkOutlet, does_not_fit_frame
@@ -90,6 +91,7 @@ class Caller(PendingCalls):
         "_routes",
         "_run",
         "_run_route",
+        "_samples",
         "_sent",
         "_small_bytes",
         "_timeout_s",
@@ -110,6 +112,7 @@ class Caller(PendingCalls):
         super().__init__(node, self._connector, dispatcher, settings, loop, rng)
         self._data_links = links
         self.links = self._links
+        self._samples = PayloadSamples()
         self._backlogs = CallBacklogs()
         self._directory = directory
         self.check_ready = directory.check_ready
@@ -507,6 +510,8 @@ class Caller(PendingCalls):
             BadRequest: It cannot be sent, or is too large.
         """
         body = encode(payload)
+        if body is not payload and target not in self._samples.settled:
+            self._samples.inspect(target, payload, self.recorder.warnings.warn)
         if body is not None and len(body) > self._body_bytes_max:
             raise self._too_large(target, len(body))
         return body

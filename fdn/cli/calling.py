@@ -191,7 +191,7 @@ def items_of(source: str) -> Iterator[Any]:
             except OSError as error:
                 reason = error.strerror or error
                 raise click.BadParameter(f"{source} cannot be read: {reason}", param_hint="--items") from None
-        for number, line in enumerate(lines, start=1):
+        for number, line in enumerate((it for read in lines for it in read.splitlines()), start=1):
             if line.strip():
                 yield _json(line, f"line {number} of the items", "--items")
 

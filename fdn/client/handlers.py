@@ -92,7 +92,8 @@ class Handler:
         if typed := {each: kind for each, kind in kinds.items() if not is_plain(kind)}:
             from fdn.client.typed import converters_for
 
-            self._converters = converters_for(name, typed, [*self._required, *streams])
+            warn = warnings.warn_or_refuse if warnings else None
+            self._converters = converters_for(name, typed, [*self._required, *streams], warn)
         for each, kind in kinds.items():
             if warnings is not None and each not in typed and object not in classes_of(kind):
                 self._converters[each] = _checking(name, parameters[each], kind, warnings)

@@ -12,11 +12,14 @@ import msgspec
 
 from fdn.calls.proxy import make_proxy
 from fdn.errors import BadRequest
+from fdn.messages.completion import judging
 from fdn.messages.decodability import undecodable_class
 from fdn.messages.payloads import decode, decoder_for, encode, wire
 from fdn.registry.matching import match_of
 from fdn.runtime.membership.view import Member
 from fdn.values.tables import TableTuple
+from fdn.values.unset_marks import with_unset_keys
+from fdn.warnings.kinds import Warn
 
 __all__ = ("converter_for", "converters_for", "make_proxy", "match_of", "members_of")
 
@@ -25,19 +28,27 @@ _log = logging.getLogger("fdn.client")
 
 def converter_for(kind: Any, *, checks: bool = False) -> Callable[[Any], Any]:
     """Return a function that converts plain values to `kind` with a node's decoder, or raises `BadRequest`."""
-    decoder = decoder_for(kind, checks=checks)
-    unchanged = kind if kind in (bytes, str, int, float, bool) else None
+    return _converter(decoder_for(kind, checks=checks))
+
+
+def _converter(decoder: Any) -> Callable[[Any], Any]:
+    if getattr(decoder, "models", None) is not None:
+        return lambda value: decode(wire(encode(with_unset_keys(value))), decoder)
+    unchanged = decoder.type if decoder.type in (bytes, str, int, float, bool) else None
     return lambda value: value if type(value) is unchanged else decode(wire(encode(value)), decoder)
 
 
-def converters_for(name: str, kinds: Mapping[str, Any], required: Collection[str]) -> dict[str, Callable[[Any], Any]]:
+def converters_for(
+    name: str, kinds: Mapping[str, Any], required: Collection[str], warn: Warn | None = None
+) -> dict[str, Callable[[Any], Any]]:
     """Return the converters of a handler's parameters. A type that fdn cannot decode, such as `A | B`, gets none."""
     converters = {}
     for parameter, kind in kinds.items():
         with contextlib.suppress(BadRequest, TypeError):
             if parameter in required and undecodable_class(kind):
                 _log.warning("handler %s receives %r as plain values: fdn cannot decode %r", name, parameter, kind)
-            converters[parameter] = converter_for(kind, checks=True)
+            decoder = decoder_for(kind, checks=True)
+            converters[parameter] = _converter(judging(decoder, warn, f"handler {name}") if warn else decoder)
     return converters
 
 

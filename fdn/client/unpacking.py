@@ -1,9 +1,12 @@
 """MessagePack decoding for the values that `msgpack.unpackb` refuses."""
 
+import sys
 from collections.abc import Callable
 from typing import Any, Final
 
 import msgpack
+
+from fdn.values.unset_marks import copy_marks, may_have_marks
 
 __all__ = ("UNDECODABLE", "elements", "unpack")
 
@@ -15,9 +18,12 @@ _MAPS: Final = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))
 def unpack(packed: bytes | memoryview, ext_hook: Callable[[int, bytes], Any]) -> Any:
     """Decode one value, or raise one of `UNDECODABLE`. Arrays in map keys become tuples, as on a member."""
     try:
-        return msgpack.unpackb(packed, strict_map_key=False, timestamp=3, ext_hook=ext_hook)
+        value = msgpack.unpackb(packed, strict_map_key=False, timestamp=3, ext_hook=ext_hook)
     except TypeError:
-        return msgpack.unpackb(packed, strict_map_key=False, timestamp=3, ext_hook=ext_hook, object_pairs_hook=_map)
+        value = msgpack.unpackb(packed, strict_map_key=False, timestamp=3, ext_hook=ext_hook, object_pairs_hook=_map)
+    if "pydantic.main" in sys.modules and may_have_marks(packed):
+        copy_marks(packed, value)
+    return value
 
 
 def elements(packed: memoryview) -> list[memoryview]:

@@ -28,6 +28,7 @@ from fdn.errors import (
     retry_needs_s,
 )
 from fdn.messages.published import Published
+from fdn.messages.samples import PayloadSamples
 from fdn.messages.subjects import Patterns, valid_event_id, valid_pattern, valid_queue, valid_subject
 from fdn.values.backoff import Backoff
 from fdn.values.durations import NO_LIMIT_S, Duration, to_seconds
@@ -78,6 +79,7 @@ class Verbs:
     ) -> None:
         self._is_strict = is_strict
         self._warnings_off = warnings_off
+        self._samples = PayloadSamples()
         self.core = core
         self.timeout_s = timeout_s
         self._clock = clock
@@ -96,6 +98,10 @@ class Verbs:
 
         return WarningLog(is_strict=self._is_strict, off=self._warnings_off)
 
+    def _warn(self, kind: Any, place: str, detail: str) -> None:
+        """Warn, and load the log only then."""
+        self.warnings.warn(kind, place, detail)
+
     def connect(self) -> Steps[None]:
         """Return when a node has let us in."""
         yield from self._linked("coordination", self._deadline_at(None))
@@ -112,6 +118,8 @@ class Verbs:
         if channel not in CHANNELS or not self._has_room(channel) or Meta.MATCH in wishes:
             return None
         valid_target(target)
+        if target not in self._samples.settled:
+            self._samples.inspect(target, payload, self._warn)
         body, core = encode(payload), self.core
         pending = Pending(target, channel, core.new_number(), self._deadline_at(timeout))
         pending.moves = core.failover.moves
@@ -134,6 +142,8 @@ class Verbs:
         valid_target(target)
         if channel not in CHANNELS:
             raise BadRequest(f"channel={channel!r}", hint=f"expected one of {', '.join(CHANNELS)}")
+        if target not in self._samples.settled:
+            self._samples.inspect(target, payload, self._warn)
         body = begun.outgoing.body if begun and begun.outgoing else encode(payload)
         headers = headers_of(headers)
         deadline_at = begun.deadline_at if begun else self._deadline_at(timeout)
@@ -217,6 +227,8 @@ class Verbs:
         if not self._has_room("data") or Meta.MATCH in wishes:
             return False
         valid_target(target)
+        if target not in self._samples.settled:
+            self._samples.inspect(target, payload, self._warn)
         self.core.cast(target, encode(payload), headers and headers_of(headers), wishes)
         return True
 
@@ -229,6 +241,8 @@ class Verbs:
     ) -> Steps[None]:
         """Send, and do not wait for an answer."""
         valid_target(target)
+        if target not in self._samples.settled:
+            self._samples.inspect(target, payload, self._warn)
         body, headers = encode(payload), headers_of(headers)
         link = yield from self._linked("data", self._deadline_at(None))
         if wishes and Meta.MATCH in wishes:

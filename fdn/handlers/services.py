@@ -13,11 +13,12 @@ from fdn.handlers.callees import callees_var
 from fdn.handlers.handler_tasks import Workers
 from fdn.handlers.stats import ServiceCounts
 from fdn.messages.offers import Offer
-from fdn.messages.payloads import Signature, decoder_of, is_async_handler, signature_of
+from fdn.messages.payloads import Signature, is_async_handler, signature_of
 from fdn.messages.rerun_pauses import valid_retries
 from fdn.runner.admission import CallAdmission
 from fdn.runner.runner import Runner
 from fdn.scopes.context import scope_var
+from fdn.scopes.scope_blocks import warn_in_process
 from fdn.warnings.log import WarningLog
 from fdn.warnings.messages import UNKNOWN_ARGUMENT
 
@@ -127,7 +128,8 @@ class Method:
         self.target = target
         whole = function.func if isinstance(function, functools.partial) else function
         self.idempotent = bool(getattr(whole, _MARK, False))
-        self.signature: Signature = signature_of(target, function, strict=False)
+        warn = warn_in_process if service.warnings is None else service.warnings.warn_or_refuse
+        self.signature: Signature = signature_of(target, function, strict=False, warn=warn)
         if service.warnings is not None:
             report = functools.partial(service.warnings.warn_or_refuse, UNKNOWN_ARGUMENT, f"service {target}")
             self.signature.report_unknown(report)
@@ -152,7 +154,7 @@ class Method:
         self.fast_decode = single.decode if single is not None and alone and relay is None else None
         self.decode_run: Callable[[Any], list[Any]] | None = None
         if self.fast_decode is not None and single is not None:
-            self.decode_run = decoder_of(list[single.type], checks=True).decode  # type: ignore[name-defined]  # known at run time only
+            self.decode_run = self.signature.decoder_of(list[single.type]).decode  # type: ignore[name-defined]  # known at run time only
         self.service = service
         self.counts: ServiceCounts = service.counts
         self.fresh_context = service.fresh_context

@@ -18,7 +18,8 @@ from fdn.messages.blob import Blob
 from fdn.messages.blob_reference import EXT_BLOB, pack_reference, unpack_reference
 from fdn.messages.descriptions import describe, types_in
 from fdn.messages.encoding import array_ext, to_encodable
-from fdn.messages.models import load_model
+from fdn.messages.model_decoder import BUILTINS
+from fdn.messages.models import load_marked
 from fdn.transports.borrowed import is_borrowed
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY, EXT_BUFFER, Buffer, Parcel, claim, index_of
 from fdn.transports.shm.segment import segment_of
@@ -33,8 +34,6 @@ _plain = msgspec.msgpack.Decoder()
 _BUFFER_TYPES: Final = (memoryview, bytes, Any)
 _NOTHING: Final = claim(())
 _BUFFERS: Final = (bytes, bytearray, memoryview, array.array)
-# Text does not stand for these types. It does stand for a datetime without a time zone.
-_BUILTINS: Final = (bytes, bytearray, memoryview)
 
 T = TypeVar("T")
 
@@ -94,7 +93,9 @@ def unpack(parcel: Parcel, decoder: "msgspec.msgpack.Decoder[T]") -> T:
     value = msgspec.msgpack.Decoder(ext_hook=on_part).decode(parcel.body)
     if kind is Any:
         return value  # type: ignore[no-any-return]
-    converted: T = msgspec.convert(value, kind, builtin_types=_BUILTINS, dec_hook=load_model)
+    if (models := getattr(decoder, "models", None)) is not None:
+        models.prepare(parcel.body, value)
+    converted: T = msgspec.convert(value, kind, builtin_types=BUILTINS, dec_hook=load_marked)
     complete: Callable[[T], T] | None = getattr(decoder, "complete", None)  # of a `CompletingDecoder`
     return converted if complete is None else complete(converted)
 

@@ -17,9 +17,9 @@ from fdn.messages.descriptions import Constrained, RecordType, classes_of, is_un
 from fdn.messages.models import is_model, stand_in_for
 from fdn.values import annotations
 
-__all__ = ("outline_of", "violations")
+__all__ = ("BOUNDS", "outline_of", "violations")
 
-_BOUNDS: Final = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
+BOUNDS: Final = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
 
 
 def outline_of(kind: kinds.Type) -> kinds.Type | None:
@@ -36,7 +36,7 @@ def violations(kind: Any, value: Any, path: str = "") -> Iterator[tuple[str, str
         found = [[*violations(it, value, path)] for it in kind.types if _may_hold(it, value)]
         yield from found[0] if found and all(found) else ()
     elif not isinstance(kind, kinds.CustomType) and _may_hold(kind, value):
-        bounds = {name: it for name in _BOUNDS if (it := getattr(kind, name, None)) is not None}
+        bounds = {name: it for name in BOUNDS if (it := getattr(kind, name, None)) is not None}
         try:
             if bounds:
                 msgspec.convert(value, _bounded(typing.cast(Any, type(value)), **bounds))

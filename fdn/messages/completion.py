@@ -2,13 +2,15 @@
 
 msgspec leaves a default on the dataclass itself, and then encodes the instance without that field. The checks apply to
 new input only, so that stored values keep loading. A type that needs neither step has no completion, and costs nothing.
-No validator outside a model changes a value, because its sender may have validated it already. Validators get only a
-copy of a value that breaks a constraint, so that fdn refuses nothing that pydantic accepts.
+No validator outside a model changes a value; see `fdn.messages.validators`. A value that breaks a constraint still
+passes if a validator would repair it, so that fdn refuses nothing that pydantic accepts.
 """
 
+import copy
 import dataclasses
 import functools
 import logging
+import sys
 import typing
 import weakref
 from collections.abc import Callable
@@ -17,12 +19,16 @@ from typing import Annotated, Any, Final, TypeAlias
 import msgspec
 import msgspec.inspect as kinds
 
+from fdn.errors import BadRequest
 from fdn.messages.bounds import outline_of, violations
 from fdn.messages.descriptions import Constrained, RecordType, classes_of, describe, pydantic_fields, types_in
-from fdn.messages.encoding import encode_inline
+from fdn.messages.model_decoder import ModelDecoder
 from fdn.messages.models import validator_of
+from fdn.messages.validators import dataclass_judge, ignored_bounds, judged, note, parameter_judge, plain_form
+from fdn.warnings.kinds import Warn
+from fdn.warnings.values import CONSTRAINT_SKIPPED, VALIDATOR_RESULT_UNUSED
 
-__all__ = ("FILLED", "CompletingDecoder", "completing")
+__all__ = ("FILLED", "CompletingDecoder", "completing", "judging")
 
 # The fields whose defaults this process has filled in, by dataclass; see `fdn.messages.former_spellings`.
 FILLED: Final["weakref.WeakKeyDictionary[type, set[str]]"] = weakref.WeakKeyDictionary()
@@ -44,19 +50,43 @@ class _Refusal(ValueError):
 class CompletingDecoder:
     """A msgspec decoder whose values are completed. `complete` may change its argument, and raises `ValueError`."""
 
-    def __init__(self, decoder: Any, complete: _Completion) -> None:
+    def __init__(self, decoder: Any, complete: _Completion, models: ModelDecoder | None) -> None:
         self.type = decoder.type
         self.complete = complete
-        self._decode = decoder.decode
-
-    def decode(self, data: Any) -> Any:
-        return self.complete(self._decode(data))
+        self.models = models
+        self.is_judged = False  # whether `judged` can find anything
+        decode = (models or decoder).decode
+        self.decode: _Completion = decode if complete is _same else lambda data: complete(decode(data))
 
 
 def completing(decoder: _D, *, checks: bool = False) -> _D:
     """Return a decoder that completes its values, or `decoder` itself if they need nothing."""
-    complete = _Builder(checks).build(describe(decoder.type))
-    return decoder if complete is None else typing.cast(_D, CompletingDecoder(decoder, complete))
+    description = describe(decoder.type)
+    complete = _Builder(checks).build(description)
+    models = ModelDecoder(decoder, description) if "pydantic" in sys.modules else None
+    models = models if models and models.is_needed else None
+    if complete is None and models is None:
+        return decoder
+    made = CompletingDecoder(decoder, complete or _same, models)
+    made.is_judged = checks and any(map(_is_checked, types_in(description)))
+    return typing.cast(_D, made)
+
+
+def judging(decoder: _D, warn: Warn, place: str) -> _D:
+    """Return a decoder that also runs the validators. A refusal by `warn` becomes the cause of a `ValueError`."""
+    if not getattr(decoder, "is_judged", False):
+        return decoder
+
+    def run(step: _Completion, given: Any) -> Any:
+        try:
+            return judged(warn, place, lambda: step(given))
+        except BadRequest as error:
+            raise ValueError(error.message) from error
+
+    made: Any = copy.copy(decoder)
+    made.decode = functools.partial(run, made.decode)
+    made.complete = functools.partial(run, made.complete)
+    return typing.cast(_D, made)
 
 
 class _Builder:
@@ -64,6 +94,7 @@ class _Builder:
 
     def __init__(self, is_new: bool) -> None:
         self._is_new = is_new
+        self._dataclasses = 0  # the pydantic dataclasses around the current type, whose senders run its validators
         self._records: dict[int, _Completion] = {}
 
     def build(self, kind: Any) -> _Completion | None:
@@ -71,12 +102,16 @@ class _Builder:
             return None
         match kind:
             case Constrained() if self._is_new:
-                checked = _in_turn(self.build(kind.type), _check_of(kind))
-                return checked if kind.lenient is None else _unless_accepted(checked, kind, kind.lenient)
+                checked = _in_turn(self.build(kind.type), _check_of(kind, _constraints_of) if kind.metadata else None)
+                checked = checked if kind.lenient is None else _unless_accepted(checked, kind, kind.lenient)
+                is_judged = kind.validators and not self._dataclasses
+                return _in_turn(checked, _check_of(kind, parameter_judge) if is_judged else None)
             case kinds.Metadata():
                 return self.build(kind.type)
             case kinds.CustomType():
-                return functools.partial(_within_bounds, outline_of(kind))
+                ignored = ", ".join(ignored_bounds(kind.cls, set()))
+                warn = functools.partial(note, CONSTRAINT_SKIPPED, f"pydantic ignores the msgspec.Meta of {ignored}")
+                return _in_turn(functools.partial(_within_bounds, outline_of(kind)), warn if ignored else None)
             case kinds.UnionType():
                 members = {cls: self.build(it) for it in kind.types for cls in classes_of(it)}
                 return lambda value: (members.get(type(value)) or _same)(value)
@@ -92,8 +127,7 @@ class _Builder:
         return self._record(kind)
 
     def _has_work(self, kind: kinds.Type) -> bool:
-        is_checked = isinstance(kind, Constrained) or pydantic_fields(kind) is not None
-        return (self._is_new and (is_checked or outline_of(kind) is not None)) or bool(_defaults_of(kind))
+        return (self._is_new and _is_checked(kind)) or bool(_defaults_of(kind))
 
     def _record(self, kind: RecordType) -> _Completion:
         is_class = isinstance(kind, kinds.StructType | kinds.DataclassType)
@@ -133,9 +167,20 @@ class _Builder:
             complete = _in_turn(complete_object, _presence_check_of(kind) if self._is_new else None)
         if self._is_new and (pydantic_fields(kind) is not None or hasattr(cls, "__pydantic_config__")):
             complete = _unless_accepted(complete, kind, kind.cls)
+        is_pydantic = pydantic_fields(kind) is not None
+        if self._is_new and is_pydantic:
+            complete = _in_turn(complete, dataclass_judge(kind.cls))
         self._records[id(kind)] = complete  # before the fields, which may refer to this record
+        self._dataclasses += is_pydantic
         fields += [(it.name, step) for it in kind.fields if (step := self.build(it.type))]
+        self._dataclasses -= is_pydantic
         return complete
+
+
+def _is_checked(kind: kinds.Type) -> bool:
+    if isinstance(kind, kinds.CustomType):
+        return outline_of(kind) is not None or any(ignored_bounds(kind.cls, set()))
+    return isinstance(kind, Constrained) or pydantic_fields(kind) is not None
 
 
 def _same(value: Any) -> Any:
@@ -164,8 +209,8 @@ def _unless_accepted(checked: _Completion, kind: kinds.Type, annotation: Any) ->
             return checked(value)
         except _Refusal as refusal:
             value = unchecked(value)
-            try:  # in its plain form, because pydantic does not look into an instance
-                validator()(msgspec.msgpack.decode(encode_inline(value)))
+            try:
+                validator()(plain_form(value))
             except (TypeError, ValueError, RuntimeError, OverflowError):
                 raise refusal from None
             return value
@@ -203,26 +248,33 @@ def _defaults_of(kind: Any) -> list[tuple[str, Any, Callable[[], Any]]]:
     return defaults
 
 
-def _check_of(kind: Constrained) -> _Completion | None:
+def _check_of(kind: Constrained, make: Callable[[Constrained, Any], Callable[[Any], None]]) -> _Completion | None:
     """Let pydantic check the outermost level only, because it knows no Struct. The value itself is handed on."""
-    if not kind.metadata:
-        return None
     classes = classes_of(kind)
     is_scalar = not any(isinstance(it, RecordType | Constrained | kinds.CustomType) for it in types_in(kind.type))
     base = kind.annotation if is_scalar else classes[0] if classes in ([list], [set], [tuple], [dict]) else Any
     try:
-        validate = validator_of(Annotated[(base, *kind.metadata)])
+        validate = make(kind, base)
     except (TypeError, RuntimeError) as error:
         _log.warning("pydantic cannot apply %r to %r, so fdn does not: %s", kind.metadata, kind.annotation, error)
         return None
 
     def check(value: Any) -> Any:
         try:
-            if value is not None:
-                validate(value)
+            validate(value)
         except ValueError as error:
             raise _Refusal(str(error)) from error
         return value
+
+    return check
+
+
+def _constraints_of(kind: Constrained, base: Any) -> Callable[[Any], None]:
+    validate = validator_of(Annotated[(base, *kind.metadata)])
+
+    def check(value: Any) -> None:
+        if value is not None and type(result := validate(value)) is str and result != value:
+            note(VALIDATOR_RESULT_UNUSED, "to_lower, to_upper or strip_whitespace would change a text")
 
     return check
 

@@ -7,7 +7,7 @@ from msgspec.inspect import CustomType
 
 from fdn.messages.blob import Blob
 from fdn.messages.descriptions import describe, types_in
-from fdn.messages.models import is_model
+from fdn.messages.models import is_model, is_path
 from fdn.values.arrays import is_array_type
 
 __all__ = ("HINT", "undecodable_class")
@@ -27,7 +27,7 @@ def undecodable_class(kind: Any) -> type | None:
 
 
 def _is_decoded(kind: Any) -> bool:
-    if kind is Blob or is_array_type(kind) or is_model(kind):
+    if kind is Blob or is_array_type(kind) or is_model(kind) or is_path(kind):
         return True
     try:
         return any(isinstance(value, kind) for value in _RECEIVED)  # such as `object` or `numbers.Number`

@@ -22,10 +22,13 @@ from fdn.values import annotations
 __all__ = (
     "Constrained",
     "RecordType",
+    "alias_paths",
+    "bare_type",
     "classes_of",
     "describe",
     "is_union",
     "pydantic_fields",
+    "type_at",
     "types_in",
     "unwrapped",
 )
@@ -36,6 +39,7 @@ _WRAPPERS: Final = ("Required", "NotRequired", "ReadOnly", "Final")  # of `typin
 _CONSTRAINTS: Final = frozenset({"BaseMetadata", "UuidVersion"})
 _CONVERTERS: Final = frozenset({"AfterValidator", "PlainValidator", "WrapValidator"})
 _PREPARERS: Final = frozenset({"BeforeValidator", "WrapValidator"})  # they get the value before the constraints do
+_VALIDATORS: Final = _CONVERTERS | _PREPARERS
 _REPLACERS: Final = frozenset({"PlainValidator", "SkipValidation"})  # pydantic ignores the type under them
 _CLASSES: Final[dict[type, type]] = {
     kinds.BoolType: bool,
@@ -66,11 +70,13 @@ class Constrained(kinds.Metadata, kw_only=True):
         annotation: The bare type.
         metadata: The constraints.
         lenient: The whole annotation, if its metadata can let a value pass that breaks a constraint; else None.
+        validators: The validators with all constraints, in their order; empty if there is no validator.
     """
 
     annotation: Any
     metadata: tuple[Any, ...]
     lenient: Any = None
+    validators: tuple[Any, ...] = ()
 
     def __post_init__(self) -> None:
         names = {(it if isinstance(it, type) else type(it)).__name__ for it in self.metadata}
@@ -78,6 +84,9 @@ class Constrained(kinds.Metadata, kw_only=True):
             self.lenient = Annotated[(Any, *self.metadata)]
         elif names & _PREPARERS:
             self.lenient = Annotated[(self.annotation, *self.metadata)]
+        if names & _VALIDATORS and "SkipValidation" not in names:
+            parts = ([it] if type(it).__name__ in _VALIDATORS else _constraints_in([it]) for it in self.metadata)
+            self.validators = tuple(it for part in parts for it in part)
         self.metadata = tuple(_constraints_in(self.metadata))
 
 
@@ -125,6 +134,33 @@ def pydantic_fields(kind: kinds.Type) -> Mapping[str, Any] | None:
         return None
     own = vars(typing.get_origin(kind.cls) or kind.cls)
     return own.get("__pydantic_fields__") if "__pydantic_validator__" in own else None
+
+
+def alias_paths(kind: kinds.Type) -> list[tuple[str, list[Any]]]:
+    """Return each alias of a pydantic dataclass: its field's name, and its keys. No alias hides a field's own name."""
+    fields = pydantic_fields(kind) or {}
+    found = []
+    for name, info in fields.items():
+        alias = info.validation_alias or info.alias
+        paths = (getattr(it, "path", [it]) for it in getattr(alias, "choices", [alias] if alias else []))
+        found += [(name, path) for path in paths if len(path) > 1 or path[0] not in fields]
+    return found
+
+
+def bare_type(kind: Any) -> Any:
+    """Return a type without its metadata and its alternative `None`."""
+    if isinstance(kind, kinds.Metadata):
+        return bare_type(kind.type)
+    members = [it for it in getattr(kind, "types", ()) if not isinstance(it, kinds.NoneType)]
+    return bare_type(members[0]) if len(members) == 1 else kind
+
+
+def type_at(kind: Any, place: Any) -> Any:
+    """Return the type of the part with this name, key or index, or None."""
+    kind = bare_type(kind)
+    fields = {it.name: it.type for it in getattr(kind, "fields", ())}
+    fields.update(enumerate(getattr(kind, "item_types", ())))
+    return fields.get(place) or getattr(kind, "value_type", None) or getattr(kind, "item_type", None)
 
 
 def _constrained(kind: Any, annotation: Any, bound: Mapping[Any, Any], seen: dict[Any, RecordType]) -> Any:

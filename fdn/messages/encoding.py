@@ -1,9 +1,11 @@
 """The one mapping from Python values to MessagePack, for nodes and clients.
 
-msgspec encodes most types itself. This module adds arrays, pydantic models and subclasses of plain types.
+msgspec encodes most types itself. This module adds arrays, paths, pydantic models and subclasses of plain types.
 """
 
 import array
+import contextlib
+import pathlib
 import sys
 from collections.abc import Callable
 from typing import Any, Final
@@ -13,8 +15,9 @@ import msgspec
 from fdn.messages.models import dump_model, is_model
 from fdn.transports.parcel import EXT_ARRAY
 from fdn.values.arrays import describe, is_array, plain_scalar
+from fdn.values.unset_marks import UnsetKey
 
-__all__ = ("array_ext", "encode_inline", "to_encodable")
+__all__ = ("are_equal", "array_ext", "encode_fields", "encode_inline", "to_encodable")
 
 # Each function returns the built-in value of a subclass instance, such as Django's `SafeString`.
 _BASES: Final[dict[type, Callable[[Any], Any]]] = {
@@ -23,6 +26,7 @@ _BASES: Final[dict[type, Callable[[Any], Any]]] = {
     float: float.__float__,
     bytes: bytes,
     bytearray: bytes,
+    pathlib.PurePath: str,
 }
 
 
@@ -32,12 +36,14 @@ def to_encodable(value: Any) -> Any:
     Raises:
         TypeError: The value cannot be sent.
     """
+    if type(value) is UnsetKey:
+        return msgspec.Raw(value.packed)
     if is_array(value):
         return array_ext(value, bytes)
     if type(value) is array.array:
         return value.tobytes()
     if is_model(type(value)):
-        return msgspec.Raw(_encode_fields(dump_model(value)))
+        return msgspec.Raw(encode_fields(dump_model(value)))
     if (scalar := plain_scalar(value)) is not None:
         return scalar
     for base, convert in _BASES.items():
@@ -52,6 +58,16 @@ def array_ext(value: Any, place: Callable[[memoryview], bytes | int]) -> msgspec
     return msgspec.msgpack.Ext(EXT_ARRAY, encode_inline((dtype, shape, order, place(octets))))
 
 
+def are_equal(one: Any, other: Any) -> bool:
+    """Return whether two values are equal. NaN equals NaN, and arrays are compared by their encodings."""
+    try:
+        return bool(one == other) or ("nan" in repr(one).lower() and repr(one) == repr(other))
+    except Exception:  # an array has no truth value
+        with contextlib.suppress(Exception):
+            return encode_inline(one) == encode_inline(other)
+    return False
+
+
 def _field_to_encodable(value: Any) -> Any:
     try:
         return to_encodable(value)
@@ -60,4 +76,4 @@ def _field_to_encodable(value: Any) -> Any:
 
 
 encode_inline: Final = msgspec.msgpack.Encoder(enc_hook=to_encodable).encode  # in one piece, without attachments
-_encode_fields: Final = msgspec.msgpack.Encoder(enc_hook=_field_to_encodable).encode
+encode_fields: Final = msgspec.msgpack.Encoder(enc_hook=_field_to_encodable).encode

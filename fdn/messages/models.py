@@ -4,24 +4,32 @@ A model travels as the map of its fields, so a Struct, a dataclass or a dict can
 runs the model's validators.
 """
 
-import collections
 import functools
 import importlib
+import pathlib
 import sys
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, ClassVar, Final
 
 import msgspec
 import msgspec.inspect
+
+from fdn.messages.unset_fields import SEQUENCES, fields_by_key, forget_unset, is_model_instance, without_defaults
+from fdn.values.unset_marks import SCALARS, UnsetKey
 
 __all__ = (
     "adapter_of",
     "decodable",
     "dump_model",
     "is_model",
+    "is_path",
+    "load_marked",
     "load_model",
+    "load_stored",
     "reads_own_aliases",
+    "revealed",
+    "schemas_in",
     "stand_in_for",
     "validator_of",
 )
@@ -71,8 +79,13 @@ def stand_in_for(kind: Any, *, may_have_bounds: bool = True) -> Any:
 
 
 def dump_model(model: Any, *, for_json: bool = False) -> Any:
-    """Return the fields of a model as values that msgspec encodes. Secrets are revealed, or the receiver gets stars."""
-    fields = _revealed(model.model_dump(by_alias=_reads_own_aliases(model.__class__), round_trip=True))
+    """Return the fields of a model as values that msgspec encodes. Secrets are revealed, or the receiver gets stars.
+
+    In MessagePack, the keys of the unset fields are marked.
+    """
+    fields = revealed(
+        model.model_dump(by_alias=_reads_own_aliases(model.__class__), round_trip=True), None if for_json else model
+    )
     if not for_json:
         return fields
     return sys.modules["pydantic_core"].to_jsonable_python(
@@ -86,7 +99,34 @@ def load_model(kind: Any, value: Any) -> Any:
     Raises:
         ValueError: The model refuses the value.
     """
-    return _model_validator(kind)(value) if is_model(kind) else value
+    if not is_model(kind):
+        return kind(value) if type(value) is str and is_path(kind) else value
+    return _model_validator(kind)(value)
+
+
+def load_marked(kind: Any, value: Any) -> Any:
+    """Do `load_model` for a value that may have marks of unset fields."""
+    if not is_model(kind):
+        return load_model(kind, value)
+    try:
+        model = load_model(kind, without_defaults(_annotation_of(kind), value))
+    except ValueError:  # a union's own function, or another version of the class, may need an unset field
+        model = load_model(kind, value)
+    forget_unset(model, value)
+    return model
+
+
+def load_stored(kind: Any, value: Any) -> Any:
+    """Do `load_marked` for a value that may have lost its marks, and whose defaults may fail their validators."""
+    try:
+        return load_marked(kind, value)
+    except ValueError:
+        return load_model(kind, without_defaults(_annotation_of(kind), value, lambda key: True))
+
+
+def is_path(kind: object) -> bool:
+    """Return whether `kind` is a class of `pathlib`. A path travels as its text."""
+    return isinstance(kind, type) and issubclass(kind, pathlib.PurePath)
 
 
 def adapter_of(annotation: Any) -> Any:
@@ -126,9 +166,9 @@ def validator_of(annotation: Any) -> Callable[[Any], Any]:
                     raise
                 return run(value, strict=False)
         except invalid as error:
+            title = "value" if "function-" in error.title else error.title  # pydantic lists the validators there
             faults = [
-                f"{'.'.join(map(str, (error.title, *each['loc'])))}: {each['msg']}"
-                for each in error.errors()[:_ERRORS_SHOWN]
+                f"{'.'.join(map(str, (title, *each['loc'])))}: {each['msg']}" for each in error.errors()[:_ERRORS_SHOWN]
             ]
             raise ValueError("; ".join(faults)) from error
         except Exception as error:  # from a validator; it must fail this message only
@@ -139,7 +179,21 @@ def validator_of(annotation: Any) -> Callable[[Any], Any]:
 
 @functools.lru_cache(maxsize=1024)
 def _model_validator(kind: Any) -> Callable[[Any], Any]:
-    return validator_of(kind.original if issubclass(kind, _StandIn) else kind)
+    validate = validator_of(_annotation_of(kind))
+    if not getattr(kind, "model_config", {}).get("table"):
+        return validate
+
+    def validate_row(value: Any) -> Any:  # a table of SQLModel converts its fields only in `model_validate`
+        try:
+            return kind.model_validate(value)
+        except Exception:  # its constructor takes any values
+            return validate(value)
+
+    return validate_row
+
+
+def _annotation_of(kind: Any) -> Any:
+    return kind.original if issubclass(kind, _StandIn) else kind
 
 
 @functools.lru_cache(maxsize=1024)
@@ -149,6 +203,15 @@ def _reads_own_aliases(kind: Any) -> bool:
 
 def reads_own_aliases(core_schema: Any) -> bool:
     """Return whether a model accepts every alias that it writes. Otherwise it is sent with its field names."""
+    for part in schemas_in(core_schema):
+        written, read = part.get("serialization_alias"), part.get("validation_alias")
+        if isinstance(written, str) and written != read and not (isinstance(read, list) and [written] in read):
+            return False
+    return True
+
+
+def schemas_in(core_schema: Any) -> Iterator[Mapping[str, Any]]:
+    """Yield each map within one of pydantic's core schemas, once."""
     waiting, seen = [core_schema], set()
     while waiting:
         part = waiting.pop()
@@ -156,21 +219,38 @@ def reads_own_aliases(core_schema: Any) -> bool:
             continue
         seen.add(id(part))
         if isinstance(part, Mapping):
-            written, read = part.get("serialization_alias"), part.get("validation_alias")
-            if isinstance(written, str) and written != read and not (isinstance(read, list) and [written] in read):
-                return False
+            yield part
         waiting += part.values() if isinstance(part, Mapping) else part
-    return True
 
 
-def _revealed(value: Any) -> Any:
+def revealed(value: Any, source: Any = None) -> Any:
+    """Return a dump with the values of its secrets. `source` is the dumped object, whose unset fields get marks."""
+    if type(value) in SCALARS:
+        return value
+    if is_model_instance(source):
+        if source.__pydantic_root_model__:
+            return revealed(value, source.root)
+        if isinstance(value, dict):
+            return _marked(value, source)
     if isinstance(value, dict):
-        return {_revealed(key): _revealed(item) for key, item in value.items()}
-    if isinstance(value, tuple):
-        return tuple(map(_revealed, value))
-    if isinstance(value, list | set | frozenset | collections.deque):
-        return [*map(_revealed, value)]
-    return _revealed(value.get_secret_value()) if hasattr(value, "get_secret_value") else value
+        inner = source if isinstance(source, Mapping) else getattr(source, "__dict__", {})
+        return {revealed(key): revealed(item, inner.get(key)) for key, item in value.items()}
+    if isinstance(value, (*SEQUENCES, set, frozenset)):
+        is_parallel = isinstance(source, SEQUENCES) and len(source) == len(value)
+        items = map(revealed, value, source) if is_parallel else map(revealed, value)
+        return tuple(items) if isinstance(value, tuple) else [*items]
+    return revealed(value.get_secret_value()) if hasattr(value, "get_secret_value") else value
+
+
+def _marked(dump: dict[Any, Any], model: Any) -> dict[Any, Any]:
+    fields = fields_by_key(model.__class__)
+    given = getattr(model, "__pydantic_fields_set__", None)  # a row from a database may lack it
+    found = {}
+    for key, item in dump.items():
+        name = fields[key][0] if key in fields else None
+        is_unset = name is not None and given is not None and name not in given
+        found[UnsetKey(key) if is_unset else key] = revealed(item, model.__dict__.get(name))
+    return found
 
 
 def _names_model(kind: Any) -> bool:

@@ -14,14 +14,16 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.messages.attachments import TooLarge, encode_rest, on_ext, pack, unpack
-from fdn.messages.completion import completing
+from fdn.messages.completion import completing, judging
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.models import decodable, load_model
 from fdn.scopes.context import Context
+from fdn.scopes.scope_blocks import warn_in_process
 from fdn.transports.borrowed import owned_parcel
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope, Kind
 from fdn.values import annotations
+from fdn.warnings.kinds import Warn
 
 __all__ = (
     "MISFITS",
@@ -184,6 +186,8 @@ def decoder_for(returns: Any, *, checks: bool = False) -> "msgspec.msgpack.Decod
 
 def does_not_fit(error: Exception) -> BadRequest:
     """Convert a payload's decoding error into the error for its sender."""
+    if isinstance(refusal := error.__cause__, BadRequest) and "warning" in refusal.facts:  # by `strict`
+        return refusal
     return BadRequest(f"payload does not fit: {error}", hint="compare it with the handler's annotations")
 
 
@@ -192,7 +196,7 @@ class Signature:
 
     One parameter: the body is its value. None: the body is nil. Several: the body is a map by name, or an array by
     position. A parameter annotated `fdn.Context` takes no part, nor does one annotated `AsyncIterator[T]`: it is given
-    the request stream. `checks` is that of `decoder_of`.
+    the request stream. `checks` is that of `decoder_of`, and `warn` gets the findings of validators.
 
     Attributes:
         context_name: The parameter that wants the `Context`, or None.
@@ -204,9 +208,17 @@ class Signature:
     """
 
     def __init__(
-        self, name: str, parameters: Mapping[str, inspect.Parameter], hints: Mapping[str, Any], checks: bool = True
+        self,
+        name: str,
+        parameters: Mapping[str, inspect.Parameter],
+        hints: Mapping[str, Any],
+        checks: bool = True,
+        warn: Warn = warn_in_process,
     ) -> None:
-        decoder = functools.partial(decoder_of, checks=checks)
+        def decoder(kind: Any) -> "msgspec.msgpack.Decoder[Any]":
+            return judging(decoder_of(kind, checks=checks), warn, f"handler {name}")
+
+        self.decoder_of = decoder
         wanted = (p for p in parameters if hints.get(p) is Context or Context in typing.get_args(hints.get(p)))
         self.context_name = next(wanted, None)
         streams = {
@@ -230,7 +242,6 @@ class Signature:
         self._by_position: msgspec.msgpack.Decoder[Any] | None = None
         self._value: msgspec.msgpack.Decoder[Any] | None = None
         self._exact: tuple[msgspec.msgpack.Decoder[Any], ...] = ()  # by name and by position; see `report_unknown`
-        self._checks = checks
         if len(taken) == 1:
             self._value = decoder(hints.get(taken[0].name, Any))
         elif taken:
@@ -272,9 +283,7 @@ class Signature:
         """
         self._on_unknown = on_unknown
         if self._by_name is not None and self._by_position is not None:
-            self._exact = tuple(
-                decoder_of(_closed(it.type), checks=self._checks) for it in (self._by_name, self._by_position)
-            )
+            self._exact = tuple(self.decoder_of(_closed(it.type)) for it in (self._by_name, self._by_position))
 
     def _unknown_in(self, encoded: memoryview) -> str:
         """Name the arguments that have no parameter, without their values. Return an empty text if there is none."""
@@ -294,7 +303,9 @@ class Signature:
         return lambda *values, **context: function(**dict(zip(names, values, strict=False)), **context)
 
 
-def signature_of(name: str, function: Callable[..., Any], *, strict: bool = True, checks: bool = True) -> Signature:
+def signature_of(
+    name: str, function: Callable[..., Any], *, strict: bool = True, checks: bool = True, warn: Warn = warn_in_process
+) -> Signature:
     """Read a handler's parameters and annotations (a bound method's `self` is not among them).
 
     Without `strict`, the caller decides what follows from `Signature.obstacle`.
@@ -307,7 +318,7 @@ def signature_of(name: str, function: Callable[..., Any], *, strict: bool = True
         if not (hints or annotations.is_function(function) or hasattr(function, "__annotations__")):  # Python 3.14
             parameters = inspect.signature(function, eval_str=True).parameters.values()
             hints = {each.name: each.annotation for each in parameters if each.annotation is not each.empty}
-        signature = Signature(name, annotations.signature(function).parameters, hints, checks)
+        signature = Signature(name, annotations.signature(function).parameters, hints, checks, warn)
     except (TypeError, NameError) as error:
         raise ConfigError(
             f"handler {name} cannot be served: {error}", hint="pass a function with types that MessagePack can hold"

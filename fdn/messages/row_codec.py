@@ -10,7 +10,7 @@ import msgspec
 from fdn.errors import BadRequest
 from fdn.messages.completion import completing
 from fdn.messages.decodability import HINT, undecodable_class
-from fdn.messages.models import decodable, dump_model, is_model, load_model
+from fdn.messages.models import decodable, dump_model, is_model, is_path, load_stored
 from fdn.values.arrays import plain_scalar
 from fdn.values.raw_values import bytes_of
 
@@ -68,12 +68,14 @@ def _cached_decoder(kind: Any) -> Callable[[bytes], Any]:
         return bytes if kind is bytes else bytes.decode
     if (foreign := undecodable_class(kind)) is not None:
         raise TypeError(f"fdn cannot decode {foreign!r}")
-    return completing(msgspec.json.Decoder(decodable(kind), dec_hook=load_model)).decode
+    return completing(msgspec.json.Decoder(decodable(kind), dec_hook=load_stored)).decode
 
 
 def _to_encodable(value: Any) -> Any:
     if is_model(type(value)):
         return dump_model(value, for_json=True)
+    if is_path(type(value)):
+        return str(value)
     if (scalar := plain_scalar(value)) is None:
         raise TypeError(f"JSON cannot hold a {type(value).__name__}")
     return scalar

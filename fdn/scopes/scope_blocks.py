@@ -20,10 +20,11 @@ from typing import Any
 import msgspec
 
 from fdn.values.text import split_list
+from fdn.warnings.kinds import WarningKind
 from fdn.warnings.log import WarningLog
 from fdn.warnings.messages import BLOCK_LOSES_CONTEXT
 
-__all__ = ("ScopeBlock", "warning_logs")
+__all__ = ("ScopeBlock", "warn_in_process", "warning_logs")
 
 # Of the running nodes. A block belongs to no node, so it warns on each of them.
 warning_logs: weakref.WeakSet[WarningLog] = weakref.WeakSet()
@@ -90,8 +91,13 @@ def _warn_of_lost_context(frame: types.FrameType) -> None:
     while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith(("fdn.", "contextlib")):
         frame = frame.f_back
     place = f"the block in {frame.f_code.co_qualname} ({frame.f_code.co_filename}:{frame.f_lineno})"
+    warn_in_process(BLOCK_LOSES_CONTEXT, place, "its headers, deadline or trace have not applied after its yield")
+
+
+def warn_in_process(kind: WarningKind, place: str, detail: str) -> None:
+    """Warn from code that knows no node or client: on each node of this process, or only in the log."""
     for warnings in list(warning_logs) or [_warnings_without_node()]:
-        warnings.warn(BLOCK_LOSES_CONTEXT, place, "its headers, deadline or trace have not applied after its yield")
+        warnings.warn(kind, place, detail)
 
 
 @functools.cache

@@ -34,6 +34,7 @@ from fdn.settings.workers import WorkerSettings
 from fdn.transports.channel import Channel
 from fdn.values.addresses import Bind, parse_advertise, parse_bind, parse_join, parse_listen
 from fdn.values.sources import parse_source
+from fdn.values.text import split_list
 from fdn.warnings.kinds import checked_ids
 
 __all__ = ("TABLES", "FactSettings", "LogSettings", "Settings", "part_sections", "setting_fields", "value_of")
@@ -211,7 +212,7 @@ class Settings:
                 f'join = "{self.join}" is a string', hint=f'write a list: join = ["{self.join}"]', key="join"
             )
         object.__setattr__(self, "join", tuple(self.join))
-        object.__setattr__(self, "tags", tuple(self.tags))
+        object.__setattr__(self, "tags", _tags(self.tags))
         object.__setattr__(self, "services", _policies(self.services))
         object.__setattr__(self, "federation", checked_links(self.federation, self.cluster))
         object.__setattr__(self, "streams", checked_streams(self.streams))
@@ -329,6 +330,13 @@ def value_of(settings: "Settings", key: str) -> Any:
     for part in key.split("."):
         value = getattr(value, part)
     return value
+
+
+def _tags(given: Any) -> tuple[str, ...]:
+    """Return tags as `KEY=VALUE` or `KEY`, also from a dict or from one text with commas."""
+    if isinstance(given, Mapping):
+        return tuple(key if it is True or it in (None, "") else f"{key}={it}" for key, it in given.items())
+    return tuple(split_list(given) if isinstance(given, str) else given)
 
 
 def _policies(services: object) -> dict[str, Policy]:

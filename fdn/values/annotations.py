@@ -18,20 +18,38 @@ __all__ = ("annotate", "hints_of", "is_function", "resolved", "signature", "unle
 def hints_of(target: Any, *, include_extras: bool = True, needs_return: bool = False) -> dict[str, Any]:
     """Return `typing.get_type_hints`, with the value of each alias in its place.
 
+    A name that the module imports under `if TYPE_CHECKING:` is imported here.
+
     Args:
         needs_return: Whether an undefined name in a function's return annotation raises. Otherwise it is left out.
 
     Raises:
         NameError: An annotation names something that is not defined yet.
     """
+    names: dict[str, Any] = {}
+    while True:
+        try:
+            return _resolved(_hints_of(target, names or None, include_extras, needs_return), include_extras)
+        except NameError as error:
+            from fdn.values.deferred_imports import import_deferred
+
+            if not error.name or error.name in names or (found := import_deferred(target, error.name)) is None:
+                raise
+            names[error.name] = found
+
+
+def _hints_of(target: Any, names: dict[str, Any] | None, include_extras: bool, needs_return: bool) -> dict[str, Any]:
     try:
-        return _resolved(typing.get_type_hints(target, include_extras=include_extras), include_extras)
+        return typing.get_type_hints(target, localns=names, include_extras=include_extras)
     except NameError:
-        if needs_return or not is_function(target):
+        if not is_function(target):
             raise
-    written = {key: it.annotation for key, it in signature(target).parameters.items() if it.annotation is not it.empty}
-    holder, names = types.SimpleNamespace(__annotations__=written), getattr(inspect.unwrap(target), "__globals__", {})
-    return _resolved(typing.get_type_hints(holder, names, include_extras=include_extras), include_extras)
+    whole = signature(target)
+    written = {key: it.annotation for key, it in whole.parameters.items() if it.annotation is not it.empty}
+    if needs_return and whole.return_annotation is not whole.empty:
+        written["return"] = whole.return_annotation
+    module = getattr(inspect.unwrap(target), "__globals__", {})
+    return typing.get_type_hints(types.SimpleNamespace(__annotations__=written), module, names, include_extras)
 
 
 def is_function(target: object) -> bool:

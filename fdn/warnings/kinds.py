@@ -1,18 +1,19 @@
 """The declaration of a kind of warning, and the list of all kinds."""
 
 import importlib
-from collections.abc import Iterable
-from typing import Final, NamedTuple
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple, TypeAlias
 
 from fdn.errors import ConfigError
 from fdn.values.text import split_list
 
-__all__ = ("AREAS", "WarningKind", "checked_ids", "kinds_of")
+__all__ = ("AREAS", "Warn", "WarningKind", "checked_ids", "kinds_of")
 
 # The modules of this package that declare kinds, with their headings in the reference.
 AREAS: Final = {
     "messages": "Calls and events",
     "state": "Streams and shared state",
+    "values": "Values and types",
     "work": "Tasks, workflows and actors",
 }
 
@@ -35,6 +36,9 @@ class WarningKind(NamedTuple):
     def line(self, sentence: str) -> str:
         """Return the text of one occurrence."""
         return f"{sentence}; {self.remedy} [fdn warning {self.id}]"
+
+
+Warn: TypeAlias = Callable[[WarningKind, str, str], None]  # such as `WarningLog.warn`: the kind, the place, the detail
 
 
 def kinds_of(area: str) -> list[WarningKind]:

@@ -14,10 +14,12 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, Denied, NotFound
+from fdn.messages.completion import judging
 from fdn.messages.models import decodable
 from fdn.messages.payloads import decode, decoder_of
 from fdn.runtime.diagnostics.redaction import redacted
 from fdn.scopes.context import Context
+from fdn.scopes.scope_blocks import warn_in_process
 from fdn.values import annotations
 from fdn.workers.handlers import PooledTarget
 from fdn.workers.limits import cores
@@ -140,7 +142,8 @@ def _chunk_decoder(places: list[Any], named: dict[str, Any]) -> Any:
     by_place = msgspec.defstruct("arguments", fields(places), array_like=True, forbid_unknown_fields=True)
     names = {f"f{at}": name for at, name in enumerate(named)}
     by_name = msgspec.defstruct("keywords", fields(named.values()), rename=names, forbid_unknown_fields=True)
-    return decoder_of(msgspec.defstruct("chunk", [("calls", list[tuple[by_place, by_name]])]), checks=True)  # type: ignore[valid-type]
+    chunk = msgspec.defstruct("chunk", [("calls", list[tuple[by_place, by_name]])])  # type: ignore[valid-type]
+    return judging(decoder_of(chunk, checks=True), warn_in_process, "a mapped function")
 
 
 class MapService:

@@ -17,7 +17,7 @@ PATCHES = sorted((ROOT / "tests" / "mutants").rglob("*.patch"))
 def test_a_planted_bug_fits_and_says_what_it_is(path: Path):
     mutant = mutants.read(path)
     assert mutant.what.endswith(".")
-    assert mutant.scenario.split()[0] in {*SCENARIOS, "cluster", "options", "healing"}
+    assert mutant.scenario.split()[0] in {*SCENARIOS, "cluster", "options", "healing", "values"}
     done = subprocess.run(["git", "apply", "--check", str(path)], cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
 

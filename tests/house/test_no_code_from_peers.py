@@ -41,6 +41,7 @@ BY_NAME = {
     "fdn/sync/__init__.py": "a name of ours",
     "fdn/testing/__init__.py": "a name of ours",
     "fdn/types.py": "a name of ours",
+    "fdn/values/deferred_imports.py": "an import under `if TYPE_CHECKING:` in the source of a local handler",
     "fdn/warnings/kinds.py": "a module of ours, from its constant AREAS",
     "fdn/workers/imports.py": "the modules of the node's own functions, named over a private socket",
     "fdn/workers/pinned_code.py": "the source of the node's own modules, sent over a private socket",

@@ -52,6 +52,8 @@ def play(arguments: Sequence[str]) -> int:
             return _play_patched(patch, arguments)
         return _WHOLE[arguments[0]](arguments[1:])
     if arguments[:1] == ["values"]:
+        if (patch := _patch_of(arguments)) is not None:
+            return _play_patched(patch, arguments)
         from tools.sim import values  # needs pydantic and Node.js
 
         return values.play(arguments[1:])

@@ -160,6 +160,10 @@ def _play(mutant: Mutant, source: Path, seed: int, seeds: int) -> Any:
         check=False,
     )
     try:
-        return json.loads(done.stdout)
+        summary = json.loads(done.stdout)
     except ValueError:  # it fell over, and not in the simulation
         raise RuntimeError(f"{mutant.name} could not be played:\n{done.stderr[-2000:]}") from None
+    if "failures" in summary:
+        return summary
+    last = summary["faults"][0]["seed"] if summary["faults"] else seed  # `sim values` plays all its seeds, in batches
+    return {"failures": summary["faults"], "seeds": range(seed, last + 1)}

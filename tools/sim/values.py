@@ -50,6 +50,8 @@ def play(arguments: Sequence[str]) -> int:
     parser.add_argument("--seed", type=int, default=None, metavar="S", help="the first; alone: print its type too")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, metavar="N", help="how many processes")
     parser.add_argument("--no-mypy", action="store_true", help="do not check the Python stubs with mypy")
+    parser.add_argument("--no-typescript", action="store_true", help="use neither Node.js nor the TypeScript stubs")
+    parser.add_argument("--no-shrink", action="store_true", help="no effect; `sim mutants` passes it to each generator")
     parser.add_argument("--json", action="store_true", help="a summary for programs")
     options = parser.parse_args(arguments)
     first = options.seed or 0
@@ -57,7 +59,12 @@ def play(arguments: Sequence[str]) -> int:
     logging.getLogger("fdn").setLevel(logging.ERROR)
     if count == 1:
         print(ValueCase(first).source, file=sys.stderr)
-    summary = play_seeds(range(first, first + count), uses_mypy=not options.no_mypy, jobs=options.jobs)
+    summary = play_seeds(
+        range(first, first + count),
+        uses_mypy=not options.no_mypy,
+        uses_typescript=not options.no_typescript,
+        jobs=options.jobs,
+    )
     if options.json:
         print(json.dumps(summary, indent=2))
     else:

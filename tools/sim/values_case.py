@@ -40,7 +40,29 @@ class Box:
 
     async def get(self) -> list[T]:
         return self.state
+
+class Contact(pydantic.BaseModel):
+    phone: Annotated[Union[str, None], pydantic.AfterValidator(lower_only)] = None
+
+async def check(value: T, contacts: list[Contact], code: Annotated[str, pydantic.AfterValidator(lower_only)]) -> None:
+    received.append([value, contacts, code])
+
+class Account(pydantic.BaseModel):
+    token: str = pydantic.Field("", exclude=True)
+    card: Annotated[str, pydantic.PlainSerializer(lambda it: "****")] = ""
+    salted: Annotated[str, pydantic.AfterValidator(lambda it: it + "!")] = ""
+
+class Vault:
+    state: list[tuple[T, Account]]
+
+    async def put(self, value: T, secret: str) -> None:
+        self.state.append((value, Account(token=secret, card=secret, salted="a")))
+
+    async def get(self) -> Any:
+        received.append(self.state)
+        return self.state
 """
+_SECRET: Final = "not to be shown"
 
 
 class ValueFault(NamedTuple):
@@ -100,6 +122,8 @@ class ValueCase:
         # Such a model leaves a field out, or writes it in another form, so it cannot be read again.
         self._returns = "one_way" not in self.drawer.used
         self._has_models = any(it in self.source for it in ("pydantic.BaseModel", "pydantic.dataclasses"))
+        self._validates = self._returns and self.drawer.adds("validator")
+        self._hides = self._returns and self.drawer.adds("hidden_state")
         self.path = f"/v1/calls/echo{seed}"
 
     def declare(self, app: fdn.App) -> bool:
@@ -108,6 +132,10 @@ class ValueCase:
             app.actor(f"box{self.seed}")(self._module.Box)
             app.service(f"echo{self.seed}")(self._module.echo)
             app.task(name=f"keep{self.seed}")(self._module.keep)
+            if self._validates:
+                app.service(f"check{self.seed}")(self._module.check)
+            if self._hides:
+                app.actor(f"vault{self.seed}")(self._module.Vault)
         except fdn.ConfigError as error:
             try:
                 msgspec.msgpack.Decoder(self._module.T)
@@ -131,8 +159,12 @@ class ValueCase:
         self._by_command(borders, self._samples[0].json, self._values[0])
         self._break_constraints(borders)
         self._mutate(borders)
+        if self._validates:
+            self._validate(client)
         if self._returns:
             with self._at("storage"):
+                if self._hides:
+                    client.actor(self._module.Vault, "a").put(self._values[0], _SECRET)
                 client.submit(f"keep{self.seed}", self._values[0], id="python")
                 for path in (f"/v1/actors/box{self.seed}/a/put", f"/v1/tasks/keep{self.seed}"):
                     status, answer = borders.ask("POST", path, {"value": self._samples[1].json})
@@ -149,6 +181,8 @@ class ValueCase:
             result = borders.client.tasks.run(self._module.keep, "python").result(timeout=30)
             self._compare("reload", self._values[0], result)
             self._compare("reload", self._values[1:2], borders.client.actor(self._module.Box, "a").get())
+            if self._hides:
+                self._reload_hidden(borders.client)
             _, task = borders.ask("GET", f"/v1/tasks/keep{self.seed}/{self._task_id}")
             if not oracle.is_shown(self._values[1], task.get("result")):
                 self._fault("changed", "reload", f"{self._values[1]!r:.300} is shown as {task!r:.600}")
@@ -162,6 +196,24 @@ class ValueCase:
                 read = borders.client.tasks.run(stub, "python").result(timeout=30)
                 borders.client.submit(stub, read).result(timeout=30)
                 self._compare("stub", self._values[0], self._module.received[-1])
+
+    def _validate(self, client: fdn.sync.Client) -> None:
+        """A validator refuses a parameter's wrong value, and never sees an unset field."""
+        sent = [self._values[0], [self._module.Contact(), self._module.Contact(phone="a")]]
+        with self._at("python"):
+            client.call(f"check{self.seed}", [*sent, "right"])
+            self._compare("python", [*sent, "right"], self._module.received[-1])
+        with self._at("constraint"), contextlib.suppress(fdn.BadRequest):
+            client.call(f"check{self.seed}", [*sent, "WRONG"])
+            self._fault("wrongly_accepted", "constraint", "a parameter's validator has not run")
+
+    def _reload_hidden(self, client: fdn.sync.Client) -> None:
+        """An actor gets its excluded, masked and converted fields back, and no answer shows them."""
+        shown = client.actor(self._module.Vault, "a").get(), client.actors.show(self._module.Vault, "a")
+        account = self._module.Account(token=_SECRET, card=_SECRET, salted="a")
+        self._compare("reload", [(self._values[0], account)], self._module.received[-1])
+        if _SECRET in repr(shown):
+            self._fault("changed", "reload", "an answer shows an excluded or masked field")
 
     def _by_http(self, borders: Borders, sent: Any, value: Any) -> None:
         with self._at("http"):
@@ -211,7 +263,7 @@ class ValueCase:
 
     def _mutate(self, borders: Borders) -> None:
         for _ in range(_MUTATIONS):
-            sent = oracle.mutated(self.drawer.rng.choice(self._samples).json, self.drawer.rng)
+            sent = oracle.mutated(_without_alias(self.drawer.rng.choice(self._samples).json), self.drawer.rng)
             with self._at("mutation"):
                 why = oracle.misfit(oracle.read(oracle.write(sent)), borders.schema(self.path, "input"))
                 status, answer = borders.ask("POST", self.path, sent)
@@ -232,8 +284,16 @@ class ValueCase:
             self._fault(kind, border, error)
 
     def _compare(self, border: str, value: Any, arrived: Any) -> None:
-        if not oracle.is_same(value, arrived):
+        # A receiver without the model sends all its fields back.
+        if not oracle.is_same(value, arrived, with_unset=border not in ("typescript", "stub")):
             self._fault("changed", border, f"{value!r:.300} arrives as {arrived!r:.300}")
 
     def _fault(self, kind: str, border: str, reason: object) -> None:
         self.faults.append(ValueFault(self.seed, kind, border, str(reason)))
+
+
+def _without_alias(sent: Any) -> Any:
+    """Return JSON without a dataclass's aliased field, of whose two keys a schema describes only one."""
+    if isinstance(sent, dict):
+        return {key: _without_alias(it) for key, it in sent.items() if key != "rawData"}
+    return [*map(_without_alias, sent)] if isinstance(sent, list) else sent

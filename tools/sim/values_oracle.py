@@ -5,6 +5,7 @@ import dataclasses
 import datetime
 import decimal
 import enum
+import functools
 import json
 import random
 import re
@@ -96,18 +97,21 @@ def _fields(value: Any) -> dict[str, Any] | None:
     return None
 
 
-def is_same(one: Any, other: Any) -> bool:
-    """Whether two values are equal, and have the same classes throughout."""
+def is_same(one: Any, other: Any, *, with_unset: bool = True) -> bool:
+    """Whether two values are equal, and have the same classes throughout. Models must have set the same fields."""
+    same = functools.partial(is_same, with_unset=with_unset)
     if type(one) is not type(other):
         return False
+    if with_unset and isinstance(one, pydantic.BaseModel) and one.model_fields_set != other.model_fields_set:
+        return False
     if (fields := _fields(one)) is not None:
-        return is_same(fields, _fields(other))
+        return same(fields, _fields(other))
     if isinstance(one, list | tuple):
-        return len(one) == len(other) and all(map(is_same, one, other))
+        return len(one) == len(other) and all(map(same, one, other))
     if isinstance(one, dict):
-        return _pair_off(one.items(), other.items(), is_same)
+        return _pair_off(one.items(), other.items(), same)
     if isinstance(one, set | frozenset):
-        return _pair_off(one, other, is_same)
+        return _pair_off(one, other, same)
     return bool(one == other)
 
 
@@ -116,6 +120,9 @@ def is_shown(value: Any, shown: Any) -> bool:
     if isinstance(value, enum.Enum):
         return is_shown(value.value, shown)
     if (fields := _fields(value)) is not None:
+        if dataclasses.is_dataclass(value) and isinstance(shown, dict):  # a model around it writes its aliases
+            names = {it.alias: name for name, it in getattr(value, "__pydantic_fields__", {}).items()}
+            shown = {names.get(key, key): it for key, it in shown.items()}
         config = getattr(value, "__struct_config__", None)
         if config is not None and config.array_like:
             return is_shown(list(fields.values()), shown)

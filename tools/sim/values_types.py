@@ -10,11 +10,14 @@ from tools.sim.values_leaves import BOUNDS, LEAVES, Sample, plain, text
 
 __all__ = ("FEATURES", "DrawnType", "TypeDrawer")
 
-FEATURES: Final = (
+_SHAPES: Final = (
     *("struct", "dataclass", "typed_dict", "named_tuple", "model", "pydantic_dataclass"),
     *("enum", "flag", "union", "record_union", "list", "set", "tuple", "dict", "any"),
     *("bound", "pydantic_bound", "default", "alias", "closed", "recursion", "one_way", "base64"),
 )
+# These have their own generator, so that they add to the type of a seed, and do not replace it.
+_EXTRAS: Final = ("unset", "validator", "serializer", "dataclass_alias", "hidden_state")
+FEATURES: Final = (*_SHAPES, *_EXTRAS)
 _RECORDS: Final = FEATURES[:6]
 _PYDANTIC: Final = ("model", "pydantic_dataclass")
 _CLASS_NAMES: Final = ("Item", "Order", "Line", "Date", "Api", "Record", "Größe")
@@ -25,6 +28,10 @@ import dataclasses, datetime, decimal, enum, uuid
 from typing import Annotated, Any, Literal, NamedTuple, NotRequired, Union
 import msgspec, pydantic
 from typing_extensions import TypedDict
+def lower_only(text):
+    if text != text.lower():  # raises for None, a default that pydantic does not validate
+        raise ValueError("expected lower case")
+    return text
 """
 _HEADERS: Final = {
     "struct": "class {name}(msgspec.Struct, kw_only=True{options}):",
@@ -67,7 +74,8 @@ class TypeDrawer:
         self.source = _HEAD
         self.used: set[str] = set()
         self.is_spoiling = False
-        self._features = [it for it in FEATURES if self.rng.random() < 0.5]
+        self._features = [it for it in _SHAPES if self.rng.random() < 0.5]
+        self._extras = random.Random(f"extras {seed}")
         self._names: list[str] = []
 
     def draw_type(self, depth: int = 3, *, in_model: bool = False) -> DrawnType:
@@ -88,6 +96,26 @@ class TypeDrawer:
         if is_used := feature in self._features and self.rng.random() < chance:
             self.used.add(feature)
         return is_used
+
+    def adds(self, extra: str, chance: float = 0.4) -> bool:
+        """Draw whether to add one of the extras."""
+        if is_used := self._extras.random() < chance:
+            self.used.add(extra)
+        return is_used
+
+    def _extra_fields(self, kind: str) -> list[tuple[str, str, list[Sample]]]:
+        """Draw optional fields of a pydantic class: the declaration, the key, and the values that a sender may set."""
+        found = []
+        if kind == "model" and self.adds("unset"):
+            found.append(("note: Union[str, None] = None", "note", [plain(None), plain("a")]))
+            found.append(("x: list[int] = pydantic.Field(default_factory=lambda: [7])", "x", [plain([7]), plain([])]))
+        if kind == "model" and self.adds("serializer"):
+            steps = "pydantic.PlainSerializer(lambda it: 0, int, when_used='json')"
+            found.append((f"shown: Annotated[int, {steps}] = 3", "shown", [plain(3), plain(4)]))
+        if kind == "pydantic_dataclass" and self.adds("dataclass_alias", 0.6):
+            declaration = "raw_data: bytes = pydantic.Field(default=b'', alias='rawData')"
+            found.append((declaration, "rawData", [Sample("b'hi'", "aGk=")]))
+        return found
 
     def _class_name(self) -> str:
         free = [it for it in _CLASS_NAMES if it not in self._names]
@@ -220,11 +248,15 @@ class TypeDrawer:
             lines.append("at: Annotated[datetime.date, pydantic.PlainSerializer(lambda it: it.year, int)]")
             fields.append(_Field("secret", "Secret", DrawnType("str", "text", lambda: plain("x"))))
             fields.append(_Field("at", "at", DrawnType("", "text", lambda: LEAVES["datetime.date"].draw(self.rng))))
+        extras = self._extra_fields(kind)
+        lines += [it for it, _, _ in extras]
         self.source += "\n    ".join([_HEADERS[kind].format(name=name, options=options), *lines]) + "\n"
         is_array = is_array or kind == "named_tuple"
 
         def draw() -> Sample:
             given = [(it, it.type.draw()) for it in fields if is_array or not it.default or self.rng.random() < 0.5]
+            chosen = [(key, self._extras.choice(samples)) for _, key, samples in extras if self._extras.random() < 0.5]
+            given += [(_Field(key, key, fields[0].type), sample) for key, sample in chosen]
             keys = {it.name: it.wire_name if kind in _PYDANTIC else it.name for it, _ in given}
             source = f"{name}(**{{{', '.join(f'{keys[it.name]!r}: {sample.source}' for it, sample in given)}}})"
             found = {it.wire_name: sample.json for it, sample in given}

@@ -120,6 +120,12 @@ def warn_of_ignored_fields(branches: Iterable[Any], warnings: "Callable[[], Warn
     for step in [it for branch in branches if isinstance(branch, list | tuple) for it in branch]:
         if not isinstance(step, dict):
             continue
+        if step.get("op") == "put" and "value" not in step:
+            from fdn.warnings.values import PUT_WITHOUT_VALUE
+
+            warnings().warn_or_refuse(
+                PUT_WITHOUT_VALUE, "a transaction's put", "it has no value, and stores empty text"
+            )
         if "op" in step:
             ignored = [it for it in _IGNORED.get(str(step["op"]), ()) if step.get(it)]
         else:

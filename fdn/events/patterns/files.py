@@ -36,6 +36,8 @@ def named_sentence(name: str, entry: object) -> NamedSentence:
     """
     if not _NAME.fullmatch(name):
         raise ConfigError(f'"{name}" is not a name', hint="start with a letter, and use up to 64 of a-z 0-9 . _ -")
+    if isinstance(entry, dict) and isinstance(entry.get("severity"), str):
+        entry = entry | {"severity": entry["severity"].strip().lower()}
     try:
         return msgspec.convert((entry if isinstance(entry, dict) else {"when": entry}) | {"name": name}, NamedSentence)
     except msgspec.ValidationError as error:

@@ -8,7 +8,6 @@ import collections
 import contextlib
 import contextvars
 import logging
-import zlib
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, Final
 
@@ -391,7 +390,8 @@ class Activation:
     async def _take_call(self, turn: ActorTurn) -> bytes:
         """Run a call, unless another copy of it has run, and keep its outcome."""
         call, replies, wall = turn.call, self._replies, self._host.peers.wall
-        digest, left_s = zlib.crc32(pack((turn.method, turn.arguments))), turn.context.deadline_at - turn.began_at
+        digest = replies.digest_of(call, turn.method, turn.arguments)
+        left_s = turn.context.deadline_at - turn.began_at
         if call.is_repeated:
             replies.prolong(call, wall(), self._next.replies)
         if (result := replies.find(call, digest, wall())) is not None:

@@ -14,6 +14,7 @@ import msgspec
 from fdn.errors import BadRequest, Denied, Error, NotFound, Overloaded, Unreachable, may_have_run
 from fdn.handle import Handle
 from fdn.messages.payloads import MISFITS, decoder_for, does_not_fit
+from fdn.messages.samples import PayloadSamples
 from fdn.port import Port
 from fdn.repetition import repeat
 from fdn.runner.admission import refusal
@@ -88,6 +89,8 @@ class _ActorCaller:
 
     def __init__(self, port: Port) -> None:
         self._port, self.ids = port, CallIds()
+        self.samples = PayloadSamples()
+        self.warn = port.warnings.warn
         self._holders: dict[tuple[str, object], str] = {}
         self._classes: set[str] = set()  # known to exist
         self._windows: dict[str, CallWindow] = {}  # by class
@@ -213,6 +216,11 @@ class ActorProxy(Handle):
             call.args = [msgspec.Raw(pack(each, "an argument")) for each in args]
         if kwargs:
             call.kwargs = {name: msgspec.Raw(pack(each, f"the argument {name}")) for name, each in kwargs.items()}
+        if (args or kwargs) and (target := f"{self._name}.{method}") not in caller.samples.settled:
+            if self._declared is None:
+                caller.samples.inspect(target, (args, kwargs), caller.warn)
+            elif caller.samples.takes(target, (args, kwargs)):
+                self._declared.methods[method].report_changes(caller.warn, args, kwargs)
         if self._id:
             call.task = task_of(self._id)
         result = await caller.send(self._name, method, call, self._timeout_s)

@@ -10,14 +10,19 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.handlers.services import valid_name
-from fdn.messages.payloads import MISFITS, decoder_for
+from fdn.messages.changes import report_changes
+from fdn.messages.completion import judging
+from fdn.messages.descriptions import describe
+from fdn.messages.payloads import MISFITS, decoder_for, does_not_fit
 from fdn.registry.matching import match_of
 from fdn.runner.surroundings import node_classes, wraps_async
 from fdn.scopes.context import Context
+from fdn.scopes.scope_blocks import warn_in_process
 from fdn.services.actors.context import ActorContext
 from fdn.services.actors.state import StateCodec
 from fdn.values import annotations
 from fdn.values.durations import Duration, to_seconds
+from fdn.warnings.kinds import Warn
 
 __all__ = ("ActorClass", "ActorMethod", "declare")
 
@@ -47,6 +52,8 @@ class ActorMethod:
         self._positions = [it.name for it in taken if it.kind is it.POSITIONAL_OR_KEYWORD]
         self.required = {it.name for it in taken if it.default is it.empty}
         self._types = {it.name: _decodable(f"{target}({it.name})", hints.get(it.name, Any)) for it in taken}
+        decoders = {name: decoder_for(kind, checks=True) for name, kind in self._types.items()}
+        self._judged = {name for name, it in decoders.items() if getattr(it, "is_judged", False)}
         self.waits = wraps_async(function)
         self.returns = _decodable(f"the result of {target}", hints.get("return", Any))
 
@@ -71,7 +78,9 @@ class ActorMethod:
             )
         return {name: bytes(named[name]) for name in self._types if name in named}
 
-    def decode(self, arguments: Mapping[str, bytes], *, checks: bool = True) -> dict[str, Any]:
+    def decode(
+        self, arguments: Mapping[str, bytes], *, checks: bool = True, warn: Warn = warn_in_process
+    ) -> dict[str, Any]:
         """Return the arguments as their annotated types. `checks` is that of `decoder_of`.
 
         Raises:
@@ -80,11 +89,24 @@ class ActorMethod:
         values = {}
         for name, encoded in arguments.items():
             try:
-                values[name] = decoder_for(self._types[name], checks=checks).decode(encoded)
+                decoder = decoder_for(self._types[name], checks=checks)
+                if name in self._judged:
+                    decoder = judging(decoder, warn, f"parameter {name} of actor {self.target}")
+                values[name] = decoder.decode(encoded)
             except MISFITS as error:
                 hint = "compare it with the method's annotations"
-                raise BadRequest(f"the argument {name} of {self.target} does not fit: {error}", hint=hint) from None
+                raise BadRequest(
+                    f"the argument {name} of {self.target} does not fit: {error}",
+                    hint=hint,
+                    **does_not_fit(error).facts,
+                ) from None
         return values
+
+    def report_changes(self, warn: Warn, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Report the parts of a call's arguments that do not arrive equal."""
+        for name, value in (*zip(self._positions, args, strict=False), *kwargs.items()):
+            if name in self._types:
+                report_changes(warn, f"parameter {name} of actor {self.target}", value, describe(self._types[name]))
 
 
 class ActorClass:

@@ -416,5 +416,7 @@ class ActorHost:
     def instance_of(self, key: str) -> ActorInstance | IsolatedInstance:
         """Return what runs an actor's methods."""
         peers = self.peers
-        instance = ActorInstance(self.declared, key, peers.name, peers.injected, peers.runner.hooks)
+        instance = ActorInstance(
+            self.declared, key, peers.name, peers.injected, peers.runner.hooks, peers.warnings.warn_or_refuse
+        )
         return IsolatedInstance(instance, peers.runner, self.declared.name) if self.declared.isolated else instance

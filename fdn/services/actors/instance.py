@@ -15,12 +15,14 @@ from fdn.messages.interceptors import FunctionRun
 from fdn.runner.runner import Runner
 from fdn.runner.surroundings import Hooks, call_off_loop, call_surrounded
 from fdn.scopes.context import Context
+from fdn.scopes.scope_blocks import warn_in_process
 from fdn.services.actors.context import ActorContext, TurnEffects, chain_var
 from fdn.services.actors.declaration import ActorClass
 from fdn.services.actors.fence import StateFence, fences_var
 from fdn.services.actors.messages import pack
 from fdn.services.actors.state import LoadedState
 from fdn.services.actors.type_notes import describe
+from fdn.warnings.kinds import Warn
 
 __all__ = ("ActorInstance", "IsolatedInstance", "TurnInput")
 
@@ -51,12 +53,19 @@ class ActorInstance:
     """Makes the user's object at the first call. A failed call leaves `state` to be read again by the next call."""
 
     def __init__(
-        self, declared: ActorClass, key: str, node: str, injected: Mapping[type, object], hooks: Hooks = ()
+        self,
+        declared: ActorClass,
+        key: str,
+        node: str,
+        injected: Mapping[type, object],
+        hooks: Hooks = (),
+        warn: Warn = warn_in_process,
     ) -> None:
         self._declared, self._actor = declared, f"{declared.name}/{key}"
         self._me = ActorContext(declared, key, node)
         self._injected = {kind: injected[kind] for kind in declared.nodes} | {ActorContext: self._me}
         self._hooks = hooks
+        self._warn = warn_in_process if declared.isolated else warn  # a node's log cannot travel to a worker
         self._is_surrounded = bool(hooks or declared.nodes or declared.isolated)
         self._object: Any = None
         self._initial = b"", b""  # the encoded state of a fresh actor, and its notes
@@ -69,7 +78,8 @@ class ActorInstance:
     async def __call__(self, turn: TurnInput) -> TurnEffects:
         """Run one method."""
         declared, method = self._declared, self._declared.methods[turn.method]
-        arguments, effects = method.decode(turn.arguments, checks=not turn.is_alarm), TurnEffects(turn.now)
+        arguments = method.decode(turn.arguments, checks=not turn.is_alarm, warn=self._warn)
+        effects = TurnEffects(turn.now)
         effects.is_constrained = turn.is_constrained
         if self._object is None:
             self._object = self._make(turn)

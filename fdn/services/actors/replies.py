@@ -4,6 +4,7 @@ A handle gives each call an id of its own, with a number. A user's `id` stands b
 """
 
 import heapq
+import zlib
 from collections.abc import Collection, Mapping
 from typing import Final
 
@@ -12,6 +13,7 @@ import msgspec
 from fdn.errors import Conflict, from_wire, to_wire
 from fdn.services.actors.messages import ActorCall, KeptReply, TaskKey, pack
 from fdn.services.actors.settings import ActorSettings
+from fdn.values.unset_marks import may_have_marks, without_marks
 
 __all__ = ("KeptReplies", "renewed")
 
@@ -66,6 +68,17 @@ class KeptReplies:
         """Return whether `find` may know a call."""
         kept = self._brief.replies.get(call.id) or self._lasting.replies.get(call.id)
         return kept is not None and kept.number >= call.number
+
+    def digest_of(self, call: ActorCall, method: str, arguments: dict[str, bytes]) -> int:
+        """Return the checksum of a call. A user's id ignores marks, because callers of two releases may share it."""
+        digest = zlib.crc32(packed := pack((method, arguments)))
+        if call.number or not may_have_marks(packed):
+            return digest
+        for call_id in (call.id, *(call.handle or ())[:1]):
+            kept = self._brief.replies.get(call_id) or self._lasting.replies.get(call_id)
+            if kept is not None and kept.digest in (digest, ~digest):  # version 0.3.0 has kept it, with the marks
+                return digest
+        return zlib.crc32(pack((method, {name: without_marks(it) for name, it in arguments.items()})))
 
     def find(self, call: ActorCall, digest: int, now: float) -> bytes | None:
         """Return the result of a call that has run before, or None.

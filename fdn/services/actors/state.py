@@ -4,6 +4,7 @@ The notes are a row of their own, and carry the checksum of their state. Version
 """
 
 import collections
+import contextlib
 import functools
 import typing
 import zlib
@@ -19,10 +20,12 @@ from fdn.messages.attachments import on_ext
 from fdn.messages.completion import completing
 from fdn.messages.decodability import undecodable_class
 from fdn.messages.encoding import to_encodable
-from fdn.messages.models import decodable, load_model
+from fdn.messages.models import adapter_of, decodable, is_model, load_stored, schemas_in
 from fdn.messages.payloads import MISFITS, PLAIN, decoder_for
 from fdn.services.actors.messages import pack
-from fdn.services.actors.type_notes import SCALARS, TypeNote, describe, restore
+from fdn.services.actors.type_notes import SCALARS, TypeNote, describe, drop_outdated, restore
+from fdn.values.annotations import hints_of
+from fdn.values.unset_marks import with_unset_keys
 
 __all__ = ("LoadedState", "StateCodec", "read_notes")
 
@@ -30,6 +33,8 @@ _CONTAINERS: Final = (collections.deque, collections.Counter, collections.defaul
 _LOOSE: Final = (msgspec.inspect.AnyType, msgspec.inspect.CustomType, msgspec.inspect.DateTimeType)
 _TIMESTAMPS: Final = (b"\xd6\xff", b"\xd7\xff", b"\xc7\x0c\xff")  # how the three forms of MessagePack begin
 _THOROUGH: Final = 64  # a class compares its first 64 states part by part, and then every 64th
+_HELD_BYTES_MAX: Final = 4 * 1024 * 1024  # so that the notes fit into a commit
+_HIDING: Final = frozenset(("serialization", "serialization_exclude", "serialization_exclude_if"))  # in a core schema
 _SMALL_BYTES: Final = 1024  # up to which a change of types alone is noticed
 
 
@@ -75,6 +80,14 @@ class StateCodec:
         self._is_loose = any(isinstance(it, _LOOSE) for it in types)
         # Equality hides a container's class and options, and so the need for a note.
         self._needs_notes = any(_origin(getattr(it, "cls", None)) in _CONTAINERS for it in types)
+        # An excluded or masked field can change while the MessagePack stays the same.
+        classes = [kind, *(getattr(it, "cls", None) for it in types)]
+        if self._needs_notes:  # the description of such a container lacks the type of its items
+            with contextlib.suppress(NameError, TypeError):
+                records = (_origin(it.cls) for it in types if isinstance(it, descriptions.RecordType))
+                classes += [hint for it in records for hint in hints_of(it).values()]
+        self._hides = any(map(_hides_fields, classes))
+        self._needs_notes |= self._hides
         self._saves = 0
 
     def load(self, actor: str, stored: bytes, version: int, packed_notes: bytes = b"") -> LoadedState:
@@ -86,6 +99,7 @@ class StateCodec:
         """
         remedy = f"`fdn actor show {actor}` prints it; deploy a class that reads it, with a higher version="
         notes, is_older = read_notes(packed_notes, stored), version < self._version
+        unmigrated = stored
         try:
             for old in range(version, self._version):
                 if old in self._migrations:
@@ -103,6 +117,8 @@ class StateCodec:
             raise VersionMismatch(message, hint=remedy, actor=actor)
         if notes.types is not None:
             self._needs_notes = True
+            if stored is not unmigrated and drop_outdated(notes.types, PLAIN.decode(unmigrated), PLAIN.decode(stored)):
+                state.losses.append("a migration has moved models, which lose their excluded or masked values")
             declared = msgspec.inspect.type_info(decodable(self._kind)) if is_older else None
             state.value = restore(state.value, notes.types, declared, "state", state.losses)
         state.encoded = _with_unknown(_pack(state.value, actor), state.unknown)
@@ -118,7 +134,7 @@ class StateCodec:
         own = _pack(value, actor)
         encoded = _with_unknown(own, state.unknown) if state.unknown else own
         is_changed = encoded != state.encoded
-        if not is_changed and not (self._is_loose and len(own) <= _SMALL_BYTES):
+        if not (is_changed or self._hides or (self._is_loose and len(own) <= _SMALL_BYTES)):
             return None
         try:
             copy = _decoder(self._kind).decode(encoded)
@@ -130,6 +146,8 @@ class StateCodec:
             if state.losses and (erased := _left_out(encoded, copy, actor)[1]):
                 raise _unloadable(actor, f"the type lacks the field {min(erased)}")
             self._needs_notes |= types is not None
+            if self._hides and types and len(pack(types)) > _HELD_BYTES_MAX and drop_outdated(types, None, None):
+                state.losses.append("the excluded or masked values exceed 4 MiB, and are not kept")
         if not is_changed and types == notes.types:
             return None
         state.encoded, notes.types = encoded, types
@@ -156,6 +174,14 @@ def read_notes(packed: bytes, state: bytes) -> StateNotes:
     """Return the notes of a state. They are void if version 0.2.0 has changed the state since."""
     notes = _decode_notes(zlib.decompress(packed)) if packed else StateNotes()
     return notes if packed and notes.checksum == zlib.crc32(state) else StateNotes()
+
+
+def _hides_fields(kind: Any) -> bool:
+    """Return whether a model, or a container of models, excludes a field or has a serializer."""
+    if not is_model(kind):
+        return any(map(_hides_fields, typing.get_args(kind)))
+    schemas = schemas_in(adapter_of(getattr(kind, "original", kind)).core_schema)
+    return any(it.get(key) for it in schemas for key in _HIDING)
 
 
 def _unloadable(actor: str, cause: str) -> BadRequest:
@@ -205,10 +231,10 @@ def _decoder(kind: Any) -> "msgspec.msgpack.Decoder[Any]":
 
 def _load_custom(kind: Any, value: Any) -> Any:
     if (origin := _origin(kind)) not in _CONTAINERS:
-        return load_model(kind, value)
+        return load_stored(kind, value)
     first, second, *_ = *typing.get_args(kind), Any, Any
     plain = list[first] if origin is collections.deque else dict[first, second]  # type: ignore[valid-type]
-    items = _decoder(plain).decode(pack(value))
+    items = _decoder(plain).decode(pack(with_unset_keys(value)))
     return origin(_factory_of(second), items) if origin is collections.defaultdict else origin(items)
 
 

@@ -1,25 +1,33 @@
 """Notes on what MessagePack loses of a state, such as a tuple, a `Decimal` under `Any` or a time zone. Pure.
 
 `describe` compares a value with its decoded copy. `restore` turns such a copy back into the value.
+The notes also hold the excluded and masked fields of models. So they are stored, and never shown or logged.
 """
 
 import collections
+import contextlib
 import datetime
 import decimal
 import functools
 import uuid
 import zoneinfo
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 import msgspec
 import msgspec.inspect
 
+from fdn.messages.descriptions import bare_type, type_at
+from fdn.messages.encoding import are_equal, encode_fields
+from fdn.messages.models import load_stored, revealed, stand_in_for
+from fdn.messages.payloads import PLAIN
+from fdn.messages.unset_fields import is_model_instance
 from fdn.services.actors.messages import pack
+from fdn.values.unset_marks import SCALARS, copy_marks
 
-__all__ = ("SCALARS", "TypeNote", "describe", "restore")
+__all__ = ("SCALARS", "TypeNote", "describe", "drop_outdated", "restore")
 
-SCALARS: Final = frozenset((type(None), bool, int, float, str, bytes))
+_UNFIT: Final = (TypeError, ValueError, OverflowError, RuntimeError)
 _TEXTS: Final = (decimal.Decimal, uuid.UUID, datetime.datetime, datetime.date, datetime.time, datetime.timedelta)
 _SEQUENCES: Final = (list, tuple, set, frozenset, collections.deque)
 _MAPPINGS: Final = (dict, collections.Counter, collections.OrderedDict, collections.defaultdict)
@@ -31,6 +39,20 @@ _ZONE: Final = "zone"
 _ABSENT: Final = object()
 
 
+class HeldField(msgspec.Struct, array_like=True):
+    """The value of a model's field that the model's serialised form does not bring back.
+
+    Attributes:
+        is_typed: Whether the field's annotation converts `packed`. Otherwise it is read as a plain value.
+        is_set: Whether the field is in `model_fields_set`.
+    """
+
+    packed: bytes
+    is_typed: bool
+    is_set: bool
+    note: "TypeNote | None" = None
+
+
 class TypeNote(msgspec.Struct, array_like=True, omit_defaults=True):
     """The differences of one value from its decoded copy.
 
@@ -39,12 +61,16 @@ class TypeNote(msgspec.Struct, array_like=True, omit_defaults=True):
         detail: A zone's name or offset in seconds, a deque's `maxlen`, a default factory's name, or an order of keys.
         parts: The notes of its parts: by index, attribute or text key, or by the MessagePack of another key.
         keys: The notes of a mapping's keys or a set's elements, by their MessagePack.
+        held: A model's fields that replace those of the copy, by name. Version 0.3.0 ignores them.
+        aliases: The stored keys of a model's noted fields, by name. The root of a `RootModel` has None.
     """
 
     kind: str = ""
     detail: Any = None
     parts: dict[Any, "TypeNote"] = {}
     keys: dict[bytes, "TypeNote"] = {}
+    held: dict[str, HeldField] = {}
+    aliases: dict[str, str | None] = {}
 
 
 def describe(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote | None:
@@ -60,6 +86,8 @@ def describe(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote | 
         note = _describe_mapping(value, copy, path, losses)
     elif isinstance(value, _SEQUENCES) and isinstance(copy, _SEQUENCES):
         note = _describe_sequence(value, copy, path, losses)
+    elif kind is type(copy) and is_model_instance(value):
+        note = _describe_model(value, copy, path, losses)
     elif kind is type(copy):
         note = TypeNote(parts=_describe_attributes(value, copy, path, losses))
     else:
@@ -69,7 +97,7 @@ def describe(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote | 
             note.kind = _NAMES[kind]
         else:
             losses.append(f"{path} is of type {kind.__name__}, and comes back as {type(copy).__name__}")
-    return note if note.kind or note.parts or note.keys else None
+    return note if note.kind or note.parts or note.keys or note.held else None
 
 
 def _describe_zone(value: datetime.datetime, copy: datetime.datetime, path: str, losses: list[str]) -> TypeNote | None:
@@ -150,12 +178,13 @@ def restore(copy: Any, note: TypeNote, declared: Any, path: str, losses: list[st
     """
     try:
         value = _restore_parts(copy, note, declared, path, losses) if note.parts or note.keys else copy
+        _restore_held(value, note, path, losses)
         if note.kind == _ZONE:
             is_named = isinstance(note.detail, str)
             zone = zoneinfo.ZoneInfo(note.detail) if is_named else datetime.timezone(datetime.timedelta(0, note.detail))
             return value.astimezone(zone)
         if not note.kind or not isinstance(
-            _bare(declared), msgspec.inspect.AnyType | msgspec.inspect.CustomType | None
+            bare_type(declared), msgspec.inspect.AnyType | msgspec.inspect.CustomType | None
         ):
             return value
         return _rebuilt(value, _KINDS[note.kind], note.detail)
@@ -168,7 +197,7 @@ def _restore_parts(copy: Any, note: TypeNote, declared: Any, path: str, losses: 
     def part(item: Any, place: Any, notes: dict[Any, TypeNote]) -> Any:
         if (found := notes.pop(place, None)) is None:
             return item
-        inner = None if notes is keys else _type_at(declared, place)
+        inner = None if notes is keys else type_at(declared, place)
         return restore(item, found, inner, f"{path}.{place}" if type(place) is str else f"{path}[]", losses)
 
     parts, keys = dict(note.parts), dict(note.keys)
@@ -205,16 +234,118 @@ def _rebuilt(value: Any, kind: Any, detail: Any) -> Any:
     return kind(value)
 
 
-def _bare(declared: Any) -> Any:
-    """Return a type without its metadata and its alternative `None`."""
-    if isinstance(declared, msgspec.inspect.Metadata):
-        return _bare(declared.type)
-    members = [it for it in getattr(declared, "types", ()) if not isinstance(it, msgspec.inspect.NoneType)]
-    return _bare(members[0]) if len(members) == 1 else declared
+# -- pydantic models, whose serialised form may omit, mask or convert a field
 
 
-def _type_at(declared: Any, place: Any) -> Any:
-    declared = _bare(declared)
-    fields = {it.name: it.type for it in getattr(declared, "fields", ())}
-    fields.update(enumerate(getattr(declared, "item_types", ())))
-    return fields.get(place) or getattr(declared, "value_type", None) or getattr(declared, "item_type", None)
+def _describe_model(model: Any, copy: Any, path: str, losses: list[str]) -> TypeNote:
+    note = TypeNote()
+    for name, info in type(model).model_fields.items():
+        item, twin = vars(model).get(name), vars(copy).get(name)
+        if (info.exclude and name in model.model_fields_set) or not _is_kept(item, twin, info):
+            if (held := _held(model, name)) is not None:
+                note.held[name] = held
+            else:
+                losses.append(f"{path}.{name} is not kept, because MessagePack cannot hold it")
+        elif item is not twin and (found := describe(item, twin, f"{path}.{name}", [] if info.exclude else losses)):
+            note.parts[name] = found
+        if info.serialization_alias and (name in note.held or name in note.parts):
+            note.aliases[name] = info.serialization_alias
+    if model.__pydantic_root_model__:
+        note.aliases["root"] = None
+    return note
+
+
+def _is_kept(item: Any, twin: Any, info: Any = None) -> bool:
+    """Return whether a field's copy has its content. A model within the field gets a note of its own."""
+    if info is not None and info.exclude:  # its factory may give another value at the next load
+        return info.default_factory is None and are_equal(item, twin)
+    if is_model_instance(twin) or are_equal(item, twin):
+        return True
+    if isinstance(item, list | tuple) and isinstance(twin, list | tuple):
+        return len(item) == len(twin) and all(map(_is_kept, item, twin))
+    if isinstance(item, dict) and isinstance(twin, dict) and item.keys() == twin.keys():
+        return all(_is_kept(it, twin[key]) for key, it in item.items())
+    with contextlib.suppress(*_UNFIT):
+        return encode_fields(revealed(item)) == encode_fields(revealed(twin))
+    return False
+
+
+def _held(model: Any, name: str) -> HeldField | None:
+    """Return the form from which a field comes back equal, or None. No loss is reported, because it may name a key."""
+    item = vars(model).get(name)
+    if isinstance(item, Iterator):  # such as an open file, which pydantic's encoder would use up
+        return None
+    for is_typed in (False, True):
+        with contextlib.suppress(*_UNFIT):
+            held = HeldField(encode_fields(revealed(item)), is_typed, name in model.model_fields_set)
+            losses: list[str] = []
+            held.note = describe(item, _released(held, model.__class__, name), "", losses)
+            if not losses and are_equal(_released(held, model.__class__, name), item):
+                return held
+    return None
+
+
+def _released(held: HeldField, model: Any, name: str) -> Any:
+    value = PLAIN.decode(held.packed)
+    if held.is_typed:
+        copy_marks(held.packed, value)
+        value = load_stored(_field_type(model, name), value)
+    return value if held.note is None else restore(value, held.note, None, "", [])
+
+
+@functools.lru_cache(maxsize=1024)
+def _field_type(model: Any, name: str) -> Any:
+    """Return a field's type without the field's own validators."""
+    return stand_in_for(model.model_fields[name].annotation)
+
+
+def _restore_held(model: Any, note: TypeNote, path: str, losses: list[str]) -> None:
+    """Only a field of a model takes a held value, because any other place would show it."""
+    for name, held in note.held.items():
+        if not is_model_instance(model) or name not in type(model).model_fields:
+            losses.append(f"{path}.{name} is no field of a model, so its excluded or masked value is not kept")
+            continue
+        vars(model)[name] = _released(held, model.__class__, name)
+        if held.is_set:
+            model.model_fields_set.add(name)
+
+
+def drop_outdated(note: TypeNote, before: Any, after: Any) -> bool:
+    """Drop the held values that a migration has replaced or moved, and return whether it has moved any.
+
+    A held value must never reach another model, such as the next user of a reordered list.
+
+    Args:
+        before, after: The plain value around the migration. `after` is None if its place is unknown.
+    """
+
+    def part(value: Any, place: Any) -> Any:
+        if (key := note.aliases.get(place, place)) is None:
+            return value
+        if isinstance(value, dict):
+            [key] = PLAIN.decode(b"\x81%b\xc0" % key) if type(key) is bytes else [key]  # as a map's key, it is hashable
+            return value.get(key, value.get(place))
+        return value[key] if isinstance(value, list) and type(key) is int and key < len(value) else None
+
+    if type(before) is not type(after) or _has_moved_rows(before, after):
+        after = None
+    is_lost = after is None and bool(note.held)
+    for name in [*note.held]:
+        if after is None or not are_equal(part(before, name), part(after, name)):
+            is_lost |= part(after, name) is None
+            del note.held[name]
+    inner = [drop_outdated(it, part(before, place), part(after, place)) for place, it in note.parts.items()]
+    return is_lost or any(inner)
+
+
+def _has_moved_rows(before: Any, after: Any) -> bool:
+    """Return whether a map in a list has taken a value of another map of that list."""
+    if not isinstance(before, list):
+        return False
+    old, new = (
+        [{*map(pack, it.items())} if isinstance(it, dict) else {pack(it)} for it in rows] for rows in (before, after)
+    )
+    if len(old) != len(new):
+        return not all(own <= row for own, row in zip(old, new, strict=False))
+    known = {entry for row in old for entry in row}
+    return any((row - own) & known for own, row in zip(old, new, strict=True))

@@ -101,7 +101,8 @@ class TaskWorker(ServedName):
         await self._confirm(job)
         await self._confirm(job)  # the loop may have been blocked during the first request
         try:
-            values = definition.signature.read(body["packed"], checks=body.get("constrained", False))
+            warn = client._warnings.warn if body.get("unvalidated") else None
+            values = definition.signature.read(body["packed"], checks=body.get("constrained", False), warn=warn)
         except Error as error:
             raise _final(error) from None
         about = FunctionRun("task", definition.name, body["id"], body["attempt"])
@@ -123,6 +124,7 @@ class TaskWorker(ServedName):
             if isinstance(error, Exception):
                 raise _final(error) from None
             raise
+        definition.signature.sample_result(client._warnings.warn, result)
         try:
             packed = pack_value(f"the result of task {definition.name}", result)
         except Error as error:

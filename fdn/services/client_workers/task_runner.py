@@ -180,6 +180,8 @@ class ClientTaskRunner(TaskRunner):
         if self.offers[worker].is_packed:
             body["packed"] = packed
             body["constrained"] = grant.is_constrained
+            if grant.is_unvalidated:
+                body["unvalidated"] = True
         else:
             body["args"], body["kwargs"] = split_arguments(packed)
         given = WorkerRun(

@@ -1,19 +1,25 @@
 """JSON to values and back. JSON lacks bytes, arrays, decimals and most keys; a signature marks their places. Pure."""
 
 import base64
+import collections
 import decimal
 import math
+import operator
+import sys
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
 
 from fdn.errors import BadRequest, Error
-from fdn.services.schema.json_schema import REF, Schema
+from fdn.messages.models import schemas_in
+from fdn.services.schema.json_schema import REF, Schema, needed
 from fdn.values.arrays import is_array
 from fdn.values.json_numbers import WrittenNumber, read_number
+from fdn.warnings.kinds import Warn
+from fdn.warnings.values import NUMBER_BECOMES_NULL
 
-__all__ = ("input_of", "read_json", "shown", "typed", "with_decimals", "write_json")
+__all__ = ("has_secret", "input_of", "read_json", "shown", "typed", "with_decimals", "write_answer", "write_json")
 
 _NUMBERS: Final = ("number", "integer")
 _TYPE_NAMES: Final[dict[type, tuple[str, ...]]] = {
@@ -27,6 +33,13 @@ _TYPE_NAMES: Final[dict[type, tuple[str, ...]]] = {
     float: _NUMBERS,
     WrittenNumber: _NUMBERS,
 }
+_BOUNDS: Final = {
+    "minimum": operator.ge,
+    "exclusiveMinimum": operator.gt,
+    "maximum": operator.le,
+    "exclusiveMaximum": operator.lt,
+}
+_CONVERTED: Final = ("contentEncoding", "x-array", "x-key", "x-keys")  # the marks of `forms`
 _HINT: Final = "send bytes as base64, an array as nested lists of numbers, and a key that is no text as its JSON"
 _decode: Final = msgspec.json.Decoder(float_hook=read_number).decode
 
@@ -82,6 +95,34 @@ def with_decimals(value: Any, schema: Any, definitions: Mapping[str, Schema]) ->
     return _Decimals(definitions).convert(value, schema, "$")
 
 
+def has_secret(schema: Any, definitions: Mapping[str, Schema]) -> bool:
+    """Return whether a schema has a `SecretStr` or `SecretBytes`."""
+    return any(it.get("format") == "password" for it in _parts_of(schema, definitions))
+
+
+def _loses_number(value: Any) -> bool:
+    """Return whether a plain value holds NaN or an infinity, which JSON writes as null."""
+    if isinstance(value, msgspec.Struct):
+        value = msgspec.structs.asdict(value)
+    if type(value) in (dict, list):
+        return any(map(_loses_number, value.values() if type(value) is dict else value))
+    if is_array(value):
+        return value.dtype.kind == "f" and not sys.modules["numpy"].isfinite(value).all()
+    return type(value) is float and not math.isfinite(value)
+
+
+def _parts_of(schema: Any, definitions: Mapping[str, Schema]) -> Iterator[Mapping[str, Any]]:
+    return schemas_in([schema, *needed(schema, collections.defaultdict(dict, definitions)).values()])
+
+
+def write_answer(value: Any, warn: Warn, place: str) -> bytes:
+    """Do `write_json`, and report a number that becomes null."""
+    written = write_json(value)
+    if b"null" in written and _loses_number(value):
+        warn(NUMBER_BECOMES_NULL, place, "NaN or an infinity becomes null")
+    return written
+
+
 def write_json(value: Any) -> bytes:
     """Return the JSON of a result.
 
@@ -125,14 +166,17 @@ class _Walk:
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
         self._definitions = definitions
         self._scores: dict[tuple[int, int], float] = {}
+        # A body has many rows and few schemas, so the facts about a schema are kept by its `id`.
+        self._unions: dict[tuple[int, type], tuple[Any, list[Schema]]] = {}
+        self._tags: dict[int, list[tuple[str, Schema]]] = {}
 
     def convert(self, value: Any, schema: Any, path: str) -> Any:
-        members = [*self._members(value, schema)]
-        if not members:
+        members = self._members(value, schema)
+        if not members or (type(value) is dict and not value):
             return value
-        chosen = members[0]
-        if len(members) > 1:
-            chosen = max(members, key=lambda it: (self._score(value, it), _has_tags(value, it)))
+        if len(members) > 1:  # the receiver judges an object as the member that its tags name
+            members = [it for it in members if self._has_tags(value, it)] or members
+        chosen = members[0] if len(members) == 1 else max(members, key=lambda it: self._score(value, it))
         if type(value) is dict:
             return self._map(value, chosen, path)
         if type(value) is list and "x-array" not in chosen:
@@ -151,38 +195,82 @@ class _Walk:
     def _scalar(self, value: Any, schema: Schema) -> Any:
         raise NotImplementedError
 
-    def _members(self, value: Any, schema: Any) -> Iterator[Schema]:
-        """Yield the schema, or each member of a union, that has the value's JSON type."""
+    def _members(self, value: Any, schema: Any) -> list[Schema]:
+        """Return the schema, or each member of a union, that has the value's JSON type."""
+        if (key := (id(schema), type(value))) not in self._unions:
+            self._unions[key] = schema, [it for it in self._flattened(schema) if _admits(it, value)]
+        return self._unions[key][1]
+
+    def _flattened(self, schema: Any) -> Iterator[Schema]:
         if not isinstance(schema, dict):
             return
         if "$ref" in schema:
-            yield from self._members(value, self._definitions.get(schema["$ref"].removeprefix(REF)))
+            yield from self._flattened(self._definitions.get(schema["$ref"].removeprefix(REF)))
         elif "anyOf" in schema:
-            yield from (it for each in schema["anyOf"] for it in self._members(value, each))
-        elif _admits(schema, value):
+            yield from (it for each in schema["anyOf"] for it in self._flattened(each))
+        else:
             yield schema
+
+    def _has_tags(self, value: Any, schema: Schema) -> bool:
+        """Return whether an object has only listed values in this member's `Literal` fields."""
+        if (tags := self._tags.get(id(schema))) is None:
+            fields = schema.get("properties", {}).items()
+            tags = [(name, it) for name, it in fields if isinstance(it, dict) and ("const" in it or "enum" in it)]
+            self._tags[id(schema)] = tags
+        return type(value) is not dict or all(_is_listed(value[name], it) for name, it in tags if name in value)
 
     def _score(self, value: Any, schema: Schema) -> float:
         """Return the number of declared fields that a value has, at all depths, or minus infinity for a misfit."""
-        if (key := (id(value), id(schema))) not in self._scores:  # nested unions would take exponential time
-            inner: list[tuple[Any, Any]] = []
-            score = 0.0 if _is_listed(value, schema) else -math.inf
-            if type(value) is dict:
-                inner = [(it, _field(schema, name)) for name, it in value.items()]
-                fits = value.keys() >= {*schema.get("required", ())} and all(it is not False for _, it in inner)
-                score += len(value.keys() & schema.get("properties", ())) if fits else -math.inf
-            elif type(value) is list:
-                inner = [(it, _item(schema, at)) for at, it in enumerate(value)]
-            elif schema.get("type") == "integer" and type(value) is not int:
-                score -= 0.5
-            for it, part in inner:
-                if isinstance(part, dict):
-                    score += max((self._score(it, each) for each in self._members(it, part)), default=-math.inf)
+        if not _is_listed(value, schema):
+            return -math.inf
+        if type(value) not in (dict, list):
+            return -0.5 if schema.get("type") == "integer" and type(value) is not int else 0.0
+        if (key := (id(value), id(schema))) in self._scores:  # nested unions would take exponential time
+            return self._scores[key]
+        score = 0.0
+        if type(value) is list:
+            inner = [(it, _item(schema, at)) for at, it in enumerate(value)]
+        elif value.keys() >= {*schema.get("required", ())}:
+            inner = [(it, _field(schema, name)) for name, it in value.items()]
+            score += len(value.keys() & schema.get("properties", ()))
+        else:
+            return -math.inf
+        for it, part in inner:
+            if isinstance(part, dict) or part is False:
+                score += max([self._score(it, each) for each in self._members(it, part)], default=-math.inf)
+        if any(type(it) in (dict, list) for it, _ in inner):
             self._scores[key] = score
-        return self._scores[key]
+        return score
 
 
 class _Reader(_Walk):
+    def __init__(self, definitions: Mapping[str, Schema]) -> None:
+        super().__init__(definitions)
+        self._is_plain: dict[int, bool] = {}
+
+    def convert(self, value: Any, schema: Any, path: str) -> Any:
+        members = self._members(value, schema)
+        if type(value) in (dict, list):
+            if len(members) > 1 and self._converts_nothing(schema) and _has_plain_numbers(value):
+                return value  # whichever member it is
+        elif members and "anyOf" in schema and _TYPE_NAMES.get(type(value)) is _NUMBERS:
+            # The receiver would take a number that breaks its bounds for another member, such as a day of 1970.
+            is_outside = not any(_is_within(value, it) for it in members)
+            if is_outside and any(map(_takes_numbers, self._flattened(schema))):
+                message = f"the body does not fit: a number breaks its constraint - at `{path:.200}`"
+                raise BadRequest(message, hint="keep the constraint, or write a time as text")
+        return super().convert(value, schema, path)
+
+    def _converts_nothing(self, schema: Schema) -> bool:
+        if id(schema) not in self._is_plain:
+            self._is_plain[id(schema)] = not any(map(self._converts, _parts_of(schema, self._definitions)))
+        return self._is_plain[id(schema)]
+
+    def _converts(self, part: Any) -> bool:
+        members = [*self._flattened(part)] if isinstance(part.get("anyOf"), list) else []
+        is_ambiguous = any(map(_takes_numbers, members)) and any(_admits(it, 0) for it in members)
+        return is_ambiguous or _is_decimal(part) or any(it in part for it in _CONVERTED)
+
     def _map(self, value: dict[Any, Any], schema: Schema, path: str) -> dict[Any, Any]:
         if "properties" in schema and "additionalProperties" not in schema:  # the receiver ignores other fields
             value = {name: it for name, it in value.items() if name in schema["properties"] or _is_sendable(it)}
@@ -251,9 +339,21 @@ def _is_listed(value: Any, schema: Any) -> bool:
     return not isinstance(schema, dict) or value in schema.get("enum", [schema.get("const", value)])
 
 
-def _has_tags(value: Any, schema: Schema) -> bool:
-    """Return whether an object names this member of a union, so that the receiver will judge it as that."""
-    return type(value) is not dict or all(_is_listed(it, _field(schema, name)) for name, it in value.items())
+def _is_within(number: Any, schema: Schema) -> bool:
+    is_multiple = type(step := schema.get("multipleOf")) is not int or not number % step
+    return is_multiple and all(keeps(number, schema[key]) for key, keeps in _BOUNDS.items() if key in schema)
+
+
+def _takes_numbers(schema: Schema) -> bool:
+    """Return whether pydantic's lax mode reads a number as this type, although the schema admits none."""
+    return schema.get("type") == "boolean" or schema.get("format") in ("date-time", "date", "time", "duration")
+
+
+def _has_plain_numbers(value: Any) -> bool:
+    """Return whether no schema can change a number of this value: none is a whole float, or exceeds 64 bits."""
+    if type(value) in (dict, list):
+        return all(map(_has_plain_numbers, value.values() if type(value) is dict else value))
+    return not value.is_integer() if isinstance(value, float) else _is_sendable(value)
 
 
 def _is_sendable(value: Any) -> bool:
@@ -267,6 +367,7 @@ def _is_decimal(schema: Schema) -> bool:
 
 
 def _field(schema: Schema, name: Any) -> Any:
+    name = schema["x-aliases"].get(name, name) if "x-aliases" in schema else name
     return schema.get("properties", {}).get(name, schema.get("additionalProperties"))
 
 

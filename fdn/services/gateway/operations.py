@@ -18,7 +18,7 @@ from fdn.messages.subjects import valid_pattern, valid_subject
 from fdn.parts import DURABLE_PREFIX, TASK_PREFIX
 from fdn.port import Request
 from fdn.scopes.context import current_scope
-from fdn.services.gateway.bodies import input_of, shown, typed, write_json
+from fdn.services.gateway.bodies import has_secret, input_of, shown, typed, write_json
 from fdn.services.gateway.openapi import openapi_of
 from fdn.services.gateway.routes import RunFailure
 from fdn.services.gateway.workers import LeasedRun, PollingWorkers
@@ -39,6 +39,7 @@ from fdn.services.tasks.requests import (
 from fdn.services.tasks.values import pack_arguments, pack_value
 from fdn.services.tasks.whole import whole_task
 from fdn.transports.wire.handshake import Role
+from fdn.warnings.values import SECRET_IN_ANSWER
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -89,6 +90,7 @@ class GatewayOperations:
         self.workers = PollingWorkers(kernel)
         self._document = merge(())
         self._has_base64 = False  # whether a model writes base64 itself, so that results need a walk
+        self._secrets: set[tuple[str, str]] = set()  # the section and name of each result with a secret
         self._described: set[tuple[str, int]] = set()  # the members whose signatures were asked for
         self._retry_at: float | None = None
         self._describing = asyncio.Lock()
@@ -281,6 +283,8 @@ class GatewayOperations:
         return typed(body, input_of(document[section].get(name, {}), body), document["$defs"])
 
     def _shown(self, section: str, name: str, result: Any) -> Any:
+        if (section, name) in self._secrets:
+            self._kernel.warnings.warn(SECRET_IN_ANSWER, f"the result of {name}", "the gateway shows a secret's value")
         if not self._has_base64:
             return result
         return shown(result, self._document[section].get(name, {}).get("result"), self._document["$defs"])
@@ -311,6 +315,12 @@ class GatewayOperations:
             # The old signatures stay, because a task can be stored while none of its nodes runs.
             self._document = merge([found.document, self._document])
             self._has_base64 = b'"format":"base64' in write_json(self._document)
+            self._secrets = {
+                (section, name)
+                for section in ("services", "streams", "tasks", "actors")
+                for name, it in self._document[section].items()
+                if has_secret(it.get("result"), self._document["$defs"])
+            }
         if missing and self._retry_at is None:
             _log.warning("the gateway lacks signatures, and passes their bytes and arrays on as JSON: %s", missing)
         self._described = members

@@ -9,13 +9,14 @@ import math
 import urllib.parse
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
 from fdn.background import as_future, cancel_all
 from fdn.errors import BadRequest, Error, NotFound, Overloaded, Unreachable
 from fdn.scopes.tracing import trace
-from fdn.services.gateway.bodies import read_json, write_json
+from fdn.services.gateway.bodies import read_json, write_answer, write_json
 from fdn.services.gateway.operations import Events, GatewayOperations, GatewayRequest
 from fdn.services.gateway.routes import GatewayRoute, find_route, read_query
 from fdn.services.gateway.settings import GatewaySettings
@@ -180,7 +181,11 @@ class GatewayServer:
             if route.name == "submit":
                 headers["Location"] = f"/v1/tasks/{result['name']}/{urllib.parse.quote(result['id'], '')}"
             is_empty = route.polls and result is None
-            response = web.Response(status=204, headers=headers) if is_empty else _json(route.status, result, headers)
+            response = (
+                web.Response(status=204, headers=headers)
+                if is_empty
+                else _json(route.status, self._written(asked, result), headers)
+            )
             await self._send(request, response)  # a large answer counts as a request until it is sent
             return response
         finally:
@@ -223,6 +228,10 @@ class GatewayServer:
             raise BadRequest("the body's framing is broken") from None
         return read_json(bytes(body), self._settings.nesting_max)
 
+    def _written(self, asked: GatewayRequest, value: Any) -> msgspec.Raw:
+        name = asked.path.get("name", "a request")
+        return msgspec.Raw(write_answer(value, self._kernel.warnings.warn, f"the gateway's answer for {name}"))
+
     async def _send_events(
         self, request: web.BaseRequest, asked: GatewayRequest, events: Events, headers: dict[str, str]
     ) -> web.StreamResponse:
@@ -242,7 +251,7 @@ class GatewayServer:
                 elif (event := coming.result()) is None:
                     return response
                 else:
-                    await write(_event(*event))
+                    await write(_event(event[0], self._written(asked, event[1])))
                     coming = as_future(anext(events, None))
         except (Error, _Refused) as failure:
             if not response.prepared:

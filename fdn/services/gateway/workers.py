@@ -19,7 +19,7 @@ from fdn.messages.encoding import encode_inline
 from fdn.messages.payloads import PLAIN
 from fdn.scopes.context import current_scope
 from fdn.scopes.tracing import traceparent_of
-from fdn.services.gateway.bodies import write_json
+from fdn.services.gateway.bodies import write_answer
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -164,7 +164,7 @@ class PollingWorker(RemoteWorker):
         if (scope := current_scope()) is not None and scope.trace_id:
             body["traceparent"] = traceparent_of(scope.trace_id.hex(), scope.span_id.hex(), scope.flags)
         body["headers"] = dict(scope.headers or {}) if scope is not None else {}
-        return {key: msgspec.Raw(write_json(it)) for key, it in body.items()}
+        return {key: msgspec.Raw(write_answer(it, self._workers.warn, self.title)) for key, it in body.items()}
 
     async def _outlast(self, leased: LeasedRun) -> None:
         """Keep a cancelled run's slot until the worker reports, or its lease ends."""
@@ -207,6 +207,7 @@ class PollingWorkers:
     def __init__(self, kernel: "Kernel") -> None:
         self.leased: dict[str, LeasedRun] = {}
         self._kernel = kernel
+        self.warn = kernel.warnings.warn
         self._workers: dict[tuple[str, str, bytes], PollingWorker] = {}
         self._tasks = TaskSet("fdn-gateway-workers")
 

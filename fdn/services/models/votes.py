@@ -11,6 +11,7 @@ from fdn.background import as_future, cancel_all
 from fdn.errors import Conflict, Error
 from fdn.messages.encoding import to_encodable
 from fdn.services.models.declaration import DeclaredVote
+from fdn.values.unset_marks import without_marks
 
 __all__ = ("fingerprint", "hold_vote")
 
@@ -37,7 +38,7 @@ async def hold_vote(vote: DeclaredVote, ask: Callable[[str], Awaitable[Any]]) ->
                 except Error as error:
                     errors[model] = str(error)
                     continue
-                ballot = fingerprint(answer if vote.by is None else vote.by(answer))
+                ballot = without_marks(fingerprint(answer if vote.by is None else vote.by(answer)))
                 votes[ballot] += 1
                 if votes[ballot] >= vote.quorum:
                     return {"answer": answer, "votes": votes[ballot], "answers": answers, "errors": errors}

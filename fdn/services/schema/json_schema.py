@@ -11,8 +11,8 @@ from typing import Any, Final
 import msgspec.inspect as kinds
 
 from fdn.messages.bounds import outline_of
-from fdn.messages.descriptions import Constrained, RecordType, describe
-from fdn.messages.models import is_model
+from fdn.messages.descriptions import Constrained, RecordType, alias_paths, describe
+from fdn.messages.models import is_model, is_path
 from fdn.services.schema import forms
 from fdn.services.schema.forms import REF, Schema
 
@@ -171,6 +171,8 @@ class _SchemaWriter:
 
                 model = getattr(kind.cls, "original", kind.cls)
                 return self.describer.adopt(*schema_of(model, is_result=self._is_result))
+            case kinds.CustomType() if is_path(kind.cls):
+                return {"type": "string"}
             case kinds.CustomType() if _is_array(kind.cls):
                 return {"type": "array", "items": {}, "x-array": True}
         return self._named(kind) if isinstance(kind, kinds.EnumType | RecordType) else {}
@@ -194,7 +196,9 @@ class _SchemaWriter:
             length_min = max((at for at, name in enumerate(fields, 1) if name in required), default=0)
             return _tuple(list(fields.values()), length_min, is_closed=is_closed)
         closed = {"additionalProperties": False} if is_closed else {}
-        return {"type": "object", "properties": fields, "required": required, **closed}
+        schema: Schema = {"type": "object", "properties": fields, "required": required, **closed}
+        aliases = {path[0]: name for name, path in alias_paths(kind) if len(path) == 1}
+        return schema | {"x-aliases": aliases} if aliases else schema
 
 
 def _is_array(cls: Any) -> bool:

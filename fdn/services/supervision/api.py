@@ -27,6 +27,7 @@ from fdn.services.supervision.requests import (
 )
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bytes
+from fdn.values.unset_marks import without_marks
 
 __all__ = ("Child", "ChildTree", "Children", "Supervisor", "spawn")
 
@@ -78,7 +79,7 @@ class Child:
             raise BadRequest(f"{function!r} is not a registered child", hint="declare it with @app.child")
         function = str(function if declared is None else declared.name)
         try:
-            arguments = msgspec.msgpack.encode([args, dict(kwargs or {})], enc_hook=encode_rest)
+            arguments = without_marks(msgspec.msgpack.encode([args, dict(kwargs or {})], enc_hook=encode_rest))
         except (TypeError, ValueError, OverflowError, NotImplementedError, TooLarge) as error:
             hint = "pass small values that a call could send"
             raise BadRequest(f"the arguments of {function} cannot be stored: {error}", hint=hint) from None

@@ -178,6 +178,7 @@ class TaskGrant(msgspec.Struct, array_like=True, gc=False):
         is_fresh: Whether the task has no history to load. Version 0.2.0 never says so.
         has_bare_keys: With `is_fresh`, the value for the workflow's `FlowRow`.
         is_constrained: Whether pydantic's constraints outside a model apply to the arguments.
+        is_unvalidated: Whether the arguments are new input, which no validator outside a model has seen.
     """
 
     id: str
@@ -196,6 +197,7 @@ class TaskGrant(msgspec.Struct, array_like=True, gc=False):
     is_fresh: bool = False
     has_bare_keys: bool = False
     is_constrained: bool = False
+    is_unvalidated: bool = False
 
 
 class PullAnswer(msgspec.Struct, array_like=True):

@@ -264,6 +264,7 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
         start_at: The `at` of the submission, or 0.
         group_size: The `group_size` of the submission.
         is_constrained: Whether pydantic's constraints outside a model apply. An earlier release stores False.
+        is_unvalidated: Whether the submitter lacked the function, so that the first run applies its validators.
         entered: The stamp at which the task last became scheduled, or 0.
         debounced_at: The time of the latest debounced submission, or 0.
         first_arguments: The digest of the arguments that a debounced submission has first replaced, or empty.
@@ -323,6 +324,7 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     patience_s: float = 0.0
     options: dict[str, float | str | bool] | None = None
     merges: int = 0
+    is_unvalidated: bool = False
 
     @property
     def listed_position(self) -> str:

@@ -17,6 +17,7 @@ from fdn.messages.former_spellings import filled_defaults, former_spellings
 from fdn.runtime.diagnostics.loaded_code import LOADED
 from fdn.services.tasks.records import StepRow
 from fdn.services.tasks.values import pack_value
+from fdn.values.unset_marks import without_marks
 
 __all__ = (
     "Call",
@@ -172,7 +173,10 @@ def _digest(name: str, arguments: Any) -> str:
 
 def _canonical(name: str, value: Any) -> bytes:
     """Encode a value so that the order of a set or a dict does not count, if their members can be sorted."""
-    pack = functools.partial(pack_value, f"the arguments of step {name}")
+
+    def pack(part: Any) -> bytes:
+        return without_marks(pack_value(f"the arguments of step {name}", part))
+
     try:
         return msgspec.msgpack.encode(value, order="deterministic", enc_hook=pack)
     except (TypeError, OverflowError):

@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, Typ
 import msgspec
 
 from fdn.errors import BadRequest, Conflict, from_wire
+from fdn.messages.changes import may_differ
 from fdn.messages.payloads import MISFITS, PLAIN, decoder_of
+from fdn.messages.validators import report_refusal
 from fdn.runner.values import own_copies
 from fdn.services.tasks.context import RetryAfter, TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition, definition_of, valid_task_name
@@ -30,6 +32,7 @@ from fdn.services.workflows.step_errors import ErrorClasses, pack_error, pop_cla
 from fdn.services.workflows.steps import StepWorkers, define_step, step_signature
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.units import format_size
+from fdn.warnings.kinds import Warn
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -192,9 +195,13 @@ class Flow:
         """
         call, packed = await self._received(valid_task_name(name), timeout)
         try:
-            return packed and (PLAIN if type is Any else decoder_of(type)).decode(packed)
+            value = packed and (PLAIN if type is Any else decoder_of(type)).decode(packed)
         except MISFITS as error:
             misfit = BadRequest(f"the value of the signal {name} does not fit: {error}")
+        else:
+            if packed and getattr(checking := decoder_of(type, checks=True), "is_judged", False):
+                report_refusal(self._replay.warn, f"signal {name}", lambda: checking.decode(packed))
+            return value
         self._replay.raised[call.row.key] = misfit
         raise misfit
 
@@ -267,7 +274,7 @@ class Flow:
         known = self._history.steps.get(call.row.key)
         judge = definition if known is None or known.state == "waiting" else None
         checks = self._is_constrained and known is None
-        child = new_task(name, judge, args, kwargs, time.time, checks, id=self._stable_key(call.row))
+        child = new_task(name, judge, args, kwargs, time.time, checks, self._replay.warn, id=self._stable_key(call.row))
         _check_size(f"the arguments of the child {name}", child.packed, STEP_BYTES_MAX)
         call.row.child_id = child.id
         if known is None:
@@ -407,7 +414,10 @@ class Flow:
         """Call an update's handler, and store its answer. Return whether it has accepted the update, and its result."""
         signature, is_accepted, result = step_signature(name, handler, "update"), False, None
         try:
-            args, kwargs = signature.call_with(signature.read(msgspec.msgpack.encode(([value], {}))))
+            given = msgspec.msgpack.encode(([value], {}))
+            args, kwargs = signature.call_with(signature.read(given))
+            if signature.is_judged:
+                report_refusal(self._replay.warn, f"update {name}", lambda: signature.read(given, checks=True))
             result = await made if inspect.isawaitable(made := handler(*args, **kwargs)) else made
             is_accepted = True
             what = f"the update {name} has taken effect, but its answer"
@@ -493,7 +503,7 @@ class Flow:
                 pause_s = error.pause_s if isinstance(error, RetryAfter) else step.pause_s(row.attempts - 1)
                 row.state, row.due_at = "waiting", max(pause_s, 1e-6)
         else:
-            _store(row, step, result)
+            _store(row, step, result, self._replay.warn)
             if row.state == "failed" and undo is not None:
                 trouble = await self._undo_at_once(row, undo.step, result)
         row.started_at = loop.time() - began
@@ -586,13 +596,15 @@ def _bound(undo: TaskDefinition, result: Any) -> dict[str, Any]:
     return signature.bind([result][: len(signature.stored.parameters)], {})
 
 
-def _store(row: StepRow, step: TaskDefinition, result: Any) -> None:
+def _store(row: StepRow, step: TaskDefinition, result: Any, warn: Warn) -> None:
     """Put a step's result into its entry, or the reason why a replay could not read it."""
     what = f"the result of step {step.name}"
     try:
         row.state, row.packed = "succeeded", pack_value(what, result)
         _check_size(what, row.packed, STEP_BYTES_MAX)
-        step_signature(step.name, step.function).read_result(row.packed)
+        signature = step_signature(step.name, step.function)
+        if may_differ(result, signature.read_result(row.packed), row.packed) and row.kind != "undo":
+            signature.report_changes(warn, "return", result)
     except Exception as error:
         is_undo = row.kind == "undo"  # nothing reads its result
         row.state, row.packed = ("succeeded", b"") if is_undo else ("failed", pack_error(error))

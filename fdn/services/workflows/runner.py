@@ -61,12 +61,14 @@ class WorkflowRunner(TaskRunner):
 
             replay.flow = Flow(replay, self._definition, self._steps, supply, run.grant.is_constrained)
             try:
-                arguments = self._signature.read(packed, checks=run.grant.is_constrained)
+                warn = self._host.warnings.warn if run.grant.is_unvalidated and not replay.history.steps else None
+                arguments = self._signature.read(packed, checks=run.grant.is_constrained, warn=warn)
             except BadRequest as error:
                 if replay.history.steps:
                     raise
                 raise RunInterrupted(self._misfit(run.grant, error)) from None
             result = await self._call(run, arguments, supply)
+            self._sample(result)
             # Here, before another branch changes the result, and while a failure can still run the undos.
             stored = pack_value(f"the result of task {self._name}", result)
             if len(stored) > settings.value_bytes_max:

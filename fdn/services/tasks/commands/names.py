@@ -1,7 +1,8 @@
 """The subcommands of `fdn task` for many tasks of one name: pauses, stored schedules and groups."""
 
 import json
-from collections.abc import Sequence
+import re
+from collections.abc import Iterator, Sequence
 from typing import Any, TextIO
 
 import click
@@ -114,17 +115,27 @@ def schedules(invocation: Invocation, /, name: str) -> None:
 def submit_many(invocation: Invocation, /, name: str, group_name: str, file: TextIO) -> None:
     """Store one task for each line of a file, as a group. Repeating the command is safe.
 
-    A line is a JSON list of positional arguments, or one argument.
+    A line is a JSON list of positional arguments, or one argument. Markdown's fences, and comments that begin with
+    `# ` or `// `, are skipped.
     """
     if not group_name.strip():
         raise click.UsageError("GROUP is empty")
     with connected(invocation) as client:
         takes_text = 0 in text_parameters(client, name).values()
-        lines = (line.strip() for line in file if line.strip())
+        lines = _argument_lines(file)
         values = (it if takes_text and not it.startswith(("[", '"')) else value_of(it) for it in lines)
         ids = client.tasks.submit_many(name, (it if isinstance(it, list) else [it] for it in values), group=group_name)
         note_if_no_node(client, name)
     invocation.report(f"the group {group_name} has {len(ids):,} task{'s' * (len(ids) != 1)}", ids=ids)
+
+
+def _argument_lines(file: TextIO) -> Iterator[str]:
+    """Yield the lines with arguments. A text such as `#ff0000` is one."""
+    for number, line in enumerate((it.removeprefix("\ufeff").strip() for it in file), start=1):
+        if re.fullmatch(r"(#+|//)(\s.*)?|```\w*", line):
+            click.echo(f"note: line {number} is a comment or a fence; put it in double quotes to submit it", err=True)
+        elif line:
+            yield line
 
 
 @examples("fdn task group add sums", "fdn task group add sums --retry")

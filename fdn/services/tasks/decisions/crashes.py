@@ -34,6 +34,7 @@ def grant_of(record: TaskRecord, settings: TaskSettings) -> TaskGrant:
         submitted_at=record.submitted_at,
         start_at=record.start_at,
         is_constrained=record.is_constrained,
+        is_unvalidated=record.is_unvalidated and not (record.is_checked or record.errors or record.crashes),
     )
     if record.crashes:
         # A task that kills its node late passes each probation, until the probation has grown long enough.

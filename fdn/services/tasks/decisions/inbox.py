@@ -23,6 +23,7 @@ from fdn.services.tasks.decisions.rows import PendingRows
 from fdn.services.tasks.messages import DeliverSignal
 from fdn.services.tasks.records import SEPARATOR, UPDATE, FlowRow, end_of
 from fdn.services.tasks.requests import FlowAnswer, NewTask
+from fdn.values.unset_marks import without_marks
 
 __all__ = ("FlowInbox", "Lookalike", "StoredSignal")
 
@@ -175,7 +176,7 @@ class FlowInbox:
 
 
 def _checksum(message: DeliverSignal) -> str:
-    return f"{zlib.crc32(_encode((message.signal, message.packed))):08x}"
+    return f"{zlib.crc32(_encode((message.signal, without_marks(message.packed)))):08x}"
 
 
 def _number_of(rest: str) -> int:

@@ -625,6 +625,7 @@ class TaskQueue:
         record.packed, record.file = task.packed, task.file
         record.headers = task.headers
         record.is_checked = task.is_checked
+        record.is_unvalidated = record.is_constrained and not task.is_checked
         if task.file is not None:
             ledger.files.claim(task.file)
         else:  # an outbox entry uploads no file

@@ -171,7 +171,7 @@ async def submit(  # type: ignore[misc]  # mypy matches no implementation with a
         Overloaded: The name has `tasks.unfinished_max` unfinished tasks, or a disk is full.
     """
     has_id = "id" in options
-    name, new = read_call(task, args, options, port.wall)
+    name, new = read_call(task, args, options, port.wall, port.warnings.warn_or_refuse)
     return await _stored(port, task, name, new, has_id)
 
 
@@ -238,7 +238,10 @@ class Tasks(NameControls):
                 `expires` is a duration from the first due time, or a `datetime`; no run begins later.
         """
         name, definition = definition_of(task)
-        new = new_task(name, definition, valid_arguments(args), kwargs or {}, self._port.wall, id=id, **options)
+        warn = self._port.warnings.warn_or_refuse
+        new = new_task(
+            name, definition, valid_arguments(args), kwargs or {}, self._port.wall, True, warn, id=id, **options
+        )
         return await _stored(self._port, task, name, new, id is not None)
 
     async def submit_many(
@@ -278,7 +281,8 @@ class Tasks(NameControls):
         make = functools.partial(new_task, name, definition, after=after, at=at, priority=priority, **options)
         stored, left = builtins.list[str](), zip(calls, chosen, strict=False)
         while batch := builtins.list(itertools.islice(left, PAGE_MAX)):
-            tasks = [make(valid_arguments(it), {}, self._port.wall, id=id) for it, id in batch]
+            warn = self._port.warnings.warn_or_refuse
+            tasks = [make(valid_arguments(it), {}, self._port.wall, True, warn, id=id) for it, id in batch]
             if group:
                 for new in tasks:
                     new.group_size = len(calls) if isinstance(calls, Sized) else len(stored) + len(tasks)

@@ -93,7 +93,8 @@ class NameControls(Handle):
             timing = read_timing(cron, timezone, every)
         except ConfigError as error:
             raise BadRequest(error.message, hint=error.hint) from None
-        new = new_task(name, definition, valid_arguments(args), kwargs or {}, self._port.wall)
+        warn = self._port.warnings.warn_or_refuse
+        new = new_task(name, definition, valid_arguments(args), kwargs or {}, self._port.wall, True, warn)
         if len(new.packed) > INLINE_BYTES_MAX:
             raise BadRequest(f"the arguments of a schedule of {name} exceed 16 KiB", hint="pass a key to the data")
         given = NewSchedule(valid_task_id(id), new.packed, timing.cron, timezone, timing.every_s, new.is_checked)

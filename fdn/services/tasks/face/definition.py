@@ -24,6 +24,7 @@ from fdn.values import annotations
 from fdn.values.backoff import Backoff
 from fdn.values.durations import Duration, read_seconds, refuse_months, to_seconds
 from fdn.values.units import parse_number
+from fdn.values.unset_marks import without_marks
 from fdn.workers.limits import PoolLimits, pool_limits
 
 if TYPE_CHECKING:
@@ -132,7 +133,7 @@ class TaskDefinition:
         for key, it in stored.items():
             with contextlib.suppress(BadRequest):  # no submission can pass such a value
                 if limits.unique is not None and it.default is not it.empty:
-                    defaults.append((key, pack_value(key, it.default)))
+                    defaults.append((key, without_marks(pack_value(key, it.default))))
         positional = tuple(key for key, it in stored.items() if it.kind <= it.POSITIONAL_OR_KEYWORD)
         return msgspec.structs.replace(
             limits,

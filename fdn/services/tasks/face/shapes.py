@@ -11,6 +11,7 @@ from msgspec import inspect as types
 from fdn.errors import BadRequest
 from fdn.services.tasks.equality import ValueShape
 from fdn.services.tasks.values import pack_value
+from fdn.values.unset_marks import without_marks
 
 __all__ = ("shape_of",)
 
@@ -45,7 +46,7 @@ def _record(fields: Mapping[str, tuple[types.Type, Any]], depth: int) -> ValueSh
         with contextlib.suppress(BadRequest):  # no submission can pass such a value
             is_absent = default is msgspec.NODEFAULT or default is inspect.Parameter.empty
             if not is_absent and len(packed := pack_value(key, default)) <= _DEFAULT_BYTES_MAX:
-                shape.defaults[key] = packed
+                shape.defaults[key] = without_marks(packed)
     return shape
 
 

@@ -1,5 +1,6 @@
 """How a task's function takes its arguments, and what it returns."""
 
+import functools
 import hashlib
 import inspect
 import os
@@ -7,21 +8,28 @@ import sys
 import types
 import typing
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError
+from fdn.messages.changes import report_changes
 from fdn.messages.decodability import HINT, undecodable_class
+from fdn.messages.descriptions import describe
 from fdn.messages.payloads import MISFITS, PLAIN, decoder_of
+from fdn.messages.samples import PayloadSamples
+from fdn.messages.validators import judged
 from fdn.runner.surroundings import node_classes
 from fdn.scopes.context import Context
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.face.shapes import shape_of
 from fdn.values import annotations
+from fdn.warnings.kinds import Warn
 
 __all__ = ("TaskSignature",)
+
+_VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
 class TaskSignature:
@@ -34,6 +42,7 @@ class TaskSignature:
         stored: The signature that a submitter sees.
         supplied: The annotation of each parameter that fdn supplies, by name.
         texts: The parameters that take only text.
+        is_judged: Whether new input meets further checks than stored arguments do.
 
     Raises:
         ConfigError: An annotation cannot be read, or names a type that cannot be stored.
@@ -57,6 +66,9 @@ class TaskSignature:
         is_positional = all(it.kind <= it.POSITIONAL_OR_KEYWORD for it in parameters.values())
         self._places = tuple(parameters) if is_positional else None
         self.texts = tuple(key for key in self.stored.parameters if _is_text(hints.get(key)))
+        self.is_judged = any(getattr(it, "is_judged", False) for it in self._checking.values())
+        self._descriptions: dict[str, Any] = {}
+        self._samples = PayloadSamples()
         self._result = self._decoder("return", hints.get("return", Any))
 
     @property
@@ -84,12 +96,16 @@ class TaskSignature:
             else hashlib.blake2b(text.encode(errors="replace"), digest_size=8).hexdigest()
         )
 
-    def read(self, packed: bytes, *, checks: bool = False) -> dict[str, Any]:
+    def read(self, packed: bytes, *, checks: bool = False, warn: Warn | None = None) -> dict[str, Any]:
         """Return stored arguments by parameter, each with its annotated type. `checks` is that of `decoder_of`.
+
+        With `warn`, the arguments are new input: their validators run too, and `warn` gets the findings.
 
         Raises:
             BadRequest: The arguments do not fit.
         """
+        if warn is not None and self.is_judged:
+            return judged(warn, self._title, functools.partial(self.read, packed, checks=checks))
         args, kwargs = split_arguments(packed)
         values = self.bind(args, kwargs)
         decoders = self._checking if checks else self._decoders
@@ -137,6 +153,22 @@ class TaskSignature:
         except MISFITS as error:
             hint = "correct the return annotation, or read the plain value with tasks.run(NAME, ID)"
             raise BadRequest(f"the result of {self._title} does not fit: {error}", hint=hint) from None
+
+    def report_changes(self, warn: Warn, key: str, value: Any, *, is_reply: bool = False) -> None:
+        """Report the parts of an argument, or of the result under the key `return`, that do not arrive equal."""
+        if key not in self._descriptions:
+            self._descriptions[key] = describe(self._decoders.get(key, self._result).type)
+        kind = self._descriptions[key]
+        if (parameter := self.stored.parameters.get(key)) is not None and parameter.kind in _VARIADIC:
+            value = [*value.values()] if isinstance(value, dict) else value
+            kind = msgspec.inspect.ListType(kind)
+        place = f"parameter {key} of {self._title}" if parameter else f"the result of {self._title}"
+        report_changes(warn, place, value, kind, is_reply=is_reply)
+
+    def sample_result(self, warn: Warn, result: Any) -> None:
+        """Report the changes to one of a task's first results."""
+        if not self._samples.settled and self._samples.takes(self._title, result):
+            self.report_changes(warn, "return", result, is_reply=True)
 
     def _decoder(self, key: str, kind: Any, *, checks: bool = False) -> Any:
         try:

@@ -1,6 +1,5 @@
 """Turns a call with its options into a `NewTask`, on the submitter's side."""
 
-import contextlib
 import datetime
 import logging
 import uuid
@@ -8,21 +7,29 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from fdn.errors import BadRequest
+from fdn.messages.changes import has_timestamp, may_differ, report_changes
 from fdn.messages.completion import FILLED
 from fdn.messages.former_spellings import classes_in, filled_defaults
 from fdn.scopes.context import scope_var
+from fdn.scopes.scope_blocks import warn_in_process
 from fdn.services.tasks.arguments import complete_times, unique_key
+from fdn.services.tasks.equality import COMPARED_BYTES_MAX
 from fdn.services.tasks.face.definition import TaskDefinition, definition_of, note_if_date, read_span, valid_priority
+from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.requests import FILLED_MAX, INLINE_BYTES_MAX, NewTask
 from fdn.services.tasks.values import pack_arguments
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.entropy import random_bytes, wall_ms
+from fdn.values.unset_marks import SCALARS, without_marks
+from fdn.warnings.kinds import Warn
+from fdn.warnings.values import MODEL_CHANGES
 
 __all__ = ("StartTime", "new_task", "new_task_id", "read_call", "valid_arguments", "valid_task_id")
 
 StartTime: TypeAlias = datetime.datetime | datetime.date | float | str
 _OPTIONS: Final = ("id", "after", "at", "priority")
 _SHAPES: Final = frozenset(("unique", "debounce", "expires"))  # options only where they cannot be arguments
+_PLAIN: Final = SCALARS | {dict, list, tuple}
 _ID_CHARACTERS_MAX: Final = 250
 _EPOCH_MIN: Final = 1e9
 _PAST_S: Final = 60.0  # a start that is less late is taken for "now"
@@ -32,7 +39,11 @@ _log = logging.getLogger("fdn.services.tasks.submission")
 
 
 def read_call(
-    task: Callable[..., Any] | str, args: Sequence[Any], options: dict[str, Any], wall: Callable[[], float]
+    task: Callable[..., Any] | str,
+    args: Sequence[Any],
+    options: dict[str, Any],
+    wall: Callable[[], float],
+    warn: Warn = warn_in_process,
 ) -> tuple[str, NewTask]:
     """Return the name and the submission for the arguments of `submit`. It takes its own options out of `options`.
 
@@ -53,7 +64,7 @@ def read_call(
                     f"{it.name}= is both an option of submit and a parameter of task {name}",
                     hint=f"pass the parameter by position, or as kwargs={{{it.name!r}: ...}}",
                 )
-    return name, new_task(name, definition, args, kwargs, wall, **chosen)
+    return name, new_task(name, definition, args, kwargs, wall, True, warn, **chosen)
 
 
 def new_task(
@@ -63,6 +74,7 @@ def new_task(
     kwargs: Mapping[str, Any],
     wall: Callable[[], float],
     checks: bool = True,
+    warn: Warn = warn_in_process,
     /,
     *,
     id: str | int | uuid.UUID | None = None,
@@ -75,21 +87,20 @@ def new_task(
 ) -> NewTask:
     """Check and encode one submission. Its `packed` may be too large for a request.
 
-    `checks` is that of `decoder_of`. It is positional, so that no option of a user can reach it.
+    `checks` is that of `decoder_of`, and `warn` gets the arguments that do not arrive equal. Both are positional, so
+    that no option of a user can reach them.
 
     Raises:
         BadRequest: An option is invalid, or the arguments do not fit the definition.
     """
     task = NewTask(new_task_id() if id is None or id == "" else valid_task_id(id))
     task.packed = pack_arguments(name, args, kwargs)
-    if definition is not None and len(task.packed) <= INLINE_BYTES_MAX:
-        definition.signature.read(task.packed, checks=checks)
-        task.is_checked = True
-    elif definition is not None:
-        definition.signature.bind(args, kwargs)
-        with contextlib.suppress(BadRequest):  # a large argument of another type fails in the run
-            definition.signature.read(task.packed, checks=checks)
-            task.is_checked = True
+    if len(task.packed) > COMPARED_BYTES_MAX and (id or unique or debounce is not None or _may_have_key(definition)):
+        _drop_marks(task, name, warn)
+    if definition is not None:
+        _check(task, definition.signature, args, kwargs, warn if checks else None)
+    elif checks and (has_timestamp(task.packed) or not _PLAIN.issuperset(map(type, (*args, *kwargs.values())))):
+        report_changes(warn, f"the arguments of task {name}", (args, kwargs), None)
     if (scope := scope_var.get()) is not None:
         task.trace = scope.trace_id + scope.span_id
         task.headers = dict(scope.headers) if scope.headers else None
@@ -143,6 +154,37 @@ def valid_task_id(task_id: object, characters_max: int = _ID_CHARACTERS_MAX) -> 
         hint = f"expected 1 to {characters_max} printable characters"
         raise BadRequest(f"{task_id!r:.100} is not a task's id", hint=hint)
     return text
+
+
+def _check(
+    task: NewTask, signature: TaskSignature, args: Sequence[Any], kwargs: Mapping[str, Any], warn: Warn | None
+) -> None:
+    """Read the arguments as a worker will. Without `warn`, they are older than the checks of new input."""
+    try:
+        arrived = signature.read(task.packed, checks=warn is not None, warn=warn)
+    except BadRequest as error:
+        if len(task.packed) <= INLINE_BYTES_MAX or "warning" in error.facts:
+            raise
+        signature.bind(args, kwargs)
+        return  # a large argument of another type fails in the run
+    task.is_checked = True
+    sent = [*args, *map(kwargs.get, [*arrived][len(args) :])] if kwargs else [*args]
+    if warn is not None and may_differ(sent, [*arrived.values()], task.packed):
+        for key, value in signature.bind(args, kwargs).items():
+            if may_differ(value, arrived[key], task.packed):
+                signature.report_changes(warn, key, value)
+
+
+def _may_have_key(definition: TaskDefinition | None) -> bool:
+    return definition is None or bool(definition.limits.shapes_submissions)
+
+
+def _drop_marks(task: NewTask, name: str, warn: Warn) -> None:
+    """The leader compares arguments of this size by their bytes, which must equal those of an older release."""
+    if (unmarked := without_marks(task.packed)) != task.packed:
+        detail = "above 1 MiB, a submission that may have a key sets every field of its models, so split the work"
+        warn(MODEL_CHANGES, f"the arguments of task {name}", detail)
+        task.packed = unmarked
 
 
 def _shape(

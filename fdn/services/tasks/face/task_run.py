@@ -11,6 +11,7 @@ import msgspec
 
 from fdn.errors import BadRequest, Cancelled, Conflict, DeadlineExceeded, Denied, NotFound, from_wire
 from fdn.handle import Handle
+from fdn.messages.changes import report_changes
 from fdn.port import Port
 from fdn.runner.lending import with_lent_slot
 from fdn.services.tasks.face.definition import definition_of
@@ -165,6 +166,7 @@ class TaskRun(Handle, Generic[_R]):
             NotFound: No such workflow is stored.
         """
         signal_id, packed = new_task_id() if id is None else valid_task_id(id), pack_value(f"the signal {name}", value)
+        report_changes(self._port.warnings.warn, f"signal {name} of workflow {self.name}", value, None)
         await self._sender.ask(SignalWorkflow(self.name, self.id, name, signal_id, packed, self._start(start), reopen))
 
     @overload
@@ -216,6 +218,7 @@ class TaskRun(Handle, Generic[_R]):
             NotFound: No such workflow is stored.
         """
         update_id, packed = new_task_id() if id is None else valid_task_id(id), pack_value(f"the update {name}", value)
+        report_changes(self._port.warnings.warn, f"update {name} of workflow {self.name}", value, None)
         request = UpdateWorkflow(self.name, self.id, name, update_id, packed, self._start(start))
         hint = f"the update stays stored; repeat it with id={update_id!r} to get its answer"
         return await with_lent_slot(self._answer(request, f"the update {name}", returns, timeout, hint))
@@ -263,7 +266,10 @@ class TaskRun(Handle, Generic[_R]):
     def _start(self, args: Sequence[Any] | None) -> NewTask | None:
         if args is not None and not isinstance(args, tuple | list):
             raise BadRequest(f"start={args!r:.80} is not a tuple of arguments", hint="pass start=(user,) or start=()")
-        return None if args is None else new_task(self.name, self._definition, args, {}, self._port.wall, id=self.id)
+        if args is None:
+            return None
+        warn = self._port.warnings.warn_or_refuse
+        return new_task(self.name, self._definition, args, {}, self._port.wall, True, warn, id=self.id)
 
     async def _answer(
         self, request: QueryWorkflow | UpdateWorkflow, what: str, returns: Any, timeout: Duration | None, hint: str

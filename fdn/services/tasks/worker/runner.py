@@ -460,6 +460,7 @@ class TaskRunner:
             is_called = True
             result = await self._invoke(run, scope, values, packed)
             is_called, has_returned = False, True
+            self._sample(result)
             report = await self._stored(grant.token, pack_value(f"the result of task {self._name}", result))
         except RunInterrupted as end:
             return end.report
@@ -484,8 +485,13 @@ class TaskRunner:
         _log.info("task %s %s: %s", self._name, grant.id, error.message, extra={"task": self._name})
         return RunReport(grant.token, "failed", _encode(to_wire(error, node=self._host.node)), is_misfit=True)
 
+    def _sample(self, result: Any) -> None:
+        if type(result) is not msgspec.Raw:  # a workflow and a client's worker have encoded their results
+            self._signature.sample_result(self._host.warnings.warn, result)
+
     def _read(self, packed: bytes, grant: TaskGrant) -> dict[str, Any]:
-        return self._signature.read(packed, checks=grant.is_constrained)
+        warn = self._host.warnings.warn if grant.is_unvalidated else None
+        return self._signature.read(packed, checks=grant.is_constrained, warn=warn)
 
     def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Awaitable[Any]:
         """Call the function. `values` are its stored arguments, read from `packed`."""

@@ -1,0 +1,98 @@
+"""Finds the parts of a value that do not arrive equal. Only the sender can know them.
+
+An annotation that converts a value on purpose causes no finding, nor does a tuple or a set that arrives as a list.
+A finding names classes and fields. It never contains a value, or a key of a dict.
+"""
+
+import contextlib
+import datetime
+import decimal
+import enum
+import itertools
+import pathlib
+import re
+import uuid
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+import msgspec.inspect as kinds
+
+from fdn.messages.descriptions import bare_type, type_at
+from fdn.messages.encoding import are_equal, encode_inline
+from fdn.messages.models import dump_model
+from fdn.messages.payloads import decoder_for
+from fdn.messages.unset_fields import is_model_instance
+from fdn.values.unset_marks import SCALARS
+from fdn.warnings.kinds import Warn, WarningKind
+from fdn.warnings.values import MODEL_CHANGES, OFFSET_LOST, TYPE_LOST
+
+__all__ = ("has_timestamp", "may_differ", "report_changes")
+
+_TEXTS: Final = (decimal.Decimal, uuid.UUID, datetime.date, datetime.time, datetime.timedelta, pathlib.PurePath)
+_ITEMS_MAX: Final = 100  # of one container, whose items are mostly alike
+has_timestamp: Final = re.compile(rb"\xff(?<=[\xd6\xd7\x0c]\xff)").search  # the three forms of MessagePack
+
+
+def may_differ(sent: Any, arrived: Any, packed: bytes) -> bool:
+    """Return whether a value is worth the walk of `report_changes`. Equality ignores a `datetime`'s offset."""
+    try:
+        return bool(sent != arrived or (0xFF in packed and has_timestamp(packed)))
+    except Exception:  # an array has no truth value
+        return True
+
+
+def report_changes(warn: Warn, place: str, value: Any, kind: kinds.Type | None, *, is_reply: bool = False) -> None:
+    """Report the first finding of each kind.
+
+    Args:
+        kind: The description of the receiver's annotation, or None if the sender does not know it.
+        is_reply: Whether a model's public form is meant.
+    """
+    found: dict[WarningKind, str] = {}
+    with contextlib.suppress(Exception):  # the encoder reports a value that cannot be sent
+        for warning, detail in _changes(value, kind, is_reply):
+            found.setdefault(warning, detail)
+    for warning, detail in found.items():
+        warn(warning, place, detail)
+
+
+def _changes(value: Any, kind: Any, is_reply: bool) -> Iterator[tuple[WarningKind, str]]:
+    kind = bare_type(kind)
+    name = type(value).__name__
+    fields = getattr(value, "__struct_fields__", None) or getattr(value, "__dataclass_fields__", ())
+    is_untyped = isinstance(kind, kinds.AnyType) or getattr(kind, "cls", None) is object
+    parts: Iterable[tuple[Any, Any]] = ()
+    if isinstance(value, datetime.datetime) and value.tzinfo is not None:
+        if value.utcoffset():
+            yield OFFSET_LOST, "a datetime loses its offset, and arrives in UTC"
+    elif is_untyped and (fields or is_model_instance(value) or isinstance(value, (*_TEXTS, enum.Enum))):
+        if not isinstance(value, str | int):  # such an enum equals its value
+            form = "text" if isinstance(value, _TEXTS) else "a plain value"
+            yield TYPE_LOST, f"a {name} arrives as {form}, and the annotation {name} would keep it"
+    elif is_model_instance(value):
+        is_own = kind is None or isinstance(value, getattr(kind, "cls", ()) if type(kind) is kinds.CustomType else ())
+        if is_own and not is_reply and (detail := _model_change(value)):
+            yield MODEL_CHANGES, detail
+        parts = [(dump_model(value), None)]
+    elif isinstance(value, dict):
+        yield from _changes([*value], kinds.ListType(kind if is_untyped else getattr(kind, "key_type", None)), is_reply)
+        parts = ((it, kind if is_untyped else type_at(kind, key)) for key, it in value.items())
+    elif isinstance(value, list | tuple | set | frozenset):
+        if not SCALARS.issuperset(map(type, value)):
+            parts = ((it, kind if is_untyped else type_at(kind, at)) for at, it in enumerate(value))
+    else:
+        parts = ((getattr(value, it, None), type_at(kind, it)) for it in fields)
+    for item, inner in itertools.islice((it for it in parts if type(it[0]) not in SCALARS), _ITEMS_MAX):
+        yield from _changes(item, inner, is_reply)
+
+
+def _model_change(model: Any) -> str:
+    """Describe the fields that a model's own class does not read back. Return an empty text if there is none."""
+    cls = type(model)
+    try:
+        copy = decoder_for(cls).decode(encode_inline(model))
+    except ValueError:
+        return f"{cls.__name__} refuses its own serialised form"
+    own = vars(model)  # a database row lacks the fields that a commit has expired
+    names = [it for it in cls.model_fields if it not in own or not are_equal(own[it], vars(copy).get(it))]
+    return f"{', '.join(f'{cls.__name__}.{it}' for it in names)} does not arrive equal" if names else ""

@@ -1,0 +1,125 @@
+"""The marks of the fields that a model's sender has left unset. Wire format: `docs/spec/0001-wire.md`, section 4.25.
+
+A model travels with all its fields, because a dict, a Struct or another language may receive it. A further key would
+reach those receivers too, and an older peer's closed model would refuse it. So a mark is a spelling, and no value:
+
+- In MessagePack, an unset field's key has the form str 32, which encoders otherwise use only from 64 KiB on.
+- In a decoded map, that key is one particular `str` object. An untyped receiver thus gets a plain dict of plain keys.
+
+A digest of bytes must use `without_marks`, so that it equals the digest of an older release.
+"""
+
+import re
+import sys
+from collections.abc import Iterator
+from typing import Any, Final
+
+__all__ = ("SCALARS", "UnsetKey", "copy_marks", "is_unset", "may_have_marks", "with_unset_keys", "without_marks")
+
+SCALARS: Final = frozenset((type(None), bool, int, float, str, bytes))  # the plain values without parts
+_MARK: Final = b"\xdb\x00\x00\x00"  # str 32, and the high octets of a length below 256
+_ARRAYS: Final = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
+_MAPS: Final = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))
+_CONTAINERS: Final = frozenset((dict, list))
+_KEYS_MAX: Final = 65536
+_keys: dict[str, str] = {}  # the object that stands for each unset key
+
+may_have_marks: Final = re.compile(_MARK).search  # also true for some numbers and bytes
+
+
+class UnsetKey:
+    """Stands for the key of an unset field on its way to the encoder."""
+
+    __slots__ = ("packed",)
+
+    def __init__(self, name: str) -> None:
+        text = name.encode()
+        self.packed = _MARK[:1] + len(text).to_bytes(4) + text
+
+
+def is_unset(key: Any) -> bool:
+    """Return whether `copy_marks` has marked this key of a decoded map."""
+    return type(key) is str and _keys.get(key) is key
+
+
+def copy_marks(packed: Any, value: Any) -> None:
+    """Mark the keys of a plain value in place, as its MessagePack marks them."""
+    import msgpack
+
+    data = bytes(packed)
+    reader = _reader_of(data)
+    last = data.rfind(_MARK)
+
+    def follow(item: Any) -> None:
+        if type(item) not in _CONTAINERS or reader.tell() > last:
+            reader.skip()
+        elif type(item) is dict:
+            if reader.read_map_header() != len(item):
+                raise ValueError("a map repeats a key")
+            entries = {}
+            for key, inner in item.items():
+                entries[_unset_key(key) if data.startswith(_MARK, reader.tell()) else key] = inner
+                reader.skip()
+                follow(inner)
+            item.clear()
+            item.update(entries)
+        elif _CONTAINERS.isdisjoint(map(type, item)):
+            reader.skip()
+        else:
+            reader.read_array_header()
+            for inner in item:
+                follow(inner)
+
+    try:
+        follow(value)
+    except (ValueError, RecursionError, msgpack.UnpackException):
+        return  # no model has such an encoding
+
+
+def with_unset_keys(value: Any) -> Any:
+    """Return a plain value in the form that keeps its marks in another encoding."""
+    if type(value) is dict:
+        return {UnsetKey(key) if is_unset(key) else key: with_unset_keys(it) for key, it in value.items()}
+    is_nested = type(value) is list and not _CONTAINERS.isdisjoint(map(type, value))
+    return [*map(with_unset_keys, value)] if is_nested else value
+
+
+def without_marks(packed: bytes) -> bytes:
+    """Return MessagePack with the shortest form of each marked key. Other bytes come back unchanged."""
+    if _MARK not in packed:
+        return packed
+    import msgpack
+
+    def tokens() -> Iterator[bytes]:
+        reader = _reader_of(packed)
+        while (start := reader.tell()) < len(packed):
+            if packed.startswith(_MARK, start):
+                yield msgpack.packb(reader.unpack())
+                continue
+            if packed[start] in _MAPS:
+                reader.read_map_header()
+            elif packed[start] in _ARRAYS:
+                reader.read_array_header()
+            else:
+                reader.skip()
+            yield packed[start : reader.tell()]
+
+    try:
+        return b"".join(tokens())
+    except (ValueError, msgpack.UnpackException):
+        return packed
+
+
+def _reader_of(packed: bytes) -> Any:
+    import msgpack  # here, because a node needs it only for marks
+
+    reader = msgpack.Unpacker(None, max_buffer_size=len(packed))
+    reader.feed(packed)
+    return reader
+
+
+def _unset_key(name: str) -> str:
+    """Return an equal text that no decoder returns: `join` makes a new object, and another object is interned."""
+    if len(_keys) >= _KEYS_MAX:
+        _keys.clear()
+    return _keys.get(name) or (name and _keys.setdefault(sys.intern(name), "".join((name, ""))))

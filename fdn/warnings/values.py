@@ -1,0 +1,66 @@
+"""The warnings about values that do not arrive as they were meant."""
+
+from typing import Final
+
+from fdn.warnings.kinds import WarningKind
+
+__all__ = (
+    "CONSTRAINT_SKIPPED",
+    "MODEL_CHANGES",
+    "NUMBER_BECOMES_NULL",
+    "OFFSET_LOST",
+    "PUT_WITHOUT_VALUE",
+    "SECRET_IN_ANSWER",
+    "TYPE_LOST",
+    "VALIDATOR_RESULT_UNUSED",
+)
+
+TYPE_LOST: Final = WarningKind(
+    id="type_lost",
+    harm="An argument or a result has no annotation, and arrives as a plain value. A `Decimal`, a `UUID` or a date "
+    "becomes text, and a model becomes a dict. `strict` refuses only a task's submission.",
+    remedy="annotate the place with the value's type, or convert the value before sending it",
+    is_refused=True,
+)
+OFFSET_LOST: Final = WarningKind(
+    id="offset_lost",
+    harm="A `datetime` with an offset arrives as the same instant in UTC, with another hour and perhaps another day. "
+    "`strict` refuses only a task's submission.",
+    remedy="send value.isoformat(), whose offset the annotation datetime keeps, or send value.astimezone(datetime.UTC)",
+    is_refused=True,
+)
+MODEL_CHANGES: Final = WarningKind(
+    id="model_changes",
+    harm="A pydantic model in an argument or a step's result does not arrive equal. A field is excluded, a serializer "
+    "rewrites it, or a validator converts it again. `strict` refuses only a task's submission.",
+    remedy='use SecretStr instead of exclude=True, give a serializer when_used="json", and make validators idempotent',
+    is_refused=True,
+)
+VALIDATOR_RESULT_UNUSED: Final = WarningKind(
+    id="validator_result_unused",
+    harm="A pydantic validator or conversion outside a model would change new input. The function gets the sent value.",
+    remedy="move the annotation into a field of a pydantic.BaseModel, or send the converted value",
+    is_refused=True,
+)
+CONSTRAINT_SKIPPED: Final = WarningKind(
+    id="constraint_skipped",
+    harm="fdn cannot enforce a rule: `msgspec.Meta` in a model's field, the validators and options of a pydantic "
+    "dataclass, or pydantic's constraints on a signal or an update. The function gets the value.",
+    remedy="state the rule in a pydantic.BaseModel, with pydantic.Field or a validator",
+)
+NUMBER_BECOMES_NULL: Final = WarningKind(
+    id="number_becomes_null",
+    harm="The gateway writes NaN or an infinity as `null`, because JSON has no such number.",
+    remedy="send None under the annotation float | None, or use Decimal, which keeps these values as text",
+)
+SECRET_IN_ANSWER: Final = WarningKind(
+    id="secret_in_answer",
+    harm="A result has a `SecretStr` or `SecretBytes`. The gateway answers with its real value.",
+    remedy="give the field exclude=True, or annotate it as str if the HTTP caller may read it",
+)
+PUT_WITHOUT_VALUE: Final = WarningKind(
+    id="put_without_value",
+    harm="A `put` in a transaction is a map without `value`. It replaces the key's value by empty text.",
+    remedy='add the value, or write "value": "" for empty text',
+    is_refused=True,
+)
