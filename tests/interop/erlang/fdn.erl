@@ -33,6 +33,7 @@
 -define(STALL_MS, 30000).  % the longest wait for credit, or for a confirmation
 -define(CREDIT_POLL_MS, 2).
 -define(QUEUE_MAX, 65536).  % casts or events of handlers that wait for credit
+-define(HANDLER_BACKLOG, '$fdn_handler_backlog').  % a key of the client's process dictionary while a handler runs
 -define(PING, <<"fdn.node.ping">>).
 
 %% --- what people use ----------------------------------------------------------------------------------------------
@@ -59,16 +60,16 @@ call(Client, Tag, To, Body, Options) -> Client ! {call, Tag, To, Body, Options}.
 cancel(Client, Tag) -> Client ! {cancel, Tag}.
 subscribe(Client, Tag, Pattern, Queue) -> Client ! {offer, Tag, events, Pattern, #{queue => Queue}, none}.
 %% Handler is a function from body to answer. It runs in the client's process, so it must not wait for a process that
-%% uses this client. Options are those of sections 4.7 and 4.24.
+%% asks or flushes through this client. Options are those of sections 4.7 and 4.24.
 serve(Client, Tag, Name, Handler) -> serve(Client, Tag, Name, Handler, nil).
 serve(Client, Tag, Name, Handler, Options) -> Client ! {offer, Tag, data, Name, Options, Handler}.
 
-%% Both send at most once. They wait for credit, except inside a handler, and return ok or {error, Why}.
-publish(Client, Subject, Body) -> post(Client, events, {?EVENT, Subject, 0, 0, Body}, now_ms() + ?STALL_MS).
-cast(Client, To, Body) -> post(Client, data, {?CAST, To, 0, 0, Body}, now_ms() + ?STALL_MS).
+%% Both send at most once. They wait for credit, except while a handler runs, and return ok or {error, Why}.
+publish(Client, Subject, Body) -> post(Client, events, {?EVENT, Subject, 0, 0, Body}).
+cast(Client, To, Body) -> post(Client, data, {?CAST, To, 0, 0, Body}).
 
 %% Waits until the node has all earlier casts and events. Returns {error, Why} if one since the last flush may be lost.
-flush(Client) -> request(Client, flush).
+flush(Client) -> request(Client, flush, fun() -> false end).
 
 %% Flushes, and says BYE. Returns {error, Why} if the node does not confirm the remaining casts and events.
 stop(Client) ->
@@ -79,24 +80,63 @@ stop(Client) ->
         {'DOWN', Monitor, process, _, _} -> ok
     end.
 
-post(Client, Channel, Envelope, _) when Client =:= self() ->
-    Client ! {post, Channel, Envelope},
-    ok;
-post(Client, Channel, Envelope, Deadline) ->
-    case request(Client, {post, Channel, Envelope, Deadline}) of
+post(Client, Channel, Envelope) ->
+    Result = await_credit(Client, Channel, now_ms() + ?STALL_MS),
+    Result =:= ok andalso (Client ! {post, Channel, Envelope}),
+    Result.
+
+%% A running handler may wait for this process, so the message then joins the queue without credit.
+await_credit(Client, Channel, Deadline) ->
+    MustQueue = fun() ->
+        case handler_capacity(Client, Channel) of
+            none -> false;
+            Capacity -> Capacity > 0 orelse now_ms() >= Deadline
+        end
+    end,
+    case MustQueue() orelse request(Client, {credit, Channel, now_ms() < Deadline}, MustQueue) of
         no_credit ->
             timer:sleep(?CREDIT_POLL_MS),
-            post(Client, Channel, Envelope, Deadline);
-        Result ->
-            Result
+            await_credit(Client, Channel, Deadline);
+        {error, Why} ->
+            {error, Why};
+        _ ->
+            ok
     end.
 
-request(Client, Request) ->
+%% The number of messages that still fit into the queue while a handler runs, or `none` between handlers.
+handler_capacity(Name, Channel) when is_atom(Name), Name =/= undefined ->
+    handler_capacity(whereis(Name), Channel);
+handler_capacity(Client, Channel) when node(Client) =:= node(), Client =/= self() ->
+    case process_info(Client, [dictionary, message_queue_len]) of
+        [{dictionary, Entries}, {message_queue_len, Unread}] ->
+            case proplists:get_value(?HANDLER_BACKLOG, Entries) of
+                #{Channel := Backlog} -> ?QUEUE_MAX - Backlog - Unread;
+                undefined -> none
+            end;
+        undefined ->
+            none
+    end;
+handler_capacity(_, _) ->
+    ?QUEUE_MAX.  % the handler itself cannot wait, and a process of another Erlang node cannot see the handler
+
+%% Returns the client's answer, or `abandoned` once MustStop returns true.
+request(Client, Request, MustStop) ->
     Alias = monitor(process, Client, [{alias, reply_demonitor}]),
     Client ! {request, Alias, Request},
+    await_answer(Alias, MustStop).
+
+await_answer(Alias, MustStop) ->
     receive
         {Alias, Result} -> Result;
         {'DOWN', Alias, process, _, _} -> {error, failure(cancelled, <<"the client has stopped">>)}
+    after ?CREDIT_POLL_MS ->
+        case MustStop() of
+            true ->
+                demonitor(Alias, [flush]),
+                receive {Alias, Result} -> Result after 0 -> abandoned end;
+            false ->
+                await_answer(Alias, MustStop)
+        end
     end.
 
 failure(Code, Message) -> #{code => Code, message => iolist_to_binary(Message)}.
@@ -140,9 +180,11 @@ loop(State) ->
             loop(on(Message, State))
     end.
 
-on_request({post, Channel, Envelope, Deadline}, State) ->
-    case {backlog(Channel, State), now_ms() < Deadline} of
-        {0, _} -> send_post(Channel, Envelope, State);
+on_request({credit, _, _}, #{links := Links} = State) when map_size(Links) =:= 0 ->
+    refuse(unreachable, "no node is connected", State);
+on_request({credit, Channel, MayWait}, State) ->
+    case {backlog(Channel, State), MayWait} of
+        {0, _} -> {ok, State};
         {_, true} -> {no_credit, State};
         {_, false} -> refuse(overloaded, "the node gives no credit", State)
     end;
@@ -467,6 +509,7 @@ on_envelope(_, [?EVENT, Subject, Id, _, _, Body], #{offers := Offers} = State) w
     tell(State, element(1, maps:get(Id, Offers)), event, {Subject, Body}),
     State;
 on_envelope(Channel, [Kind, To, Id, _, _, Body], #{offers := Offers} = State) when Kind =:= ?CALL; Kind =:= ?CAST ->
+    put(?HANDLER_BACKLOG, #{data => backlog(data, State), events => backlog(events, State)}),
     {Answer, Result} =
         try
             [Handler | _] = [Each || {_, data, Name, _, Each} <- maps:values(Offers), Name =:= To],
@@ -474,6 +517,7 @@ on_envelope(Channel, [Kind, To, Id, _, _, Body], #{offers := Offers} = State) wh
         catch _:Reason ->
             {?ERROR, #{code => error, message => iolist_to_binary(io_lib:format("~tp", [Reason]))}}
         end,
+    erase(?HANDLER_BACKLOG),
     case Kind of
         ?CALL -> send(Channel, {Answer, <<>>, Id, 0, Result}, State);
         ?CAST when Answer =:= ?ERROR -> report(["a cast to ", To, " failed: ", maps:get(message, Result)], State);

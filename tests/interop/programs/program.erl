@@ -19,4 +19,12 @@ loop(Client) ->
 
 run(call, Client, To, Number) -> fdn:ask(Client, To, Number) =:= {reply, Number};
 run(flush, Client, _, _) -> fdn:flush(Client) =:= ok;
+%% Serves To with a handler that waits while another process publishes.
+run(delegate, Client, To, _) ->
+    fdn:serve(Client, To, To, fun(Count) ->
+        Publish = fun(Number) -> ok = fdn:publish(Client, To, Number) end,
+        {_, Monitor} = spawn_monitor(lists, foreach, [Publish, lists:seq(0, Count - 1)]),
+        receive {'DOWN', Monitor, process, _, normal} -> <<"published">> end
+    end),
+    receive {fdn, To, What, _} -> What =:= reply end;
 run(Verb, Client, To, Number) -> fdn:Verb(Client, To, Number) =:= ok.
