@@ -36,8 +36,8 @@ ALARM_REPLACED: Final = WarningKind(
 )
 AWAIT_DROPPED: Final = WarningKind(
     id="await_dropped",
-    harm="A workflow's branch has awaited a lock, an event or a queue for five minutes, beside a wait. "
-    "It stops until that wait ends.",
+    harm="A workflow is unloaded while a branch awaits a lock, event or queue of a module or a library. "
+    "That branch stops until another branch's wait ends.",
     remedy="move the await into a step",
 )
 CANCELLED_STEP_RUNS: Final = WarningKind(

@@ -65,8 +65,8 @@ def generate(rng: random.Random, size: int, constructs: tuple[str, ...] = _NESTI
 
 
 def with_habits(rng: random.Random, tree: Tree) -> Tree:
-    """Return a program in which habits of ordinary Python enclose some constructs, or none."""
-    habits = rng.sample(_HABITS, rng.randint(0, len(_HABITS)))
+    """Return a program in which habits of ordinary Python enclose some constructs."""
+    habits = rng.sample(_HABITS, rng.randint(1, len(_HABITS)))
     numbers = iter(rng.sample(range(1000), 1000))
 
     def visit(tree: Tree) -> Tree:

@@ -8,8 +8,10 @@ import asyncio
 import bisect
 import contextlib
 import dataclasses
+import gc
 import logging
 import random
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, Literal
 
@@ -238,16 +240,23 @@ def _plan(simulation: Simulation, nodes: int) -> tuple[Fault, ...]:
 def _play(simulation: Simulation, nodes: int, faults: Sequence[Fault]) -> Figures:
     rng, disabled = simulation.world.rng("program"), logging.root.manager.disable
     tree = generate(rng, rng.randint(3, 7) if rng.random() < 0.95 else 16)
-    tree = with_habits(simulation.world.rng("habits"), tree)
+    if simulation.world.seed % 4 != 1:  # habits add steps, which hide some faults between bare waits
+        tree = with_habits(simulation.world.rng("habits"), tree)
+    kinds = [it.kind for it in tree.nodes()]
     logging.disable(logging.CRITICAL)  # failed steps and abandoned tasks are the story
+    hook = sys.unraisablehook
+    if is_noisy := {"bare_except", "generator"} <= {*kinds}:  # only the collector closes a generator's abandoned loop
+        sys.unraisablehook = lambda _: None
     try:
         with asyncio.Runner(loop_factory=VirtualLoop) as runner:
             figures = runner.run(compare(tree, rng))
     finally:
+        if is_noisy:
+            gc.collect()
+        sys.unraisablehook = hook
         logging.disable(disabled)
     simulation.world.note("program", str(tree), figures)
     simulation.world.event_count += figures["outcomes"]
-    kinds = [it.kind for it in tree.nodes()]
     return figures | {kind: kinds.count(kind) for kind in CONSTRUCTS}
 
 

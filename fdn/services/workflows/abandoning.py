@@ -5,12 +5,36 @@ and the task counts as cancelled without another step. Its awaiters and the loop
 """
 
 import asyncio
+import collections
 import contextlib
 import sys
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
 
-__all__ = ("abandon",)
+__all__ = ("RefusedCalls", "abandon")
+
+# Unloaded code that calls more operations for each task, or calls them for longer, swallows its cancellation.
+_REFUSALS_MAX: Final = 100
+_REFUSALS_S_MAX: Final = 5.0
+
+
+class RefusedCalls:
+    """Counts the operations that the tasks of one pass call after its unloading. A clean-up calls only a few."""
+
+    def __init__(self, began_at: float, tasks: "list[asyncio.Task[Any]]") -> None:
+        self._began_at = began_at
+        self._tasks = tasks
+        self._counts = collections.Counter[object]()
+
+    def add(self, task: "asyncio.Task[Any]", now: float) -> "list[asyncio.Task[Any]]":
+        """Count a call of the running task, and return the tasks that must be abandoned."""
+        self._counts[task] += 1
+        is_late = now - self._began_at > _REFUSALS_S_MAX and sys.exception() is None
+        if self._counts[task] > (1 if is_late else _REFUSALS_MAX):
+            return [task]
+        if is_late or len(self._counts) > _REFUSALS_MAX * (1 + len(self._tasks)):  # a loop starts a task for each call
+            return [task, *(it for it in self._tasks if it.cancelling())]
+        return []
 
 
 def abandon(tasks: Iterable[Any]) -> None:
@@ -25,7 +49,7 @@ def abandon(tasks: Iterable[Any]) -> None:
     try:
         for task in tasks:
             asyncio.Future.cancel(task)
-            with contextlib.suppress(Exception, asyncio.CancelledError):
+            with contextlib.suppress(Exception, asyncio.CancelledError, BaseExceptionGroup):
                 task.get_coro().close()
     finally:
         sys.unraisablehook = hook

@@ -11,12 +11,14 @@ the primitives of asyncio and anyio:
 | the application | another branch, unless it awaits a thread, a foreign task or a module's lock |
 | the rest of fdn, or a library | outside work, unless it awaits a task group or a library's pause |
 
-A library's event, queue or lock may also connect two branches. Such an await counts only for `PATIENCE_S`.
+A library's event, queue or lock may also connect two branches. Such an await counts only for `PATIENCE_S`, like that
+of a module's lock. A module's event or queue may never fire, so it causes a warning at once, and keeps no slot.
 """
 
 import asyncio
 import gc
-import inspect
+import itertools
+import math
 import os
 import types
 from collections.abc import Container, Iterator
@@ -49,38 +51,48 @@ class OutsideAwait(NamedTuple):
 
 
 class OutsideWork:
-    """The awaits of one pass. Each is judged once, because a workflow may have thousands of waiting branches.
+    """The awaits of one pass. Only a task that has run is judged again, because thousands of branches may wait.
 
     Args:
         module: The module of the workflow's function. Its package is the application's, even if it is installed.
         operations: The futures that the operations of `fdn.Flow` wait for.
     """
 
-    def __init__(self, module: str, scheduler: Scheduler, operations: Container[object]) -> None:
+    def __init__(
+        self, module: str, body: "asyncio.Task[Any]", scheduler: Scheduler, operations: Container[object]
+    ) -> None:
         self._package = module if module.startswith("fdn.") else module.partition(".")[0]
         self._scheduler = scheduler
         self._operations = operations
-        self._judged: dict[object, OutsideAwait | None] = {}  # by the awaited future
+        self._body = body
+        self._found: dict[object, OutsideAwait] = {}  # by task
+        scheduler.stepped = dict.fromkeys(self._tasks())
 
-    def longest(self, body: "asyncio.Task[Any]") -> OutsideAwait | None:
+    def longest(self) -> OutsideAwait | None:
         """Return the await that counts for the longest time. Ask while the code is at rest."""
-        tasks: list[Any] = [body, *self._scheduler.tasks]
-        former, self._judged = self._judged, {}
-        for task in tasks:
-            if (future := task._fut_waiter) in former:
-                self._judged[future] = former[future]
-            elif future is not None and future not in self._operations and (task is body or self._is_branch(task)):
-                self._judged[future] = self._judge(task, tasks)
-        return max(filter(None, self._judged.values()), key=lambda it: it.until, default=None)
+        stepped, self._scheduler.stepped = self._scheduler.stepped or {}, {}
+        # A `gather` outlasts its thread, so an await without a limit is judged again.
+        for task in [*stepped, *(task for task, it in self._found.items() if it.until == math.inf)]:
+            self._found.pop(task, None)
+            if (found := self._judge(task)) is not None and self._is_branch(task):
+                self._found[task] = found
+        return max(self._found.values(), key=lambda it: it.until, default=None)
+
+    def _tasks(self) -> Iterator[Any]:
+        return itertools.chain([self._body], self._scheduler.tasks)
 
     def _is_branch(self, task: Any) -> bool:
         """Whether the application has started a task or runs in it. A connection's reader is no branch."""
-        return self._is_own(task.starter) or any(self._is_own(frame.f_globals) for _, frame in _stack(task))
+        is_started = task is self._body or (task in self._scheduler.tasks and self._is_own(task.starter))
+        return is_started or any(self._is_own(frame.f_globals) for _, frame in _stack(task))
 
-    def _judge(self, task: Any, tasks: list[Any]) -> OutsideAwait | None:
+    def _judge(self, task: Any) -> OutsideAwait | None:
+        if task._fut_waiter is None or task._fut_waiter in self._operations:
+            return None
         frames = [frame for _, frame in _stack(task)]
         if not frames or _module(last := frames[-1]).startswith(__package__):
             return None
+        patience_s = PATIENCE_S if _module(last) in _SHARED else math.inf
         caller = next((it for it in reversed(frames) if not _is_primitive(it)), None)
         if last.f_code is asyncio.sleep.__code__:  # only a pause inside a request of fdn is no timer of the workflow
             is_outside = (
@@ -90,12 +102,14 @@ class OutsideWork:
             is_outside = False
         elif caller is None or self._is_own(caller.f_globals) or last.f_code.co_qualname.startswith("TaskGroup."):
             awaited = [task._fut_waiter, *(last.f_locals.values() if _module(last) == "asyncio.tasks" else ())]
-            is_outside = self._has_foreign(awaited) or _is_locked_outside(last, caller, tasks)
+            is_outside = self._has_foreign(awaited)
+            if caller is not None and _module(last) in _SHARED:
+                is_outside = _is_shared_outside(last.f_locals.get("self"), caller, self._tasks())
+                patience_s = PATIENCE_S if last.f_code.co_name == "acquire" else 0.0
         else:
             is_outside = True
         if not is_outside:
             return None
-        patience_s = PATIENCE_S if _module(last) in _SHARED else float("inf")
         return OutsideAwait((caller or last).f_code.co_qualname, task.get_loop().time() + patience_s)
 
     def _has_foreign(self, awaited: Any) -> bool:
@@ -105,7 +119,7 @@ class OutsideWork:
         if not isinstance(awaited, asyncio.Future) or awaited.done():
             return False
         if isinstance(awaited, asyncio.Task):
-            return awaited not in self._scheduler.tasks
+            return awaited is not self._body and awaited not in self._scheduler.tasks
         callbacks = (callback for callback, _ in awaited._callbacks or ())
         is_thread = any(getattr(it, "__module__", "") == "asyncio.futures" for it in callbacks)  # by `wrap_future`
         return is_thread or self._has_foreign(getattr(awaited, "_children", None))
@@ -140,13 +154,15 @@ def _is_primitive(frame: types.FrameType) -> bool:
     )
 
 
-def _is_locked_outside(last: types.FrameType, caller: types.FrameType | None, tasks: list[Any]) -> bool:
-    """Whether a frame awaits a lock or a semaphore of its module, and no other branch is inside its `async with`."""
-    if caller is None or last.f_code.co_name != "acquire":
+def _is_shared_outside(primitive: object, caller: types.FrameType, tasks: Iterator[Any]) -> bool:
+    """Whether a lock, an event or a queue belongs to a module, and no other branch is inside its `async with`."""
+    # The collector's view reaches `settings.LOCK` and `LOCKS[name]`, and runs no code of a lazy object.
+    named = [caller.f_globals.get(it) for it in caller.f_code.co_names]
+    members = gc.get_referents(*(it for it in named if type(it) is not types.FunctionType))
+    inner = gc.get_referents(*(it for it in members if type(it) is dict))
+    if id(primitive) not in map(id, itertools.chain(caller.f_globals.values(), members, inner)):
         return False
-    lock = last.f_locals.get("self")
-    if not any(it is lock for it in caller.f_globals.values()):
-        return False
-    others = (it for it in tasks if it._fut_waiter not in (getattr(lock, "_waiters", None) or ()))
+    waiters = set(getattr(primitive, "_waiters", None) or ())
+    others = (it for it in tasks if it._fut_waiter not in waiters)
     held = (it for task in others for coroutine, _ in _stack(task) for it in gc.get_referents(coroutine))
-    return not any(inspect.ismethod(it) and it.__self__ is lock for it in held)
+    return not any(type(it) is types.MethodType and it.__self__ is primitive for it in held)

@@ -15,7 +15,7 @@ from fdn.failures import message_of
 from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.records import FORMER, StepRow
 from fdn.services.tasks.requests import FlowAnswer, NewTask
-from fdn.services.workflows.abandoning import abandon
+from fdn.services.workflows.abandoning import RefusedCalls, abandon
 from fdn.services.workflows.calls import Call
 from fdn.services.workflows.cursor import FlowCursor
 from fdn.services.workflows.outside import PATIENCE_S, OutsideAwait, OutsideWork
@@ -29,9 +29,6 @@ if TYPE_CHECKING:
 
 __all__ = ("Body", "Pass", "Undo", "Work", "is_broken_code", "is_cause", "undo_key")
 
-# Unloaded code that calls more operations for each task, or calls them for longer, swallows its cancellation.
-_REFUSALS_MAX: Final = 100
-_REFUSALS_S_MAX: Final = 5.0
 _LAG_POLL_S: Final = 1.0
 Body = Callable[["Pass"], Coroutine[Any, Any, Any]]  # calls the workflow's function, with arguments of its own
 Work = Callable[[], Coroutine[Any, Any, str]]  # calls a step's function, and returns why the workflow must park
@@ -78,7 +75,6 @@ class Pass:
         "_outside",
         "_parking",
         "_refusals",
-        "_refused_at",
         "_restart",
         "_rested",
         "_scheduler",
@@ -132,8 +128,7 @@ class Pass:
         self._outside: OutsideWork | None = None
         self._is_lagging = False  # whether the next outcome waits for a branch
         self._is_patient = True  # until a branch has lagged for `PATIENCE_S`
-        self._refusals = 0
-        self._refused_at = 0.0
+        self._refusals: RefusedCalls | None = None
 
     @property
     def is_replaying(self) -> bool:
@@ -158,13 +153,12 @@ class Pass:
             raise asyncio.CancelledError
         if work is not None:
             self._on_skipped(work)
-        self._refusals += 1
-        self._refused_at = self._refused_at or loop.time()
-        is_late = loop.time() - self._refused_at > _REFUSALS_S_MAX and sys.exception() is None
-        if is_late or self._refusals > _REFUSALS_MAX * (1 + len(self._scheduler.tasks)):
+        self._refusals = self._refusals or RefusedCalls(
+            loop.time(), [*filter(None, [self._body]), *self._scheduler.tasks]
+        )
+        if stubborn := self._refusals.add(task, loop.time()):
             self.warn(UNLOADING_IGNORED, "", "the code catches CancelledError in a loop, so fdn abandons that loop")
-            stubborn = (it for it in self._scheduler.tasks if it.cancelling())
-            loop.call_soon(abandon, dict.fromkeys(filter(None, (task, self._body, *stubborn))))
+            loop.call_soon(abandon, stubborn)
             await loop.create_future()
         raise asyncio.CancelledError
 
@@ -363,8 +357,8 @@ class Pass:
         if not self._scheduler.tasks or self._is_undoing or self.flow is None or self._body is None:
             return None
         module = self.flow._workflow.function.__module__ or ""
-        self._outside = self._outside or OutsideWork(module, self._scheduler, self._futures)
-        return self._outside.longest(self._body)
+        self._outside = self._outside or OutsideWork(module, self._body, self._scheduler, self._futures)
+        return self._outside.longest()
 
     def _fire_timer(self, upcoming: float = math.inf) -> bool:
         timers = self._scheduler.timers

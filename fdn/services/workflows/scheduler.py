@@ -60,6 +60,7 @@ class Scheduler:
         is_busy: Whether the code has not come to rest since the last `wake`.
         is_in_turn: Whether an outcome of the history has set off the running code, and no timer or outside work.
         tasks: The tasks that the workflow's code has started.
+        stepped: Unless it is None, it collects the tasks that run.
         on_frozen: While it is set, it is called in place of any callback of the workflow.
     """
 
@@ -78,6 +79,7 @@ class Scheduler:
         self.tasks: weakref.WeakSet[asyncio.Task[Any]] | tuple[()] = ()  # most workflows start none
         self.is_busy = False
         self.is_in_turn = False
+        self.stepped: dict[asyncio.Task[Any], None] | None = None
         self.on_frozen: Callable[[], None] | None = None
         self.router: _Router | None = _Router.join(self._loop)
 
@@ -129,7 +131,7 @@ class Scheduler:
             self.wake()
         elif self.router is not None:
             self.router.leave()
-            self.router = self.on_frozen = None
+            self.router = self.on_frozen = self.stepped = None
             self._on_rest = bool
             for handle in self._ready:
                 self._loop.call_soon(_run, handle, context=self._context)
@@ -186,6 +188,10 @@ class Scheduler:
             handle = ready.popleft()
             self._running = handle._context  # type: ignore[attr-defined]
             self._callbacks += 1
+            if self.stepped is not None:
+                task = getattr(handle._callback, "__self__", None)  # type: ignore[attr-defined]
+                if isinstance(task, asyncio.Task):
+                    self.stepped[task] = None
             _run(handle)
             if self._unordered:
                 ready.extend(it for _, it in sorted(self._unordered, key=operator.itemgetter(0)))

@@ -15,7 +15,13 @@ def has_timer(owner: object, tasks: "Iterable[asyncio.Task[Any]]") -> bool:
     """Return whether a timer of a scheduler is pending. uvloop hides its timers, so the tasks must tell."""
     if (timers := getattr(asyncio.get_running_loop(), "_scheduled", None)) is None:
         return any(_is_timed(it.get_coro()) for it in tasks)
-    return any(it._context.get(owner_var) is owner and not it.cancelled() for it in timers)
+    return any(it._context.get(owner_var) is owner and not it.cancelled() and not _is_of_node(it) for it in timers)
+
+
+def _is_of_node(timer: Any) -> bool:
+    """Whether fdn has set a timer for its own needs, during a call of the workflow's code."""
+    module = getattr(timer._callback, "__module__", None) or ""
+    return module.startswith("fdn.") and not module.startswith(__package__)
 
 
 def _is_timed(coroutine: Any) -> bool:

@@ -102,7 +102,7 @@ async def test_branches_that_wait_for_each_other_are_at_rest():
             async with lock:
                 await flow.signal("go")
         async def promise():
-            await asyncio.Future()
+            await asyncio.gather(thread(), asyncio.Future())
         send, receive = anyio.create_memory_object_stream()
         async with send, receive, anyio.create_task_group() as group:
             for lock in 2 * [shared, anyio.Lock(), anyio.Semaphore(1), anyio.CapacityLimiter(1)]:
@@ -184,6 +184,26 @@ async def test_a_bare_except_spares_the_node_and_the_workflow(wait, handler):
     gc.collect(1)
 
 
+@virtual
+async def test_the_parent_of_an_abandoned_branch_cleans_up():
+    source = """
+        async def poll():
+            while True:
+                with contextlib.suppress(BaseException):
+                    await flow.sleep(20)
+        async def branch():
+            async with asyncio.TaskGroup():
+                await poll()
+        try:
+            await asyncio.gather(branch(), branch())
+        finally:
+            await asyncio.sleep(0.1)
+            effects.append("closed")
+    """
+    async with Cluster(1, app=app_of(source)) as cluster:
+        assert (await warned(await cluster[0].submit("order")), effects) == (["unloading_ignored"], ["closed"])
+
+
 FINALLY = "try: await flow.{}\nfinally: await flow.step(note, 'destroy')"
 RACE = (
     "async def both():\n await flow.signal('go')\n {}\n await flow.signal('b')\nawait flow.race(both(), flow.sleep(1))"
@@ -204,12 +224,13 @@ RACE = (
         ("async with node.semaphore('devices', 2): await flow.sleep(1)", "lock_over_wait"),
         ("async with node.lock('device'): await flow.step(note, 1)\nawait flow.sleep(1)", ""),
         ("async def take():\n await lock.acquire()\nawait flow.race(take(), flow.sleep(99))", "await_dropped"),
+        ("async def see():\n await events[1].wait()\nawait flow.race(see(), flow.sleep(1))", "await_dropped"),
     ],
 )
 @virtual
 async def test_a_loss_shows_in_the_log_and_on_the_workflow(source, expected, caplog, monkeypatch):
     monkeypatch.setattr("fdn.services.workflows.outside.PATIENCE_S", 1)
-    async with Cluster(1, app=app_of(source, lock=asyncio.Semaphore(0))) as cluster:
+    async with Cluster(1, app=app_of(source, lock=asyncio.Semaphore(0), events={1: asyncio.Event()})) as cluster:
         run = await cluster[0].submit("order")
         with contextlib.suppress(fdn.Conflict):
             await run.signal("go")
