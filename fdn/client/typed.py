@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from fdn.calls.proxy import make_proxy
+from fdn.client.unpacking import keep_marks
 from fdn.errors import BadRequest
 from fdn.messages.completion import judging
 from fdn.messages.decodability import undecodable_class
@@ -33,6 +34,7 @@ def converter_for(kind: Any, *, checks: bool = False) -> Callable[[Any], Any]:
 
 def _converter(decoder: Any) -> Callable[[Any], Any]:
     if getattr(decoder, "models", None) is not None:
+        keep_marks()
         return lambda value: decode(wire(encode(with_unset_keys(value))), decoder)
     unchanged = decoder.type if decoder.type in (bytes, str, int, float, bool) else None
     return lambda value: value if type(value) is unchanged else decode(wire(encode(value)), decoder)

@@ -1,6 +1,5 @@
 """MessagePack decoding for the values that `msgpack.unpackb` refuses."""
 
-import sys
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -8,11 +7,18 @@ import msgpack
 
 from fdn.values.unset_marks import copy_marks, may_have_marks
 
-__all__ = ("UNDECODABLE", "elements", "unpack")
+__all__ = ("UNDECODABLE", "elements", "keep_marks", "unpack")
 
 UNDECODABLE: Final = (ValueError, TypeError, OverflowError, RecursionError, msgpack.UnpackException)
 _ARRAYS: Final = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
 _MAPS: Final = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))
+_keeps_marks = False
+
+
+def keep_marks() -> None:
+    """Let `unpack` look for the marks of unset fields. A process whose clients receive no model is spared that."""
+    global _keeps_marks
+    _keeps_marks = True
 
 
 def unpack(packed: bytes | memoryview, ext_hook: Callable[[int, bytes], Any]) -> Any:
@@ -21,7 +27,7 @@ def unpack(packed: bytes | memoryview, ext_hook: Callable[[int, bytes], Any]) ->
         value = msgpack.unpackb(packed, strict_map_key=False, timestamp=3, ext_hook=ext_hook)
     except TypeError:
         value = msgpack.unpackb(packed, strict_map_key=False, timestamp=3, ext_hook=ext_hook, object_pairs_hook=_map)
-    if "pydantic.main" in sys.modules and may_have_marks(packed):
+    if _keeps_marks and may_have_marks(packed):
         copy_marks(packed, value)
     return value
 

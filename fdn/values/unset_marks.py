@@ -22,6 +22,8 @@ _ARRAYS: Final = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
 _MAPS: Final = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))
 _CONTAINERS: Final = frozenset((dict, list))
 _KEYS_MAX: Final = 65536
+_BUFFER_BYTES: Final = 16 * 1024
+_idle_readers: list[Any] = []  # at most one for each thread; a new reader costs more than a small model
 _keys: dict[str, str] = {}  # the object that stands for each unset key
 
 may_have_marks: Final = re.compile(_MARK).search  # also true for some numbers and bytes
@@ -48,7 +50,8 @@ def copy_marks(packed: Any, value: Any) -> None:
 
     data = bytes(packed)
     reader = _reader_of(data)
-    last = data.rfind(_MARK)
+    start = reader.tell()
+    last = start + data.rfind(_MARK)
 
     def follow(item: Any) -> None:
         if type(item) not in _CONTAINERS or reader.tell() > last:
@@ -58,7 +61,7 @@ def copy_marks(packed: Any, value: Any) -> None:
                 raise ValueError("a map repeats a key")
             entries = {}
             for key, inner in item.items():
-                entries[_unset_key(key) if data.startswith(_MARK, reader.tell()) else key] = inner
+                entries[_unset_key(key) if data.startswith(_MARK, reader.tell() - start) else key] = inner
                 reader.skip()
                 follow(inner)
             item.clear()
@@ -74,6 +77,8 @@ def copy_marks(packed: Any, value: Any) -> None:
         follow(value)
     except (ValueError, RecursionError, msgpack.UnpackException):
         return  # no model has such an encoding
+    if reader.tell() - start == len(data) <= _BUFFER_BYTES:
+        _idle_readers.append(reader)
 
 
 def with_unset_keys(value: Any) -> Any:
@@ -92,7 +97,8 @@ def without_marks(packed: bytes) -> bytes:
 
     def tokens() -> Iterator[bytes]:
         reader = _reader_of(packed)
-        while (start := reader.tell()) < len(packed):
+        base = reader.tell()
+        while (start := reader.tell() - base) < len(packed):
             if packed.startswith(_MARK, start):
                 yield msgpack.packb(reader.unpack())
                 continue
@@ -102,7 +108,7 @@ def without_marks(packed: bytes) -> bytes:
                 reader.read_array_header()
             else:
                 reader.skip()
-            yield packed[start : reader.tell()]
+            yield packed[start : reader.tell() - base]
 
     try:
         return b"".join(tokens())
@@ -113,7 +119,10 @@ def without_marks(packed: bytes) -> bytes:
 def _reader_of(packed: bytes) -> Any:
     import msgpack  # here, because a node needs it only for marks
 
-    reader = msgpack.Unpacker(None, max_buffer_size=len(packed))
+    try:
+        reader = _idle_readers.pop()
+    except IndexError:
+        reader = msgpack.Unpacker(None, read_size=_BUFFER_BYTES, max_buffer_size=0)  # 0 is msgpack's largest size
     reader.feed(packed)
     return reader
 

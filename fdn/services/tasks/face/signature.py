@@ -110,11 +110,11 @@ class TaskSignature:
         values = self.bind(args, kwargs)
         decoders = self._checking if checks else self._decoders
         for key, raw in values.items():
-            decode, kind = decoders[key].decode, self.stored.parameters[key].kind
+            decode = decoders[key].decode
             try:
-                if kind is inspect.Parameter.VAR_POSITIONAL:
+                if type(raw) is tuple:  # of `*args`
                     values[key] = tuple(map(decode, raw))
-                elif kind is inspect.Parameter.VAR_KEYWORD:
+                elif type(raw) is dict:  # of `**kwargs`
                     values[key] = {keyword: decode(each) for keyword, each in raw.items()}
                 else:
                     values[key] = decode(raw)

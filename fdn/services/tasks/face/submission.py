@@ -51,7 +51,7 @@ def read_call(
         BadRequest: An option is invalid or ambiguous, or the arguments do not fit the function.
     """
     name, definition = definition_of(task)
-    chosen: dict[str, Any] = {key: options.pop(key) for key in _OPTIONS if key in options}
+    chosen: dict[str, Any] = {key: options.pop(key) for key in _OPTIONS if key in options} if options else {}
     if options and definition is not None:
         chosen |= {key: options.pop(key) for key in _SHAPES & options.keys() if not definition.signature.takes(key)}
     kwargs = {**options.pop("kwargs", {}), **options}
