@@ -120,7 +120,7 @@ class _Run:
         async def main(flow: fdn.Flow) -> list[Any]:
             self.trace.passes += 1
             seen = await Interpreter(flow, work).main(tree)
-            self._has_returned = True
+            self._has_returned |= not flow._replay._is_unloaded  # a failing task group hides the unloading
             return seen
 
     async def play(self, script: Sequence[_Action] | None) -> _Trace:
