@@ -87,7 +87,7 @@ class OutsideWork:
         return is_started or any(self._is_own(frame.f_globals) for _, frame in _stack(task))
 
     def _judge(self, task: Any) -> OutsideAwait | None:
-        if task._fut_waiter is None or task._fut_waiter in self._operations:
+        if task._fut_waiter is None or task._fut_waiter in self._operations or _is_racing(task):
             return None
         frames = [frame for _, frame in _stack(task)]
         if not frames or _module(last := frames[-1]).startswith(__package__):
@@ -141,6 +141,14 @@ def _stack(task: "asyncio.Task[Any]") -> Iterator[tuple[object, types.FrameType]
         if (frame := getattr(awaited, names[0])) is not None:
             yield awaited, frame
         awaited = getattr(awaited, names[1])
+
+
+def _is_racing(task: "asyncio.Task[Any]") -> bool:
+    """Whether a task awaits the branches of a race. This commonest case needs no frames, which are costly to make."""
+    awaited: Any = task.get_coro()
+    while type(awaited) is types.CoroutineType and awaited.__qualname__ != "Flow.race":
+        awaited = awaited.cr_await
+    return type(awaited) is types.CoroutineType
 
 
 def _module(frame: types.FrameType) -> str:

@@ -332,7 +332,8 @@ class Pass:
             heapq.heappop(turns)
         # After the end, a step that still finishes must not change the result.
         has_turn = bool(turns and (not self._has_ended() or self._is_undoing or self.history.unmatched))
-        self._is_lagging = self._is_patient and self._lags(turns[0][0] if has_turn else math.inf)
+        may_lag = self._is_patient and bool(self.history.unmatched or self._scheduler.timers.cancelled)
+        self._is_lagging = may_lag and self._lags(turns[0][0] if has_turn else math.inf)
         has_turn &= not self._is_lagging
         if self._fire_timer(min(turns[0][0], sys.maxsize) if has_turn else math.inf):
             return True
