@@ -180,10 +180,13 @@ async def _run(run: "SoakRun") -> dict[str, Any]:
 
 def _remove(invocation: Invocation, prefix: str, kinds: tuple[str, ...]) -> int:
     from fdn.soak.run import PREFIX_PATTERN, remove_names
+    from fdn.soak.running_cluster import close_alerts
 
     async def remove(target: "SoakTarget") -> None:
         async with target.client() as client:
-            await remove_names(client, prefix, kinds)
+            if not await remove_names(client, prefix, kinds):
+                note(f"note: the cluster stores nothing of {prefix}")
+            await close_alerts(client, prefix)
 
     if not re.fullmatch(PREFIX_PATTERN, prefix):
         raise click.BadParameter("expected the prefix of a run, such as soak-5f3a9c01", param_hint="--remove")

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn.client.client import Client
-from fdn.errors import Conflict, DeadlineExceeded, Error, NotFound, is_outage
+from fdn.errors import Conflict, DeadlineExceeded, Denied, Error, NotFound, is_outage
 from fdn.repetition import repeat
 from fdn.soak.ledger import PromiseLedger
 from fdn.soak.traffic import RATES, TIMEOUT_S, SoakTraffic
@@ -162,6 +162,7 @@ class SoakRun:
         return {"duration_s": duration_s, **verdict, **figures.summary(began_at), "faults": faults.result()}
 
     async def _remove(self, client: Client) -> bool:
+        self._say(f"removing the run's names, for at most {_REMOVAL_S:g} s")
         reason = "the cluster has not answered"
         try:
             async with self._at_most(_REMOVAL_S):
@@ -183,6 +184,8 @@ class SoakRun:
                 raise last_error or DeadlineExceeded(f"the first {kind} has not ended within {_PROBE_S:g} s")
         except Error as error:
             error.add_note(f"note: {kind}s fail before any fault; mend that, or pass --skip {kind}")
+            if isinstance(error, Denied):  # its hint names only the first of many permissions
+                error.add_note("note: the soak's key needs `fdn acl set allow NAME all '>'`")
             raise
 
     @contextlib.asynccontextmanager
@@ -199,8 +202,11 @@ class SoakRun:
             self._phase = None
 
 
-async def remove_names(client: Client, prefix: str, kinds: Collection[str]) -> None:
+async def remove_names(client: Client, prefix: str, kinds: Collection[str]) -> bool:
     """Delete the stream, keys and tasks of a run. Locks and barriers end with their leases.
+
+    Returns:
+        Whether any of them has existed.
 
     Raises:
         Error: One of the deletions has failed. The others were tried.
@@ -209,19 +215,24 @@ async def remove_names(client: Client, prefix: str, kinds: Collection[str]) -> N
         repeat(functools.partial(_remove_kind, client, prefix, kind), when=_will_pass, limit_s=_REMOVAL_S)
         for kind in kinds
     ]
-    for error in await asyncio.gather(*removals, return_exceptions=True):
-        if error is not None and not isinstance(error, NotFound):
-            raise error
+    outcomes = await asyncio.gather(*removals, return_exceptions=True)
+    for outcome in outcomes:
+        if isinstance(outcome, BaseException) and not isinstance(outcome, NotFound):
+            raise outcome
+    return True in outcomes
 
 
-async def _remove_kind(client: Client, prefix: str, kind: str) -> None:
+async def _remove_kind(client: Client, prefix: str, kind: str) -> bool:
     if kind == "key":
-        await client.kv.delete(f"{prefix}/", prefix=True)
-    elif kind == "event":
+        return (await client.kv.delete(f"{prefix}/", prefix=True)).count > 0
+    if kind == "event":
         await client.streams.delete(prefix)
-    elif kind in ("task", "workflow"):
+        return True
+    if kind in ("task", "workflow") and await client.tasks.counts(f"{prefix}-{kind}"):
         await client.tasks.cancel_all(f"{prefix}-{kind}")
         await client.tasks.forget(f"{prefix}-{kind}")
+        return True
+    return False
 
 
 def _will_pass(error: Error) -> bool:

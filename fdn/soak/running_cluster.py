@@ -10,9 +10,11 @@ from typing import Final
 
 from fdn.client.client import Client
 from fdn.config_file import Loaded, load
-from fdn.errors import ConfigError, Error
+from fdn.errors import ConfigError, Error, NotFound, Unreachable
 from fdn.keys.files import read_key
 from fdn.node import Node
+from fdn.repetition import repeat
+from fdn.services.alerts.requests import AckAlerts
 from fdn.settings import Settings
 from fdn.soak.app import SoakHandlers
 from fdn.soak.ledger import PromiseLedger
@@ -21,7 +23,7 @@ from fdn.soak.settings import split_settings
 from fdn.soak.traffic import TIMEOUT_S
 from fdn.transports.endpoint import Endpoint
 
-__all__ = ("RunningCluster",)
+__all__ = ("RunningCluster", "close_alerts")
 
 _TAG: Final = "soak-worker"
 _SHARED: Final = ("streams.", "healing.", "alerts.")  # with these settings, a node changes the whole cluster
@@ -61,7 +63,8 @@ class RunningCluster(SoakTarget):
                 await handlers.serve(client)
             yield skipped
 
-    async def _worker_settings(self, client: Client, name: str) -> Settings:
+    async def _worker_settings(self, client: Client, prefix: str) -> Settings:
+        name = prefix
         settings = self._loaded.settings
         if settings.key_file:
             key = read_key(settings.key_file).entry
@@ -80,9 +83,24 @@ class RunningCluster(SoakTarget):
             "join": (client.endpoint,),
             "join_timeout_s": TIMEOUT_S,
             "stateless": True,
-            "tags": (_TAG,),
+            "tags": (_TAG, prefix),
         }
         return load({key: it for key, it in kept.items() if not key.startswith(_SHARED)} | own, files=()).settings
+
+
+async def close_alerts(client: Client, prefix: str) -> None:
+    """Close the alerts about a killed run's worker and services, which never return."""
+
+    async def dead_workers() -> list[str]:
+        workers = [it for it in await client.members() if prefix in it.tags]  # a key gives the worker another name
+        if any(it.status == "suspect" for it in workers):
+            raise Unreachable(f"the worker of {prefix} is not declared dead yet", hint="repeat this command")
+        return [it.name for it in workers if it.status == "dead"]
+
+    names = await repeat(dead_workers, limit_s=2 * TIMEOUT_S, is_read=True)
+    for match in (f"{prefix}*", *(f"node_gone:{name}" for name in names)):
+        with contextlib.suppress(NotFound):
+            await client._port.ask(AckAlerts(match, by="fdn soak", close=True))
 
 
 def _facing(address: str) -> str:

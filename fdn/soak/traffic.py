@@ -85,13 +85,13 @@ class SoakTraffic:
     async def _pace(self, group: asyncio.TaskGroup, kind: str) -> None:
         due_at = _now()
         for number in itertools.count(1):
-            # A suspended process must not send its whole backlog at once.
-            due_at = max(due_at, _now() - 1) + 1 / (self._rates[kind] * self.scale)
-            await asyncio.sleep(due_at - _now())
             if self._unanswered < self._window:
                 group.create_task(self._operate(kind, number))
             else:
                 self._skip(kind)
+            # A suspended process must not send its whole backlog at once.
+            due_at = max(due_at, _now() - 1) + 1 / (self._rates[kind] * self.scale)
+            await asyncio.sleep(due_at - _now())
 
     def _skip(self, kind: str) -> None:
         self.figures.tried[kind] += 1
@@ -224,6 +224,10 @@ class SoakTraffic:
             self.figures.failed[kind, type(error).__name__] += 1
             self._ledger.append("failures", f"{kind} after {_now() - began_at:.1f} s: {error!a}")
             return await self._insist(attempt)
+        except asyncio.CancelledError:
+            has_failed = True
+            self.figures.failed[kind, "NoAnswer"] += 1
+            raise
         finally:
             self.figures.note_end(kind, began_at, _now(), has_failed=has_failed)
 

@@ -14,7 +14,8 @@ from fdn.config_file import load
 from fdn.soak.app import SoakHandlers
 from fdn.soak.figures import SoakFigures, percentile
 from fdn.soak.ledger import PromiseLedger
-from fdn.soak.run import KEEP, RunPlan, SoakRun, SoakTarget
+from fdn.soak.run import KEEP, RunPlan, SoakRun, SoakTarget, remove_names
+from fdn.soak.running_cluster import close_alerts
 from fdn.soak.settings import as_toml, split_settings
 from fdn.soak.traffic import RATES, TIMEOUT_S
 from fdn.testing import Cluster, virtual
@@ -49,8 +50,9 @@ class VirtualTarget(SoakTarget):
         return []
 
 
-def soak(cluster, folder, fault, kinds=tuple(RATES), is_member=True, duration_s=6):
-    plan = RunPlan(folder=folder, duration_s=duration_s, rate=2 * len(kinds), grace_s=30, kinds=kinds, prefix=PREFIX)
+def soak(cluster, folder, fault, kinds=tuple(RATES), is_member=True, duration_s=6, grace_s=30):
+    rate = 2 * len(kinds)
+    plan = RunPlan(folder=folder, duration_s=duration_s, rate=rate, grace_s=grace_s, kinds=kinds, prefix=PREFIX)
     return SoakRun(plan, VirtualTarget(cluster, fault, is_member), print, lambda *_: None)
 
 
@@ -128,11 +130,55 @@ async def test_a_cluster_that_stays_down_ends_the_soak_with_unfinished_work(tmp_
         async def kill():
             cluster.kill(0)
 
-        report = await soak(cluster, tmp_path, kill, ("key",)).run()
+        report = await soak(cluster, tmp_path, kill, ("key",), grace_s=1).run()
         assert (report["passed"], report["removed"], report["lost"]) == (False, False, 0)
         assert report["unfinished"] == report["operations"] > 0
         assert len(report["outages"]) == 1
+        assert 0.4 < report["availability"] < 0.7  # the node has lived for half of the run
         assert f"fdn soak --remove {PREFIX}" in capsys.readouterr().out
+
+
+@virtual
+async def test_a_removal_says_whether_it_has_found_a_name(caplog):
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await client.kv.put(f"{PREFIX}/key/1", b"1")
+        assert [await remove_names(client, PREFIX, RATES) for _ in range(2)] == [True, False]
+        assert "no task is named" not in caplog.text
+
+
+@virtual
+async def test_the_shortest_soak_sends_each_kind(tmp_path):
+    async with Cluster(1) as cluster:
+        report = await soak(cluster, tmp_path, lambda: asyncio.sleep(0), duration_s=1).run()
+        assert {it["kind"] for it in report["kinds"]} == RATES.keys()
+
+
+@virtual
+async def test_a_denied_soak_names_the_rule_for_all_its_requests(tmp_path):
+    def deny(*_, **__):
+        raise fdn.Denied("'shop' may not hold the lock")
+
+    async with Cluster(1) as cluster:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(fdn.Client, "lock", deny)
+            with pytest.raises(fdn.Denied, match="allow NAME all '>'"):
+                await soak(cluster, tmp_path, None, ("lock",)).run()
+
+
+@pytest.mark.parametrize("worker", [PREFIX, "named-by-its-key"])
+@virtual
+async def test_the_removal_of_a_killed_run_ends_only_its_problems(tmp_path, worker):
+    async with Cluster(1) as cluster, cluster.client() as client:
+        app = SoakHandlers(PREFIX, PromiseLedger(tmp_path), ("call",), KEEP).app()
+        await cluster.start(worker, app, stateless=True, tags=[PREFIX])
+        await cluster.start("mine", stateless=True)
+        assert not (await client.problems.ls()).problems
+        cluster.kill(worker)
+        cluster.kill("mine")
+        await cluster.advance(0.2)
+        await close_alerts(client, PREFIX)
+        await cluster.advance(30)
+        assert [it.id for it in (await client.problems.ls()).problems] == ["node_gone:mine"]
 
 
 @pytest.mark.parametrize(
