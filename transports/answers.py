@@ -27,7 +27,7 @@ _PAUSE_S: Final = 0.002  # before a batch that was refused is tried again; doubl
 _PAUSE_S_MAX: Final = 0.1
 # Smaller than the batches of an outbox: `answers_hwm` of them may wait for a client that does not read.
 _BATCH_BYTES_MAX: Final = 16 * 1024
-_BATCH_MESSAGES_MAX: Final = 64
+_BATCH_MESSAGES_MAX: Final = 128
 _BURST_MESSAGES: Final = 16  # in one batch
 _BURST_S: Final = 0.02  # for which such a batch makes its dialler count as busy
 _BUSY_MAX: Final = 1024  # diallers that are remembered as busy

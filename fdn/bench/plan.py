@@ -3,7 +3,7 @@
 import contextlib
 import dataclasses
 import tempfile
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -104,7 +104,7 @@ def pairs(plan: Plan) -> Iterator[Mapping[str, Pair]]:
 
 
 def start_cluster(
-    stack: contextlib.ExitStack, transport: str, roles: Mapping[str, str], clients: Container[str], *, has_keys: bool
+    stack: contextlib.ExitStack, transport: str, roles: Mapping[str, str], clients: Collection[str], *, has_keys: bool
 ) -> dict[str, BenchProcess]:
     """Start a process for each name in `roles`. All join the first, which is a further node if there are `clients`."""
     roles = {"hub": "node-hub", **roles} if clients else roles

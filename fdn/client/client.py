@@ -55,8 +55,8 @@ __all__ = ("Client", "ClientService")
 
 T = TypeVar("T")
 _BURST_MESSAGES: Final = 8  # that arrive together
-_REQUESTS_SHARE: Final = 64
-_ONE_WAY_SHARE: Final = 160
+_REQUESTS_SHARE: Final = 128  # a smaller frame costs both ends more than its head start gains
+_ONE_WAY_SHARE: Final = 320
 _EARLY_MAX: Final = 1024  # messages of one pass; further ones fill the queue, which gives the loop its turn
 _EXIT_S: Final = 1.0  # for which an exit waits for a client's loop on another thread
 _open: weakref.WeakSet[Client] = weakref.WeakSet()

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 __all__ = ("JobTasks",)
 
-_HOLD_S: Final = 0.0005  # for which an answer waits for further ones, so that the node works beside the series
+_HOLD_S: Final = 0.002  # for which an answer waits for further ones, so that the node works beside the series
 _SLICE_S: Final = 0.005  # for which a series also takes the jobs that have waited for its first ones
 
 

@@ -78,9 +78,9 @@ async def test_a_full_batch_does_not_wait_for_the_end_of_the_pass():
     wire = Wire()
     for number in range(200):
         wire.send(number)
-    assert [len(numbers) for _, numbers in wire.frames] == [1, 64, 64, 64]
+    assert [len(numbers) for _, numbers in wire.frames] == [1, 128]
     wire.send(200, body=bytes(16 * 1024 - 20))
-    assert len(wire.frames[-1][1]) == 7
+    assert len(wire.frames[-1][1]) == 71
     wire.send(201, body=bytes(100_000))  # larger than any batch, so alone, and behind what is there
     assert [numbers for _, numbers in wire.frames[-2:]] == [[200], [201]]
 
