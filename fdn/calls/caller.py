@@ -118,6 +118,7 @@ class Caller(PendingCalls):
         self.check_ready = directory.check_ready
         self._routes = directory.routes
         self.observer = dispatcher.observer
+        self.workers_of = dispatcher.workers_of
         self.recorder = recorder = dispatcher.recorder
         self._call_meters = recorder.tables["call.out"] if recorder.is_on else None
         self._cast_meters = recorder.tables["cast.out"]

@@ -4,6 +4,9 @@ A job waits without a task until a client has room, and is then switched: see `f
 request stream, a client whose liveness is in doubt, or a full connection. The dispatcher begins and ends every job,
 so limits, counters and spans are those of any other service.
 
+A call that this node's own gateway has switched needs no job of the dispatcher: the gateway holds its deadline and
+its way back. It gets its job when either side promotes it, so the general path never meets a call without one.
+
 Casts need no answer, so nothing slows them to a client's pace, and a client's queue holds 1,024. A client with the
 feature `event_runs` pauses its reading. For any other client, the node spreads a burst out while its mailbox has room.
 
@@ -12,6 +15,7 @@ Interceptors and observers need a context for each job. A node that has any give
 
 import asyncio
 import collections
+from collections.abc import Callable
 from typing import Any, Final
 
 from fdn.background import start_task
@@ -21,9 +25,10 @@ from fdn.calls.switch import SwitchedCall
 from fdn.errors import BadRequest
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.handler_tasks import GRACE_S, Workers
-from fdn.handlers.jobs import CallJob, Job
+from fdn.handlers.jobs import CallJob, Job, scope_of
+from fdn.runtime.data.data_plane import NoTicket, Origin
 from fdn.runtime.data.outlets import send_to_client
-from fdn.scopes.context import inherited_meta, set_scope
+from fdn.scopes.context import Scope, inherited_meta, set_scope
 from fdn.transports.parcel import Body
 from fdn.transports.wire.envelope import Envelope, MetaKey
 from fdn.transports.wire.runs import EVENT_RUNS
@@ -40,10 +45,20 @@ _WINDOW: Final = int(MetaKey.WINDOW)
 
 
 class _Passage(SwitchedCall, eq=False):
-    """One job that has begun. It waits for a client, is with its `provider`, or has a `task`."""
+    """One job that has begun. It waits for a client, is with its `provider`, or has a `task`.
+
+    Attributes:
+        local: The gateway's call, while `job` is None.
+    """
 
     jobs: "ClientJobs"
-    job: Job
+    origin: Origin
+    envelope: Envelope
+    scope: Scope
+    began: float
+    deadline_at: float
+    job: Job | None
+    local: SwitchedCall | None = None
     provider: Provider | None = None
     task: "asyncio.Task[object] | None" = None
     is_expired: bool = False
@@ -54,6 +69,9 @@ class _Passage(SwitchedCall, eq=False):
 
     def promote(self) -> None:
         self.jobs.promote(self)
+
+    def need_job(self) -> Job:
+        return self.job or self.jobs.make_job(self)
 
     def expire(self) -> None:
         self.is_expired = True
@@ -77,6 +95,7 @@ class ClientJobs(Workers):
         self._dispatcher = dispatcher
         self._streams = streams
         self._switch = streams.switch
+        self._meters = dispatcher.recorder.tables["call.in"] if dispatcher.recorder.is_on else None
         self._now = dispatcher.recorder.now
         self._unsent: collections.OrderedDict[_Passage, None] = collections.OrderedDict()
         self._is_held = False
@@ -92,19 +111,60 @@ class ClientJobs(Workers):
         await asyncio.sleep(0)  # a job whose clients have left answers with that reason
         await super().close()
 
+    def take_local(
+        self, call: SwitchedCall, here: Origin, envelope: Envelope, began: float, deadline_at: float
+    ) -> Callable[[], object] | None:
+        """Begin a call of this node's gateway, unless it must wait in the mailbox.
+
+        Returns:
+            What the gateway must call before it promotes the call. None if the call was not taken.
+        """
+        if self._jobs or len(self._running) >= self._concurrency or self._closing:
+            return None
+        scope, call_id = scope_of(envelope, deadline_at), self._streams.next_id()
+        passage = _Passage(self, here, envelope, scope, began, deadline_at, None, call, call_id=call_id)
+        self._clients.service.counts.calls += 1
+        self.jobless += 1
+        self._running[passage] = passage
+        is_first = not self._unsent  # otherwise, the end of another call sends it
+        self._unsent[passage] = None
+        if is_first:
+            self._wake_one()
+        return passage.need_job
+
+    def make_job(self, passage: _Passage) -> Job:
+        """Give a call of `take_local` the job and the deadline that any other call has."""
+        method = self._clients.service.methods[passage.envelope.to]
+        job = CallJob(method, passage.origin, passage.envelope, NoTicket(), passage.deadline_at)
+        job.began, job.scope = passage.began, passage.scope
+        passage.job, passage.local = job, None
+        passage.bucket = self._switch.deadlines.add(passage, job.deadline_at + GRACE_S)
+        self.jobless -= 1
+        self._running[job] = self._running.pop(passage)
+        self._dispatcher.adopt(job)
+        return job
+
     def on_reply(self, passage: _Passage, body: Body) -> None:
         """End a switched call, and give its place to the next job."""
         provider = passage.provider
         assert provider is not None
         provider.liveness.heard_at = self._now()
-        self._finish(passage, body, None)
+        if passage.local is not None and passage.local.pass_reply(body):
+            passage.local = None  # it refers back
+            del self._switch.calls[passage.call_id], self._running[passage]
+            self.jobless -= 1
+            if (meters := self._meters) is not None:
+                meter = meters.known.get(self._name) or meters[self._name]
+                meter.done(passage.began, passage.scope, passage.origin.peer)
+        else:
+            self._finish(passage, body, None)
         if self._unsent and not self._is_held:
             self._hold()  # the places that a batch of replies frees are filled together
         self._clients.release(provider)
 
     def promote(self, passage: _Passage) -> "asyncio.Task[object]":
         """Continue a job in a task. The switch keeps watching its deadline."""
-        job, provider, call = passage.job, passage.provider, None
+        job, provider, call = passage.need_job(), passage.provider, None
         self._unsent.pop(passage, None)
         if provider is not None and passage.callee is not None:
             session = provider.session
@@ -129,7 +189,7 @@ class ClientJobs(Workers):
         return passage.task
 
     async def _relay(self, passage: _Passage, call: OpenCall | None) -> object:
-        job, provider = passage.job, passage.provider
+        job, provider = passage.need_job(), passage.provider
         set_scope(job.scope)
         if type(job) is CallJob and job.sender is None and (gone := self._dispatcher.give_streams(job)):
             raise gone
@@ -143,7 +203,10 @@ class ClientJobs(Workers):
             if jobs and len(running) < self._concurrency:
                 job: Any = jobs.popleft()
                 if self._dispatcher.begin_switched(job):
-                    passage = running[job] = _Passage(self, job, call_id=self._streams.next_id())
+                    passage = running[job] = _Passage(
+                        self, job.origin, job.envelope, job.scope, job.began, job.deadline_at, job
+                    )
+                    passage.call_id = self._streams.next_id()
                     unsent[passage] = None
                     if job.deadline_at:
                         passage.bucket = self._switch.deadlines.add(passage, job.deadline_at + GRACE_S)
@@ -170,19 +233,19 @@ class ClientJobs(Workers):
     def _send(self, passage: _Passage, provider: Provider) -> bool:
         """Send a job at once. Return False if it needs a task."""
         job, session = passage.job, provider.session
-        envelope, scope, now = job.envelope, job.scope, self._now()
-        assert scope is not None
+        envelope, scope, now = passage.envelope, passage.scope, self._now()
+        is_call = job is None or job.is_call
         if len(self._clients.providers) > 1 and self._clients.doubts(provider, now):
             return False
         meta = inherited_meta(scope, True) or {}
-        meta[_ORIGIN] = job.origin.peer
+        meta[_ORIGIN] = passage.origin.peer
         if scope.trace_id:
             meta[_PARENT_SPAN] = scope.parent_id
         passed = Envelope(envelope.kind, envelope.to, 0, 0, meta, envelope.body)
-        if job.deadline_at:
-            passed.deadline_ms = max(1, int((job.deadline_at - now) * 1000))
-        if type(job) is CallJob:
-            if job.incoming is not None or not self._streams.has_room():
+        if passage.deadline_at:
+            passed.deadline_ms = max(1, int((passage.deadline_at - now) * 1000))
+        if is_call:
+            if (type(job) is CallJob and job.incoming is not None) or not self._streams.has_room():
                 return False
             passed.id = passage.call_id
             meta[_WINDOW] = self._streams.window
@@ -191,7 +254,7 @@ class ClientJobs(Workers):
                 return False
         except BadRequest:
             return False  # the task reports that the body is too large
-        if job.is_call:
+        if is_call:
             passage.callee = session
             self._switch.calls[passage.call_id] = passage
         else:
@@ -211,6 +274,7 @@ class ClientJobs(Workers):
             self._pause = self._loop.call_later(_PAUSE_S, resume)
 
     def _finish(self, passage: _Passage, result: object, error: BaseException | None) -> None:
+        job = passage.need_job()
         self._switch.remove(passage)
-        del self._running[passage.job]
-        self._end(passage.job, result, error, passage.is_expired)
+        del self._running[job]
+        self._end(job, result, error, passage.is_expired)

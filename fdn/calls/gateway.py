@@ -25,6 +25,7 @@ import msgspec
 
 from fdn.background import start_task
 from fdn.calls.caller import Caller
+from fdn.calls.client_jobs import ClientJobs
 from fdn.calls.client_probe import ClientProbe
 from fdn.calls.pending_calls import error_in
 from fdn.calls.relay import relay
@@ -78,6 +79,7 @@ class _Forwarded(SwitchedCall, eq=False):
         sender: Of the streamed reply; None while the call is switched.
         incoming: The request stream, or None.
         watched: Whether the client is probed as long as this is under way.
+        need_job: See `ClientJobs.take_local`.
     """
 
     gateway: "Gateway"
@@ -94,6 +96,7 @@ class _Forwarded(SwitchedCall, eq=False):
     sender: StreamSender | None = None
     incoming: StreamReceiver | None = None
     watched: bool = False
+    need_job: Callable[[], object] | None = None
 
     def pass_reply(self, body: Body) -> bool:
         return self.gateway.pass_reply(self, body)
@@ -243,6 +246,8 @@ class Gateway:
 
     def promote(self, forwarded: _Forwarded) -> "asyncio.Task[None]":
         """See `SwitchedCall.promote`."""
+        if forwarded.need_job is not None:
+            forwarded.need_job()
         target, node = forwarded.envelope.to, forwarded.node
         send_exempt = self._caller.here.send if forwarded.link is None else forwarded.link.send_exempt
         call = self._streams.reopen(forwarded, target.partition("@")[0], node, send_exempt)
@@ -349,7 +354,11 @@ class Gateway:
         forwarded.call_id = call_id = self._caller.next_id()
         forwarded.bucket = self._switch.deadlines.add(forwarded, deadline_at)
         self._switch.calls[call_id] = forwarded  # first, because a local handler may answer inside `send`
-        send(Envelope(_CALL, route.to, call_id, 0, meta, envelope.body), deadline_at)
+        call = Envelope(_CALL, route.to, call_id, envelope.deadline_ms, meta, envelope.body)
+        if forwarded.link is None and type(jobs := self._caller.workers_of(route.to)) is ClientJobs:
+            forwarded.need_job = jobs.take_local(forwarded, self._caller.here, call, forwarded.began, deadline_at)
+        if forwarded.need_job is None:
+            send(call, deadline_at)
         return True
 
     def _on_sent(self, origin: Origin, task: object) -> None:

@@ -81,6 +81,7 @@ class Dispatcher(QueuedJobs):
         observer: Sees every handler run, refusal and stream item.
 
     Attributes:
+        workers_of: Returns the workers of a service by its name, or None.
         results: What becomes of what handlers return or raise.
     """
 
@@ -102,6 +103,7 @@ class Dispatcher(QueuedJobs):
         self._methods: dict[str, Method] = {}
         self._hints = NameHints()
         self._workers: dict[str, Workers] = {}
+        self.workers_of = self._workers.get
         self._yielding: set[asyncio.Task[None]] = set()  # services that end in favour of another
         results = Results(node, body_bytes_max, loop, self._methods)
         runner = JobRunner(node_name, results, interceptors, loop, observer, node_id=node)
@@ -433,6 +435,7 @@ class Dispatcher(QueuedJobs):
     def stats(self) -> DispatchStats:
         running = collections.Counter(job.method.service for job in self._calls.values())
         services = self._services.values()
+        running.update({it: self._workers[it.name].jobless for it in services})
         return DispatchStats(
             services={
                 it.name: dataclasses.replace(it.counts, queued=self._workers[it.name].queued, running=running[it])
@@ -447,7 +450,7 @@ class Dispatcher(QueuedJobs):
             overloaded=self._n_overloaded,
             not_found=self._n_not_found,
             queued=sum(workers.queued for workers in self._workers.values()),
-            running=len(self._calls),
+            running=running.total(),
             overruns=self._n_overruns,
             dropped=self.recorder.drops.count,
         )

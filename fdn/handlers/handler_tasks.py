@@ -128,6 +128,8 @@ class Workers:
         observer: Sees each message. After `begin`, a job must then have `activity`, `envelope` and `peer`.
     """
 
+    jobless = 0  # running calls that a subclass holds without a job of the dispatcher
+
     def __init__(
         self,
         begin: Begin,

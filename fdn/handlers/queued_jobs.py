@@ -219,6 +219,11 @@ class QueuedJobs:
         job.scope = scope_of(job.envelope, job.deadline_at)
         return True
 
+    def adopt(self, job: CallJob) -> None:
+        """Take over a call that has begun without a job. `end_job` must follow."""
+        self._calls[job.origin.peer, job.envelope.id] = job
+        self._unfinished += 1
+
     def begin_job(self, job: Job) -> Coroutine[Any, Any, Any] | None:
         """The coroutine that does the job, to be run in the context that this is called in; None if the job is void."""
         job.ticket.release()

@@ -110,12 +110,26 @@ async def test_the_end_of_a_switched_call_reaches_its_handler(place, end):
         call = asyncio.create_task(client.call("job", True, timeout=1 if end == "deadline" else 100))
         await begun.wait()
         assert cluster[0]._streams.switch.calls
+        assert sum(it._dispatcher.stats().running for it in cluster.nodes) == 1
         if end == "cancellation":
             call.cancel()
         elif end == "goodbye":
             await client.close()
         await asyncio.wait_for(cancelled.wait(), 2)
         await asyncio.gather(call, return_exceptions=True)
+
+
+@pytest.mark.parametrize("place", PLACES[2:])
+@virtual
+async def test_a_serving_client_that_leaves_fails_its_sent_and_its_waiting_calls_at_once(place):
+    async def job(seconds: Any = None) -> None:
+        await asyncio.sleep(seconds or 0)
+
+    async with scene(place, job) as (client, side, _):
+        calls = asyncio.gather(*(client.call("job", 50, timeout=100) for _ in range(70)), return_exceptions=True)
+        await asyncio.sleep(1)
+        await side.close()
+        assert [*map(type, await asyncio.wait_for(calls, 1))] == [fdn.Unreachable] * 64 + [fdn.NotFound] * 6
 
 
 @everywhere
