@@ -20,6 +20,7 @@ from fdn.soak.settings import as_toml
 from fdn.soak.traffic import TIMEOUT_S
 from fdn.testing.node_process import NodeProcess
 from fdn.testing.processes import ProcessCluster
+from fdn.transports.offload import offload
 
 __all__ = ("local_cluster",)
 
@@ -95,7 +96,7 @@ class _LocalCluster(SoakTarget):
             self._say(f"fault: {fault} {node.name}")
             try:
                 await self._cause(fault, node, stop)
-                await asyncio.to_thread(self._cluster.settle)
+                await offload(self._cluster.settle)
                 if ended := [it.name for it in self._cluster.nodes if not it.runs]:
                     raise Error(f"{', '.join(ended)} exited without a fault")
             except (AssertionError, Error, subprocess.TimeoutExpired) as error:
@@ -110,7 +111,7 @@ class _LocalCluster(SoakTarget):
         elif fault == "freeze":
             node.pause()
         elif fault == "restart":
-            await asyncio.to_thread(node.stop)
+            await offload(node.stop)
         elif self._has_keys:  # the proxy takes every encrypted sender for a client
             self._cluster.cut_clients(node)
         else:
@@ -119,7 +120,7 @@ class _LocalCluster(SoakTarget):
             await done_within(_HARM_S, stop.wait())
         if fault in ("kill", "restart"):
             node.launch([it.endpoint for it in self._cluster.nodes if it is not node])
-            await asyncio.to_thread(node.wait_ready)
+            await offload(node.wait_ready)
         else:
             node.resume()
             self._cluster.heal()

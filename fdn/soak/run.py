@@ -18,6 +18,7 @@ from fdn.errors import Conflict, DeadlineExceeded, Denied, Error, NotFound, is_o
 from fdn.repetition import repeat
 from fdn.soak.ledger import PromiseLedger
 from fdn.soak.traffic import RATES, TIMEOUT_S, SoakTraffic
+from fdn.transports.offload import offload
 
 __all__ = ("KEEP", "PREFIX_PATTERN", "RunPlan", "SoakRun", "SoakTarget", "remove_names")
 
@@ -156,9 +157,9 @@ class SoakRun:
             async with self._at_most(self._plan.grace_s):
                 await sending
                 # Only an event's effect can follow its operation. Other processes may write that effect.
-                while (await asyncio.to_thread(self._ledger.judge, "event/"))["lost"]:  # noqa: ASYNC110
+                while (await offload(self._ledger.judge, "event/"))["lost"]:  # noqa: ASYNC110
                     await asyncio.sleep(_TICK_S)
-        verdict = await asyncio.to_thread(self._ledger.judge)
+        verdict = await offload(self._ledger.judge)
         return {"duration_s": duration_s, **verdict, **figures.summary(began_at), "faults": faults.result()}
 
     async def _remove(self, client: Client) -> bool:
