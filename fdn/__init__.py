@@ -10,6 +10,9 @@ from typing import TYPE_CHECKING, Final
 
 from fdn._moved import AliasFinder
 
+if sys.platform == "win32":
+    raise ImportError("fdn needs Linux or macOS; on Windows, run it in WSL")
+
 if TYPE_CHECKING:
     from fdn import sync as sync
     from fdn import testing as testing

@@ -21,6 +21,7 @@ from fdn.messages.rerun_pauses import subscription_retries, valid_retries
 from fdn.messages.subjects import valid_pattern, valid_queue
 from fdn.registry.check import Looking, checks_of
 from fdn.registry.description import Description
+from fdn.runner.django_imports import import_web_modules
 from fdn.runtime.clocks.schedule import Interval, Schedule
 from fdn.settings.streams import checked_stream
 from fdn.values.durations import Duration, to_seconds
@@ -337,6 +338,7 @@ class App(AppContents, AppDecorators):
         """
         from fdn.hosting.running import run  # here, so that declaring an app does not import the node
 
+        import_web_modules()
         run(self, **settings)
 
 

@@ -103,11 +103,17 @@ class AppContents:
         self.lifespans: list[Callable[[Any], AbstractAsyncContextManager[Any]]] = []
         self.interceptors = list(interceptors)
         self.observers = list(observers)
+        self._importers: list[Callable[[], object]] = []
         self._read_by: list[tuple[str, int, AbstractEventLoop]] = []  # started nodes: name, process id and loop
 
     def __repr__(self) -> str:
         services, patterns = [each.name for each in self.services], [each.pattern for each in self.subscriptions]
         return f"<App {self.name!r} services={services} subscriptions={patterns} timers={len(self.timers)}>"
+
+    def _import_declarations(self) -> None:
+        """Import the modules that add to this app, and that could not be imported together with it."""
+        for importer in self._importers:
+            importer()
 
     def _in_use(self, node: str, loop: "AbstractEventLoop") -> Callable[[], Awaitable[None]]:
         """Refuse further declarations, which `node` would never see. Return the function that ends this."""

@@ -96,6 +96,7 @@ from fdn.services.tasks.face.call_types import Keyword, KeywordCall, Option, Sup
 from fdn.services.tasks.face.decorator import H as H_
 from fdn.services.tasks.face.groups import _R as _R__
 from fdn.services.tasks.face.submission import StartTime
+from fdn.services.tasks.face.task_function import TaskFunction
 from fdn.services.tasks.face.task_run import _R as _R_
 from fdn.services.tasks.face.task_run import _T, TaskRun
 from fdn.services.tasks.requests import GroupProgress, StepInfo, TaskCounts, TaskInfo, TaskSchedule, TaskState
@@ -204,7 +205,7 @@ class AppDecorators:
     ) -> Callable[[T_], T_]:
         """Declare a model: a class with `load(weights)` and `run(inputs)`. Callers pass one input to `name`."""
     @overload
-    def task(self, function: H_, /) -> H_:
+    def task(self, function: H_, /) -> TaskFunction[H_]:
         """Declare a task: a function whose calls `submit` stores until some node with this app has run them."""
     @overload
     def task(
@@ -238,7 +239,7 @@ class AppDecorators:
         debounce: Duration | None = ...,
         expires: Duration | None = ...,
         soft_timeout: Duration | None = ...,
-    ) -> Callable[[H_], H_]:
+    ) -> Callable[[H_], TaskFunction[H_]]:
         """Declare a task: a function whose calls `submit` stores until some node with this app has run them."""
     def vote(
         self, name: str, models: Sequence[str], *, quorum: int | None = ..., by: Callable[[Any], Any] | None = ...

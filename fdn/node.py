@@ -18,7 +18,7 @@ from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
 from fdn.assembly import TransportFactory
-from fdn.background import TaskSet, done_within, start_task
+from fdn.background import TaskSet, cancel, done_within, start_task
 from fdn.coordination.founding.joiners import joiners_of, shows_joiners
 from fdn.declarations import AppContents, DeclaredSubscription, streams_of, with_streams
 from fdn.errors import ConfigError, Error, Overloaded
@@ -34,6 +34,7 @@ from fdn.messages.payloads import PLAIN
 from fdn.messages.reporting import flush_failure_logs
 from fdn.registry.check import Check, Looking, checks_of
 from fdn.registry.description import Description
+from fdn.runner.django_imports import web_imports
 from fdn.runtime.diagnostics.call_site import raise_site
 from fdn.runtime.diagnostics.facts import DrainStageEnded
 from fdn.runtime.links.address_watch import AddressWatch
@@ -53,6 +54,7 @@ from fdn.verbs.members import MemberVerbs, NodeStats
 from fdn.verbs.objects import ObjectVerbs
 from fdn.verbs.options import WhenFull
 from fdn.verbs.requests import RequestVerbs
+from fdn.warnings.work import DJANGO_IMPORT_FAILED
 
 if TYPE_CHECKING:
     from fdn.app import App
@@ -121,6 +123,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         for app in apps:
             if not isinstance(app, AppContents):
                 raise ConfigError(f"Node({app!r}): expected apps, then settings", hint="a name is given as name=...")
+            app._import_declarations()
         settings = _override(settings or Settings(), overrides)
         self._app_streams = streams_of(apps, settings)
         super().__init__(
@@ -133,6 +136,10 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             wall=wall,
             injected=NodeGivens(self),
         )
+        self._runner.node = self
+        for place, failure in web_imports.items():
+            if failure:
+                self._warnings.warn(DJANGO_IMPORT_FAILED, place, failure)
         self._open_config()
         self._apps = apps
         self._added: dict[tuple[int, int], object] = {}  # declarations, by their app's place and their identity
@@ -206,7 +213,6 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             self._starting = None
             scope_var.reset(token)
         self._state = "running"
-        _running.add(self)
         _log.info("node %s runs at %s", self.name, self.endpoint, extra={"node": self.id, "endpoint": self.endpoint})
 
     async def drain(self) -> DrainReport:
@@ -400,6 +406,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         A handler that was called before could not use this node yet.
         """
         self._state = "running"
+        _running.add(self)
         try:
             if self._lifespans:
                 await self._lifespans.enter()
@@ -566,6 +573,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             await self.drain()
             if not await done_within(self.settings.stop_timeout_s, self._lifespans.leave()):
                 _log.error("a lifespan did not exit within stop_timeout_s=%g", self.settings.stop_timeout_s)
+            if self._runner.submissions:
+                await asyncio.wait(self._runner.submissions, timeout=self.settings.stop_timeout_s)
             await self._parts.leave()
             await self._host.call(lambda: self._control.leave("stopped"))
         await self._tear_down()
@@ -574,6 +583,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         """Close what was opened, last first; what does not end in time is reported and left behind."""
         self._state = "stopping"
         _running.discard(self)
+        cancel(*self._runner.submissions)
         warning_logs.discard(self._warnings)
         self._shut_verbs()
         ends_at = self._loop.time() + self.settings.stop_timeout_s

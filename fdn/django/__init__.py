@@ -10,12 +10,19 @@ from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from fdn.django.backend import TaskBackend, client
+    from fdn.django.discovery import autodiscover_tasks
     from fdn.django.running import current_task
     from fdn.django.worker_app import worker
 
-__all__ = ("TaskBackend", "client", "current_task", "worker")
+__all__ = ("TaskBackend", "autodiscover_tasks", "client", "current_task", "worker")
 
-_MODULES: Final = {"TaskBackend": "backend", "client": "backend", "current_task": "running", "worker": "worker_app"}
+_MODULES: Final = {
+    "TaskBackend": "backend",
+    "autodiscover_tasks": "discovery",
+    "client": "backend",
+    "current_task": "running",
+    "worker": "worker_app",
+}
 
 
 def __getattr__(name: str) -> Any:

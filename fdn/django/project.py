@@ -13,6 +13,7 @@ from django.utils.module_loading import autodiscover_modules
 
 import fdn.django
 from fdn.django.results import base, tasks
+from fdn.runner.django_imports import import_web_modules
 
 __all__ = (
     "declared",
@@ -50,6 +51,7 @@ def import_tasks() -> None:
     for backend in own_backends():
         for name in listed(backend.options.get("MODULES", ())):
             importlib.import_module(name)
+    import_web_modules()
     for module in list(sys.modules.values()):
         for value in list(getattr(module, "__dict__", {}).values()):
             if issubclass(type(value), base.Task):  # `isinstance` would wake a lazy object

@@ -20,7 +20,7 @@ _NEW_QUEUES_S: Final = 2.0  # between two looks for queues that no setting names
 def worker() -> fdn.App:
     """Return an app that runs the tasks of the project in `DJANGO_SETTINGS_MODULE`.
 
-    It imports the module `tasks` of each installed app, and each of the option `MODULES`. No other code can be run.
+    It imports the module `tasks` of each installed app, the option `MODULES`, and the views. No other code can be run.
 
     Raises:
         ConfigError: The project has no task for fdn, or the options name a task or queue that it lacks.

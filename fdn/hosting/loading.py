@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from fdn.app import App
 from fdn.errors import BadRequest, Error
+from fdn.runner.django_imports import import_web_modules
 
 __all__ = ("load_app", "load_apps", "source_folders")
 
@@ -42,7 +43,7 @@ def load_app(name: str) -> App:
         factory = found
         found = _theirs(f"{name} failed", lambda: _made(name, factory))
     if isinstance(found, App):
-        return found
+        return _completed(found)
     there = [key for key, value in vars(module).items() if isinstance(value, App)]
     what = "nothing of that name" if found is None else f"{type(found).__name__}, not an fdn.App"
     raise BadRequest(
@@ -55,7 +56,7 @@ def load_apps(module_name: str) -> list[App]:
     """Return every app that a module holds in a global variable. It raises what `load_app` raises."""
     here = _look_here()
     module = _theirs(f"{module_name} cannot be imported", lambda: _imported(module_name, module_name, here))
-    return [*dict.fromkeys(value for value in vars(module).values() if isinstance(value, App))]
+    return [*dict.fromkeys(_completed(value) for value in [*vars(module).values()] if isinstance(value, App))]
 
 
 def source_folders(names: Sequence[str]) -> list[Path]:
@@ -82,6 +83,12 @@ def source_folders(names: Sequence[str]) -> list[Path]:
             )
         folders.append(Path(spec.origin).resolve().parent)
     return sorted({folder for folder in folders if not any(other in folder.parents for other in folders)})
+
+
+def _completed(app: App) -> App:
+    _theirs(f"the tasks of the app {app.name!r} cannot be imported", app._import_declarations)
+    import_web_modules()
+    return app
 
 
 def _split(name: str) -> tuple[str, str]:

@@ -5,13 +5,14 @@ Code that only watches belongs in `fdn.messages.observers`.
 """
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from typing import Any, Literal
+from typing import Any, Literal, Self
 
 import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.runtime.data.send_options import SendOptions
 from fdn.scopes.context import Context
+from fdn.values import annotations
 
 __all__ = (
     "Dispatch",
@@ -76,7 +77,7 @@ class Incoming:
 RunKind = Literal["service", "subscription", "timer", "task", "workflow", "step", "actor", "child", "model"]
 
 
-class FunctionRun(msgspec.Struct, frozen=True, gc=False):
+class FunctionRun(msgspec.Struct, frozen=True, dict=True):
     """One run of a user's function, as `Interceptor.on_run` sees it.
 
     Attributes:
@@ -94,6 +95,44 @@ class FunctionRun(msgspec.Struct, frozen=True, gc=False):
     attempt: int = 1
     headers: Mapping[str, str] = {}
     trace_id: str = ""
+
+    # The following values are no fields, so that a hook which logs or encodes its run reveals no payload.
+
+    @property
+    def arguments(self) -> Mapping[str, Any]:
+        """The passed arguments by parameter name, without those that fdn supplies to a task or a step."""
+        notes = vars(self)
+        if "bound" not in notes and notes.get("call") is not None:
+            function, args, kwargs = notes["call"]
+            try:
+                bound = annotations.signature(function).bind_partial(*args, **kwargs).arguments
+            except (TypeError, ValueError):  # a built-in function, or a decorator with other parameters
+                bound = {"args": args, **kwargs}
+            notes["bound"] = {key: it for key, it in bound.items() if key not in notes.get("supplied", ())}
+        return dict(notes.get("bound", {}))
+
+    @property
+    def result(self) -> Any:
+        """The function's return value after the hook's `yield`; otherwise None."""
+        return vars(self).get("returned")
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether a task or a step has no retry left, or has raised an error in `no_retry`. True for other kinds."""
+        return issubclass(vars(self).get("raised", BaseException), vars(self).get("final", BaseException))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        notes = vars(self) and {**vars(self), "bound": self.arguments, "call": None}  # a worker has its own function
+        return type(self), msgspec.structs.astuple(self), notes or None
+
+    def _note(self, **notes: Any) -> Self:
+        """Add the sources of the properties. The first note of a name stays, because the outer caller knows best."""
+        vars(self).update(notes | vars(self))
+        return self
+
+    def _copy(self, **fields: Any) -> Self:
+        """Return a copy with its notes. All runs of a handler share one original."""
+        return msgspec.structs.replace(self, **fields)._note(**vars(self))
 
 
 Send = Callable[[Outgoing], Awaitable[Any]]

@@ -4,7 +4,7 @@ import asyncio
 import functools
 import inspect
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.background import start_task
@@ -14,6 +14,8 @@ from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
 from fdn.runner.clock import outside_the_loop
 from fdn.runner.connections import mend_async_connections
+from fdn.runner.current import CurrentRun, current_run_var
+from fdn.runner.django_imports import import_web_modules, web_imports
 from fdn.runner.limits import RunLimits
 from fdn.runner.runner import Runner
 from fdn.runner.slots import Holding, RunTimeout, Slots
@@ -30,6 +32,7 @@ __all__ = ("Place",)
 _log = logging.getLogger(__name__)
 _NO_KEYWORDS: Final[Mapping[str, Any]] = {}
 _NO_LIMITS: Final = RunLimits()
+_DURABLE_KINDS: Final = ("task", "step")
 
 
 class Place:
@@ -65,7 +68,7 @@ class Place:
         self._counts = dict.fromkeys(("runs", "started", "died", "timed_out", "recycled"), 0)
         self._is_closed = False
         if pool is not None:
-            self.pool = _new_pool(functools.partial(_in_worker, runner.hooks, function), name, pool)
+            self.pool = _new_pool(functools.partial(_in_worker, runner.hooks, bool(web_imports), function), name, pool)
 
     @property
     def size(self) -> int:
@@ -89,17 +92,38 @@ class Place:
             Error: The error of `limits.on_timeout`.
             WorkerDied: The worker process has died.
         """
+        if run is not None and self._runner.hooks:
+            run = run._copy()._note(call=(function, args, kwargs))
+        current = None
+        if run is not None and run.kind in _DURABLE_KINDS:
+            current_run_var.set(current := CurrentRun(self._runner.node, set()))
+        result = await self._begin(run, function, args, kwargs, limits)
+        if (
+            current is not None and current.unstored
+        ):  # a stored success must not outlive the tasks that it has submitted
+            await asyncio.gather(*map(asyncio.shield, current.unstored))
+        return result
+
+    def _begin(
+        self,
+        run: FunctionRun | None,
+        function: Callable[..., Any],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        limits: RunLimits,
+    ) -> Any:
+        """Return the awaitable that runs a function in its place."""
         if self.pool is not None:
             sent = None if function is self._function else function
-            return await self._in_process(self.pool, run, (sent, args, kwargs), limits)
+            return _exposed(run, self._in_process(self.pool, run, (sent, args, kwargs), limits))
         if not (self._is_async if function is self._function else is_async_handler(function)):
-            return await self._on_thread(run, function, args, kwargs, limits)
+            return _exposed(run, self._on_thread(run, function, args, kwargs, limits))
         mend_async_connections()
         if run is None or not (hooks := self._runner.hooks):
             work = function(*args, **kwargs)
         else:
             work = call_surrounded(hooks, run, function, args, kwargs)
-        return await (work if limits.timeout_s is None else self._within(run, limits.timeout_s, work, limits))
+        return work if limits.timeout_s is None else self._within(run, limits.timeout_s, work, limits)
 
     async def warm(self) -> None:
         """Start the worker processes now."""
@@ -239,6 +263,12 @@ class Place:
         call.ended.add_done_callback(lambda _: self._runner.abandoned.discard(call))
 
 
+def _exposed(run: FunctionRun | None, work: Awaitable[Any]) -> Awaitable[Any]:
+    """Let the faults of a test strike a task or a step off the loop, although it takes next to no virtual time."""
+    expose = getattr(asyncio.get_running_loop(), "expose_to_faults", None)
+    return work if expose is None or run is None or run.kind not in _DURABLE_KINDS else expose(work)
+
+
 def _new_pool(function: Callable[..., Any], name: str, options: Mapping[str, Any]) -> "WorkerPool":
     from fdn.workers.pool import WorkerPool
 
@@ -247,11 +277,14 @@ def _new_pool(function: Callable[..., Any], name: str, options: Mapping[str, Any
 
 def _in_worker(
     hooks: Hooks,
+    has_web_modules: bool,
     kept: Any,
     run: FunctionRun | None,
     sent: Callable[..., Any] | None,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
 ) -> Any:
+    if has_web_modules:
+        import_web_modules()
     function = kept if sent is None else sent
     return function(*args, **kwargs) if run is None else call_off_loop(hooks, run, function, args, kwargs)

@@ -7,12 +7,14 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from fdn.background import TaskSet
 from fdn.messages.interceptors import FunctionRun, Interceptor, RunKind
 from fdn.messages.payloads import is_async_handler
 from fdn.metrics.interpreter import GIL
 from fdn.runner.surroundings import bad_hook, call_surrounded, entered, wraps_async
 
 if TYPE_CHECKING:
+    from fdn.node import Node
     from fdn.problems import Problem
     from fdn.runner.thread_run import ThreadRun
 
@@ -27,6 +29,8 @@ class Runner:
     Attributes:
         hooks: The method `on_run` of each interceptor that has its own.
         abandoned: The calls on threads that have passed their timeout or were cancelled, and go on.
+        node: The node, or None on a client.
+        submissions: The calls of `task.delay()` on the loop whose tasks are not stored yet.
 
     Raises:
         ConfigError: A hook is an `async def`.
@@ -39,6 +43,8 @@ class Runner:
             if inspect.iscoroutinefunction(hook) or inspect.isasyncgenfunction(inspect.unwrap(hook)):
                 raise bad_hook(hook, "is an async def")
         self.abandoned: set[ThreadRun] = set()
+        self.node: Node | None = None
+        self.submissions = TaskSet("fdn-delay")
         self._made_at = time.monotonic()
 
     def on_loop(self, kind: RunKind, name: str, function: Callable[..., Any], *, has_node: bool) -> Callable[..., Any]:
@@ -66,7 +72,7 @@ class Runner:
             return await result if inspect.isawaitable(result) else result
 
         async def streamed(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-            with entered(hooks, run):
+            with entered(hooks, run, (function, args, kwargs)):
                 async with contextlib.aclosing(function(*args, **kwargs)) as items:
                     async for item in items:
                         yield item

@@ -9,9 +9,7 @@ import logging
 import sys
 import warnings
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from typing import Any, Final, TypeAlias
-
-import msgspec
+from typing import Any, Final, Self, TypeAlias
 
 from fdn.errors import ConfigError, Error
 from fdn.messages.interceptors import FunctionRun
@@ -38,8 +36,17 @@ _dropped_var: Final = contextvars.ContextVar[tuple[str] | None]("fdn_dropped", d
 
 
 class _HookStack(contextlib.ExitStack):
+    run: FunctionRun
+
     def __exit__(self, *exception: Any) -> None:
+        if exception[0] is not None:
+            self.run._note(raised=exception[0])
         super().__exit__(*exception)  # a hook that swallows an error must not turn a failure into a success
+
+    def pop_all(self) -> Self:
+        stack = super().pop_all()
+        stack.run = self.run
+        return stack
 
 
 def node_classes() -> list[type]:
@@ -53,11 +60,16 @@ def wraps_async(function: Callable[..., Any]) -> bool:
     return is_async_handler(function) or is_async_handler(inner)
 
 
-def entered(hooks: Hooks, run: FunctionRun) -> contextlib.ExitStack:
-    """Enter the hooks, the first outermost, and return the block that leaves them."""
-    if (scope := get_scope()) is not None:
-        run = msgspec.structs.replace(run, headers=dict(scope.headers or {}), trace_id=scope.trace_id.hex())
+def entered(hooks: Hooks, run: FunctionRun, call: tuple[Any, ...] | None = None) -> _HookStack:
+    """Enter the hooks, the first outermost, and return the block that leaves them.
+
+    Args:
+        call: The function with its positional and keyword arguments.
+    """
+    scope = get_scope()
+    run = run._copy() if scope is None else run._copy(headers=dict(scope.headers or {}), trace_id=scope.trace_id.hex())
     with _HookStack() as stack:
+        stack.run = run._note(call=call)
         for hook in hooks:
             block = hook(run)
             if inspect.isgenerator(block):
@@ -105,9 +117,11 @@ def call_surrounded(
     """
     if not hooks:
         return _call_checked(run, function, args, kwargs)
-    with entered(hooks, run) as stack:
+    with entered(hooks, run, (function, args, kwargs)) as stack:
         result = _call_checked(run, function, args, kwargs)
-        return _finish(stack.pop_all(), result) if inspect.iscoroutine(result) else result
+        if inspect.iscoroutine(result):
+            return _finish(stack.pop_all(), result)
+        return stack.run._note(returned=result).result
 
 
 def call_off_loop(
@@ -126,9 +140,9 @@ def call_off_loop(
     return result
 
 
-async def _finish(stack: contextlib.ExitStack, coroutine: Coroutine[Any, Any, Any]) -> Any:
+async def _finish(stack: _HookStack, coroutine: Coroutine[Any, Any, Any]) -> Any:
     with stack:
-        return await coroutine
+        return stack.run._note(returned=await coroutine).result
 
 
 def _call_checked(

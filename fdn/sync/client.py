@@ -10,6 +10,7 @@ import atexit
 import collections
 import functools
 import os
+import sys
 import threading
 import time
 import weakref
@@ -349,6 +350,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
                 return  # it is closed, and stays so until something is to be dialled
             self._waiter = Waiter(self)
             _open.add(self)
+            _forsake_at_end_of_child(self._pid)
         more = self._wires.push()
         deadline = self._core.next_deadline()
         is_sooner = deadline is not None and deadline < self._waiter.until
@@ -425,6 +427,19 @@ add_blocking_forms(Client, ClientVerbs, Client._forward, functools.cached_proper
 
 def _ignore(effect: Stop) -> None:
     """A thread cannot be stopped: it goes on, and what it answers is dropped."""
+
+
+@functools.cache
+def _forsake_at_end_of_child(pid: int) -> None:
+    """A forked child of `multiprocessing` ends without `atexit`, after that module's finalisers and its threads."""
+    if (finalisers := sys.modules.get("multiprocessing.util")) and finalisers.process.parent_process() is not None:
+        finalisers.Finalize(None, _forsake_after_threads, exitpriority=-100)
+
+
+def _forsake_after_threads() -> None:
+    """End the clients when the child's other threads have ended, because those threads may still use them."""
+    threading._shutdown()  # type: ignore[attr-defined]
+    _forsake()
 
 
 @atexit.register

@@ -10,7 +10,9 @@ import functools
 import logging
 import math
 import os
+import sys
 import threading
+import time
 import weakref
 from collections.abc import AsyncIterable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, TypeVar, Unpack, overload
@@ -98,6 +100,10 @@ class Node(BlockingNodeVerbs):
     """
 
     def __init__(self, *apps: App, **settings: "Unpack[NodeOptions]") -> None:
+        if (freezegun := sys.modules.get("freezegun.api")) is not None and freezegun.freeze_factories:
+            # No timer would fire. The program keeps its frozen date, and the end of the freeze restores the same clock.
+            time.monotonic = freezegun.real_monotonic
+            settings.setdefault("wall", freezegun.real_time)
         self._attach(async_node.Node(*apps, **settings))
 
     @classmethod

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from fdn.testing.clock import until, virtual
     from fdn.testing.cluster import Cluster
+    from fdn.testing.eager import eager_tasks
     from fdn.testing.fault_proxy import FaultProxy
     from fdn.testing.node_process import NodeProcess, eventually, first_line
     from fdn.testing.processes import ProcessCluster
@@ -23,6 +24,7 @@ __all__ = (
     "NodeProcess",
     "ProcessCluster",
     "Traffic",
+    "eager_tasks",
     "eventually",
     "first_line",
     "replay",
@@ -38,6 +40,7 @@ _HOMES: Final = {
     "NodeProcess": "node_process",
     "ProcessCluster": "processes",
     "Traffic": "relay",
+    "eager_tasks": "eager",
     "eventually": "node_process",
     "first_line": "node_process",
     "replay": "replays",

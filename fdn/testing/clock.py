@@ -2,6 +2,7 @@
 
 A minute of heartbeats takes milliseconds, and comes out the same each time. Only threads still take real time, and
 while one works for the loop the clock stands still. The library's own disk jobs run one after another.
+While a socket waits for a server outside the loop, the clock runs at real speed.
 """
 
 import asyncio
@@ -22,6 +23,7 @@ from typing import Any, Final, ParamSpec, TypeVar, TypeVarTuple
 from fdn.scopes.context import clock_var, seed_ids
 from fdn.testing.disk import disk_of
 from fdn.testing.machine import NumberedFuture, OwnedCallback, OwnedTask, OwnedTimer, SimulatedMachine
+from fdn.testing.outside_sockets import OutsideSockets
 from fdn.transports.offload import EXECUTOR, DiskExecutor
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import use_sources
@@ -33,7 +35,7 @@ __all__ = ("STARTS_AT", "VirtualLoop", "until", "virtual")
 _BUSY_S_MAX: Final = 20.0
 _THREAD_S_MAX: Final = 120.0  # for a thread that the loop waits for
 _JOB_S_MAX: Final = 1.0  # for which the loop blocks on a job of the library
-_RESOLUTION_S: Final = time.get_clock_info("monotonic").resolution
+_RESOLUTION_S: Final = 1e-9  # the machine's own resolution would change the order of close timers
 _TURNS_PER_POLL: Final = 16
 _SAMPLES: Final = 3
 _SAMPLE_S: Final = 60.0
@@ -52,12 +54,31 @@ class _JumpingSelector(selectors.DefaultSelector):
         self.now = STARTS_AT
         self.threads = 0  # calls in executors that the loop has not heard the end of
         self.polls_rarely = False  # whether a busy loop saves most of its system calls
+        self.outside = OutsideSockets()
         self._turns = itertools.count()
         self.needs_real_time: list[Callable[[], object]] = []
         self.ends_at = time.thread_time() + busy_s_max
         self._checks_from = time.perf_counter() + busy_s_max  # reading processor time costs a system call
 
+    def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
+        key = super().register(fileobj, events, data)
+        self.outside.on_watched(key.fd, is_read=bool(events & selectors.EVENT_READ))
+        return key
+
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        ready = self._wait_or_jump(timeout)
+        for key, events in ready:
+            if events & selectors.EVENT_READ:
+                self.outside.on_readable(key.fd)
+        return ready
+
+    def _wait_at_real_speed(self, timeout: float) -> list[tuple[selectors.SelectorKey, int]]:
+        began = time.monotonic()
+        ready = super().select(timeout)
+        self.now += min(timeout, time.monotonic() - began) if ready else timeout
+        return ready
+
+    def _wait_or_jump(self, timeout: float | None) -> list[tuple[selectors.SelectorKey, int]]:
         if time.perf_counter() > self._checks_from and time.thread_time() > self.ends_at:
             passed = self.now - STARTS_AT
             raise RuntimeError(
@@ -70,10 +91,7 @@ class _JumpingSelector(selectors.DefaultSelector):
         if ready or (timeout is not None and timeout <= 0):
             return ready
         if self.threads and timeout is not None and any(needs() for needs in self.needs_real_time):
-            began = time.monotonic()
-            ready = super().select(timeout)
-            self.now += min(timeout, time.monotonic() - began) if ready else timeout
-            return ready
+            return self._wait_at_real_speed(timeout)
         if self.threads:
             ready = super().select(_THREAD_S_MAX)
             if not ready:
@@ -81,6 +99,8 @@ class _JumpingSelector(selectors.DefaultSelector):
                     f"a thread that the loop waits for did not end within {_THREAD_S_MAX:g} real seconds"
                 )
             return ready
+        if answer_s := self.outside.wait_s(self.get_map()):
+            return self._wait_at_real_speed(min(answer_s, timeout or answer_s))
         if timeout is None:
             raise RuntimeError("nothing is left that could ever wake the loop")
         self.now += timeout
@@ -95,15 +115,18 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     Attributes:
         machine: The machine whose work runs now, or None for the test's own work. New tasks and callbacks inherit it.
+        expose_to_faults: Wraps each task or step that runs off the loop, if `under_faults` has set it.
     """
 
     def __init__(self, busy_s_max: float = _BUSY_S_MAX) -> None:
         self._jumping = _JumpingSelector(busy_s_max)
         self._slow_jobs: set[concurrent.futures.Future[Any]] = set()
         self.machine: SimulatedMachine | None = None
+        self.expose_to_faults: Callable[[Awaitable[Any]], Awaitable[Any]] | None = None
         self._numbers = itertools.count()
         self._ids: random.Random | None = None
         super().__init__(self._jumping)
+        self._clock_resolution = _RESOLUTION_S
         self.set_task_factory(self._make_task)
 
     def time(self) -> float:
@@ -140,6 +163,18 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def _write_to_self(self) -> None:
         if self._thread_id != threading.get_ident():  # type: ignore[attr-defined]
             super()._write_to_self()  # type: ignore[misc]
+
+    async def _create_connection_transport(self, sock: Any, *arguments: Any, **options: Any) -> Any:
+        """Connect a client's transport, and notice its requests. The selector sees no write that succeeds at once."""
+        transport, protocol = await super()._create_connection_transport(sock, *arguments, **options)  # type: ignore[misc]
+
+        def noticed(write: Callable[[Any], None], data: Any) -> None:
+            self._jumping.outside.on_written(sock.fileno())
+            write(data)
+
+        transport.write = functools.partial(noticed, transport.write)
+        transport.writelines = functools.partial(noticed, transport.writelines)
+        return transport, protocol
 
     def poll_rarely(self) -> None:
         """Look at the sockets and pipes mostly when no callback is ready, which makes a long simulation faster."""

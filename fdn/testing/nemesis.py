@@ -10,13 +10,14 @@ import contextvars
 import dataclasses
 import functools
 import itertools
+import math
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from fdn.background import done_within
 from fdn.errors import BadRequest, ConfigError, Corrupt, Error
-from fdn.testing.clock import STARTS_AT, until
+from fdn.testing.clock import STARTS_AT, VirtualLoop, until
 
 if TYPE_CHECKING:
     from fdn.testing.cluster import Cluster
@@ -45,6 +46,7 @@ _DURATIONS_S: Final = (0.05, 0.5, 1.0, 2.0, 6.0, 15.0)  # around the timeouts of
 _GAPS_S: Final = (0.7, 1.5, 3.0)  # the mean time between two faults
 _CLOCK_ERRORS_S: Final = (5.0, 90.0, 86_400.0, 365 * 86_400.0)
 _RESTART_S: Final = 1.0
+_EXPOSED_S: Final = 2.0  # the virtual time that a function off the loop may seem to take
 _AIM_S: Final = 1.0
 _ASK_S: Final = 6.0
 _POLL_S: Final = 0.5
@@ -174,6 +176,20 @@ class Nemesis:
             raise BadRequest("under_faults needs a cluster that begins with nodes", hint="write Cluster(3, app=app)")
         await self._has_consensus(self._nodes()[0])
         self.begin()
+        if isinstance(self._loop, VirtualLoop):
+            self._loop.expose_to_faults = functools.partial(self._expose, self._loop.time())
+
+    async def _expose(self, began_at: float, work: Awaitable[object]) -> object:
+        """Keep back the result of a thread or a worker process until the next fault has struck, if that fault is near.
+
+        The function has had its effects then, and no node has stored its end. Other runs are not delayed.
+        """
+        result = await work
+        now_s = self._loop.time() - began_at
+        next_s = next((it.at_s for it in self._faults if it.at_s + _AIM_S >= now_s), math.inf)
+        if next_s - now_s <= _EXPOSED_S and not self._has_ended:
+            await asyncio.sleep(next_s + 1.1 * _AIM_S - now_s)  # a crash may first wait for a write
+        return result
 
     async def end(self) -> None:
         """End all faults, restart the nodes, and replace a directory that the cluster reports as damaged."""

@@ -1,4 +1,4 @@
-"""The pytest plugin: the fixture `cluster`, and the nodes' logs in the report of a test that failed."""
+"""The pytest plugin: the fixtures `cluster` and `eager_tasks`, and the nodes' logs in the report of a failed test."""
 
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
     from fdn.testing.processes import ProcessCluster
 
-__all__ = ("cluster", "pytest_runtest_makereport")
+__all__ = ("cluster", "eager_tasks", "pytest_runtest_makereport")
 
 _clusters: "pytest.StashKey[list[ProcessCluster]]" = pytest.StashKey()
 
@@ -27,6 +27,15 @@ def cluster(request: pytest.FixtureRequest, tmp_path: "Path") -> "Iterator[Proce
     with ProcessCluster(tmp_path / "cluster") as running:
         request.node.stash.setdefault(_clusters, []).append(running)
         yield running
+
+
+@pytest.fixture
+def eager_tasks() -> Iterator[list[Any]]:
+    """The list of the tasks that the test submits. Each runs at once, without a node: `fdn.testing.eager_tasks`."""
+    from fdn.testing import eager
+
+    with eager.eager_tasks() as tasks:
+        yield tasks
 
 
 @pytest.hookimpl(wrapper=True)

@@ -8,8 +8,10 @@ __all__ = (
     "ALARM_REPLACED",
     "AWAIT_DROPPED",
     "CANCELLED_STEP_RUNS",
+    "DJANGO_IMPORT_FAILED",
     "DUE_RUN_DROPPED",
     "EXPIRED_TASK_RETRIED",
+    "KEYWORD_WITHHELD",
     "LATE_CHANGE_DROPPED",
     "LOCK_OVER_WAIT",
     "MERGE_IGNORES_OPTION",
@@ -45,6 +47,11 @@ CANCELLED_STEP_RUNS: Final = WarningKind(
     harm="A replay can run a cancelled step: the code has lost its time limit, or the history has 200 cancellations.",
     remedy="limit the step with its timeout=, and keep a former limit under flow.patched",
 )
+DJANGO_IMPORT_FAILED: Final = WarningKind(
+    id="django_import_failed",
+    harm="A Django worker cannot import the views, a middleware or template tags. It lacks their receivers and tasks.",
+    remedy="give the worker the packages and settings of the web process",
+)
 DUE_RUN_DROPPED: Final = WarningKind(
     id="due_run_dropped",
     harm="The times of a schedule or a singleton timer change while a run is overdue. That run is not made up.",
@@ -64,6 +71,11 @@ LOCK_OVER_WAIT: Final = WarningKind(
     id="lock_over_wait",
     harm="A workflow waits while its code holds a lock or a semaphore of the cluster. The hold does not last.",
     remedy="declare the workflow with concurrency= and per=, or take the lock inside one step",
+)
+KEYWORD_WITHHELD: Final = WarningKind(
+    id="keyword_withheld",
+    harm="`submit` takes `id=`, `after=`, `at=` or `priority=` as its option. The task's `**kwargs` does not get it.",
+    remedy="pass the function's keywords as kwargs={...}, which may be empty",
 )
 MERGE_IGNORES_OPTION: Final = WarningKind(
     id="merge_ignores_option",

@@ -27,8 +27,18 @@ from fdn.workers.pickling import PortableError, dumps, loads
 from fdn.workers.pinned_code import PINNED
 from fdn.workers.pipe import WorkerPipe
 
-__all__ = ("CallbackProxy", "MetricProxy", "NodeProxy", "WorkerCall", "flush_output", "work")
+__all__ = (
+    "PARENT_KEY",
+    "CallbackProxy",
+    "MetricProxy",
+    "NodeProxy",
+    "WorkerCall",
+    "flush_output",
+    "parent_node",
+    "work",
+)
 
+PARENT_KEY: Final = 0  # names the worker's `WorkerProcess` in a request; no lent object has this id
 _BATCH_MAX: Final = 512  # changes of metrics in one message
 _BATCH_S: Final = 0.1
 
@@ -52,6 +62,7 @@ class _NodeLink(logging.Handler):
         self.pipe = pipe
         self.pid = os.getpid()
         self.is_working = False
+        self.node: Any = None
         self.asking = threading.Lock()
         self._told: list[tuple[Any, ...]] = []
         self._told_at = 0.0
@@ -230,6 +241,14 @@ def work(pipe: WorkerPipe) -> None:
         pipe.send(answer)
         del message, answer  # the shared memory returns to the node
         step = runner.call
+
+
+def parent_node() -> Any:
+    """Return the `fdn.sync.Node` whose call this worker process runs now. Return None in any other situation."""
+    if "_link" not in globals() or not _link.is_working or _link.pid != os.getpid():
+        return None
+    _link.node = _link.node or _link.ask(PARENT_KEY, "blocking_node")
+    return _link.node
 
 
 def flush_output() -> None:

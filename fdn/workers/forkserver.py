@@ -22,6 +22,7 @@ from fdn.workers.site import worker_site
 
 __all__ = ("ForkServer",)
 
+_DJANGO_PROJECT: Final = "fdn.django.whole_project"  # no module with a model can be imported before it
 _log = logging.getLogger("fdn.workers")
 # Each worker takes one core. A variable that the user has set wins.
 _ONE_THREAD: Final = dict.fromkeys(
@@ -121,6 +122,8 @@ class ForkServer:
         except OSError:
             directory = ""
         settings = worker_site(self._loop).settings
+        if _DJANGO_PROJECT in sys.modules:
+            modules = [_DJANGO_PROJECT, *modules]
         return ForkOrder(
             number=next(self._numbers),
             modules={it: getattr(sys.modules.get(it), "__file__", None) for it in modules if it and it != "__main__"},
@@ -152,7 +155,7 @@ class ForkServer:
             on_failure.enter_context(ours)
             process = subprocess.Popen(
                 [sys.executable, "-c", _PROGRAM, str(theirs.fileno()), str(os.getpid()), "", *LOADED.search_path()],
-                stdin=subprocess.DEVNULL,
+                stdin=None if "_FDN_INPUT" in os.environ else subprocess.DEVNULL,  # `--reload` lends it to a debugger
                 pass_fds=[theirs.fileno()],
                 env=_ONE_THREAD | dict(os.environ),
                 start_new_session=True,  # Ctrl-C reaches only the node, which lets running work finish

@@ -71,6 +71,7 @@ class PooledTarget:
         about: FunctionRun,
     ) -> None:
         self._about = about
+        self._has_hooks = bool(runner.hooks)
         self.name, self.limits = name, limits
         if inspect.isclass(target):
             hints = (
@@ -107,6 +108,8 @@ class PooledTarget:
     async def _in_pool(self, method: str, calls: Sequence[Call], *, is_chunk: bool) -> Any:
         assert self.pool is not None
         about = FunctionRun(self._about.kind, f"{self._about.name}.{method}") if method else self._about
+        if self._has_hooks:
+            about = about._copy()._note(call=None if is_chunk else (self.functions[method], *calls[0]))
         return await self.pool.run(about, self._run, (method, calls), {"is_chunk": is_chunk}, self._run_limits)
 
     def _front(self, method: str, function: Callable[..., Any]) -> Callable[..., Any]:

@@ -16,8 +16,10 @@ from fdn.background import start_task
 from fdn.errors import BadRequest, Error, WorkerDied
 from fdn.metrics.api import CounterMetric, GaugeMetric, MetricFamily, Metrics
 from fdn.metrics.histogram import HistogramMetric
+from fdn.parts import resolve
+from fdn.runner.current import current_node
 from fdn.transports.offload import offload
-from fdn.workers.child import CallbackProxy, MetricProxy, NodeProxy
+from fdn.workers.child import PARENT_KEY, CallbackProxy, MetricProxy, NodeProxy
 from fdn.workers.forkserver import ForkServer
 from fdn.workers.pickling import PortableError, dumps, loads
 from fdn.workers.pipe import WorkerPipe
@@ -137,6 +139,11 @@ class WorkerProcess:
             with contextlib.suppress(OSError):
                 os.killpg(self.pid, signal.SIGKILL)
 
+    def blocking_node(self) -> object:
+        """Return the blocking form of the running node, or None. A worker asks for it in `task.delay()`."""
+        node = current_node()
+        return None if node is None else node._injected[resolve("fdn.sync.node:Node")]
+
     def memory_bytes(self) -> int:
         """Return the resident memory of the process, without mapped files and shared memory."""
         import psutil
@@ -201,7 +208,7 @@ class WorkerProcess:
 
     async def _reply(self, key: int, method: str, arguments: Sequence[Any], keywords: dict[str, Any]) -> None:
         try:
-            result = getattr(self._lent[key], method)(*arguments, **keywords)
+            result = getattr(self if key == PARENT_KEY else self._lent[key], method)(*arguments, **keywords)
             reply = dumps(("result", await result if inspect.isawaitable(result) else result), self._lent.replace)
         except (Exception, SystemExit) as error:
             reply = dumps(("error", PortableError(error)))

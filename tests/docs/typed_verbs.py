@@ -60,6 +60,21 @@ async def types_of_tasks(app: fdn.App, client: fdn.Client, blocking: fdn.sync.No
     assert_type(blocking.submit(count, "a").result(), int)
     assert_type(blocking.tasks.run(shrink, "photo-7").result(), bytes)
     await client.submit(shrink, "text")  # type: ignore[arg-type]
+    await client.submit(shrink, b"", sise=3)  # type: ignore
+    assert_type(await client.submit(shrink, b"", size=3, id="x"), fdn.TaskRun[bytes])
+    assert_type(await client.submit(count, text="a"), fdn.TaskRun[int])
+    assert_type(shrink(b"", size=3), bytes)
+    assert_type(shrink.delay(b"", size=3).get(), bytes)
+    assert_type(await count.delay("a").aget(), int)
+    assert_type(shrink.apply_async((b"",), countdown=3).get(timeout=1), bytes)
+    assert_type(count.apply_async(kwargs={"text": "a"}).get(), int)
+    shrink.delay("text")  # type: ignore[arg-type]
+    shrink.apply_async((b"",), queue="images")  # type: ignore
+    for task in (shrink, count):
+        await client.tasks.counts(task)
+    for task_of_list in [shrink, count]:
+        await client.tasks.counts(task_of_list)
+    await client.tasks.counts(shrink.__name__)
 
 
 async def types_of_workflows(client: fdn.Client, blocking: fdn.sync.Client, flow: fdn.Flow, anything: Any) -> None:

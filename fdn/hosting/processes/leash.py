@@ -5,6 +5,8 @@ pipe as standard input and keeps the other end open for as long as it lives.
 
 On Linux the kernel sends SIGKILL when the parent is gone, which also ends a process that is stopped or stuck in C code.
 Elsewhere a thread waits for the end of the pipe, which the kernel closes with the parent; it needs the GIL to act.
+
+A parent may lend its own input for a debugger. That input then replaces the pipe as standard input.
 """
 
 import contextlib
@@ -17,8 +19,9 @@ import threading
 from collections.abc import Iterator
 from typing import Final, NoReturn
 
-__all__ = ("adopting_orphans", "command", "die_with", "die_with_pipe")
+__all__ = ("LENT_INPUT", "adopting_orphans", "command", "die_with", "die_with_pipe")
 
+LENT_INPUT: Final = "_FDN_INPUT"  # the variable with the descriptor of the lent input
 # The name that every release knows: after a roll-back, a running parent starts children of the former version.
 _PROGRAM: Final = "fdn.processes.leash"
 _PR_SET_PDEATHSIG: Final = 1  # prctl(2)
@@ -42,7 +45,7 @@ def die_with(parent: int) -> None:
         if os.getppid() != parent:  # it ended before we asked to be told
             _die()
     else:
-        die_with_pipe(sys.stdin.fileno())
+        die_with_pipe(os.dup(sys.stdin.fileno()))
 
 
 def die_with_pipe(descriptor: int) -> None:
@@ -77,5 +80,9 @@ if __name__ == "__main__":
     _parent, _module = int(sys.argv[1]), sys.argv[2]
     sys.argv = sys.argv[2:]
     die_with(_parent)
+    if _lent := int(os.environ.get(LENT_INPUT, "0")):
+        os.dup2(_lent, 0)
+        os.close(_lent)
+        os.environ[LENT_INPUT] = "0"  # which tells the node to share its input with its worker processes
     # Imported by name: the command line is a higher layer than this package, and is what these processes run.
     runpy.run_module(_module, run_name="__main__", alter_sys=True)

@@ -20,6 +20,7 @@ from fdn.background import cancel, cancel_all, start_task
 from fdn.errors import DeadlineExceeded, Error, from_wire
 from fdn.hosting.processes.cluster import describe_end
 from fdn.hosting.processes.interrupt import Interrupt
+from fdn.hosting.processes.leash import LENT_INPUT
 from fdn.hosting.processes.spares import ChildProcess, NodeSpawner
 from fdn.hosting.processes.watchdog import WorkerWatchdog
 from fdn.hosting.processes.watching import SourceWatch, syntax_errors
@@ -274,16 +275,24 @@ class WorkerProcesses:
         watchdog = WorkerWatchdog(lambda: self._kill_frozen(worker))
         told = {SUPERVISED: "1", WATCHDOG: f"{os.getpid()}:{watchdog.descriptor}"}
         process = None
+        lent = []
         try:
+            if self._order.watch is not None:
+                told = {SUPERVISED: "0"}
+                if sys.__stdin__ is not None:  # for `breakpoint()`
+                    lent.append(os.dup(0))
+                    told[LENT_INPUT] = str(lent[0])
             worker.process = process = await self._spawner.spawn(
                 ["--json", *worker.plan.arguments, *joins],
-                {**os.environ, **(told if self._order.watch is None else {SUPERVISED: "0"})},
+                {**os.environ, **told},
                 limit=_LINE_BYTES_MAX,
-                pass_fds=(watchdog.descriptor,),
+                pass_fds=(watchdog.descriptor, *lent),
             )
         except OSError as error:
             raise Error(f"worker {worker.name} cannot be started: {error.strerror or error}") from error
         finally:
+            for descriptor in lent:
+                os.close(descriptor)
             if process is None:
                 watchdog.close()
         worker.watchdog = watchdog

@@ -63,7 +63,10 @@ class InlinePlane:
 class PlaneLoop(asyncio.SelectorEventLoop):
     """The loop of a `PlaneThread`. It runs in real time, and runs no user code."""
 
-    time = staticmethod(time.monotonic)  # saves a Python call several times a message
+    def __init__(self, selector: WatchingSelector) -> None:
+        # It saves a Python call several times a message. At the import, a test may have replaced the clock.
+        vars(self)["time"] = time.monotonic
+        super().__init__(selector)
 
 
 class PlaneThread:

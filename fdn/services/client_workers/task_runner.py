@@ -14,7 +14,6 @@ import msgspec
 
 from fdn.calls.client_workers import RemoteWorker, WorkerGone, WorkerRun
 from fdn.errors import BadRequest, DeadlineExceeded, Error
-from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import decode, decoder_for
 from fdn.scopes.context import Scope
 from fdn.services.tasks.arguments import split_arguments
@@ -159,7 +158,7 @@ class ClientTaskRunner(TaskRunner):
         return super()._capacity() - sum(unusable)
 
     async def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Any:
-        about = FunctionRun("task", self._name, run.grant.id, run.grant.runs + 1)
+        about = self._about(run.grant)._note(call=None)  # the function and its parameters are in another program
         limits = limits_of("task", self._definition, run.holding, run.flag)
         sent: list[WorkerRun] = []
         try:

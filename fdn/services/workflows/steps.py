@@ -104,6 +104,9 @@ class StepWorkers:
                 await holding.take(self._host.slots)
             limits = limits_of("step", step, holding, functools.partial(setattr, context, "is_cancelled", True))
             about = FunctionRun("step", step.name, context.id, context.attempt)
+            if self._host.runner.hooks:
+                supplied = tuple(step_signature(step.name, step.function).supplied)
+                about._note(final=step.final_errors(context.attempt - 1), supplied=supplied)
             return await contained(place.run(about, step.function, args, kwargs, limits))
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is None or task.cancelling():

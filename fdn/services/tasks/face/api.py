@@ -11,7 +11,7 @@ import logging
 import math
 import uuid
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence, Sized
-from typing import Any, ParamSpec, TypedDict, TypeVar, TypeVarTuple, Unpack, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, TypeVarTuple, Unpack, overload
 
 from fdn.errors import BadRequest, Denied, Error
 from fdn.port import Port
@@ -41,7 +41,12 @@ from fdn.services.tasks.requests import (
 from fdn.values.durations import Duration
 from fdn.values.moments import Moment, read_moment
 
-__all__ = ("TaskRun", "Tasks", "submit")
+if TYPE_CHECKING:
+    from fdn.services.tasks.face.eager import EagerPort
+
+__all__ = ("TaskRun", "Tasks", "stand_ins", "store_task", "submit")
+
+stand_ins: "list[EagerPort]" = []  # the open blocks of `eager_tasks`; the last one takes all submissions
 
 _log = logging.getLogger("fdn.services.tasks.api")
 _R = TypeVar("_R")
@@ -172,10 +177,13 @@ async def submit(  # type: ignore[misc]  # mypy matches no implementation with a
     """
     has_id = "id" in options
     name, new = read_call(task, args, options, port.wall, port.warnings.warn_or_refuse)
-    return await _stored(port, task, name, new, has_id)
+    return await store_task(port, task, name, new, has_id)
 
 
-async def _stored(port: Port, task: Callable[..., Any] | str, name: str, new: NewTask, has_id: bool) -> TaskRun[Any]:
+async def store_task(port: Port, task: Callable[..., Any] | str, name: str, new: NewTask, has_id: bool) -> TaskRun[Any]:
+    """Store an encoded submission, and return its handle."""
+    if stand_ins:
+        return stand_ins[-1].store(task, new)
     run: TaskRun[Any] = TaskRun(port, task, await TaskSender.of(port).submit(name, new, has_generated_id=not has_id))
     run.is_merged = run.id != new.id
     return run
@@ -242,7 +250,7 @@ class Tasks(NameControls):
         new = new_task(
             name, definition, valid_arguments(args), kwargs or {}, self._port.wall, True, warn, id=id, **options
         )
-        return await _stored(self._port, task, name, new, id is not None)
+        return await store_task(self._port, task, name, new, id is not None)
 
     async def submit_many(
         self,
@@ -286,7 +294,10 @@ class Tasks(NameControls):
             if group:
                 for new in tasks:
                     new.group_size = len(calls) if isinstance(calls, Sized) else len(stored) + len(tasks)
-            stored += await self._sender.submit_all(name, tasks)
+            if stand_ins:
+                stored += [stand_ins[-1].store(task, new).id for new in tasks]
+            else:
+                stored += await self._sender.submit_all(name, tasks)
         return stored
 
     async def get(self, id: str, name: Callable[..., Any] | str = "") -> TaskInfo:

@@ -24,7 +24,7 @@ else:
         """Fits each parameter that fdn supplies."""
 
 
-__all__ = ("Keyword", "KeywordCall", "Option", "Supplied")
+__all__ = ("Keyword", "KeywordCall", "Option", "Supplied", "TakesSupplied")
 
 
 class _Absent:
@@ -51,7 +51,7 @@ class _WithOption(_WithKeyword[_K_co, _F_co], Protocol[_K_co, _O_co, _F_co]):
     def __globals__(self) -> _O_co | Iterable[_O_co]: ...
 
 
-_TakesSupplied: TypeAlias = (
+TakesSupplied: TypeAlias = (
     Callable[Concatenate[Supplied, ...], _R]
     | Callable[Concatenate[Any, Supplied, ...], _R]
     | Callable[Concatenate[Any, Any, Supplied, ...], _R]
@@ -62,4 +62,4 @@ _TakesSupplied: TypeAlias = (
     | Callable[Concatenate[Any, Any, Any, Any, Any, Any, Any, Supplied, ...], _R]
 )
 # A function in a call with a keyword argument, if the call has an option or the function has a supplied parameter.
-KeywordCall: TypeAlias = _WithOption[_K_co, _O_co, Callable[..., _R]] | _WithKeyword[_K_co, _TakesSupplied[_R]]
+KeywordCall: TypeAlias = _WithOption[_K_co, _O_co, Callable[..., _R]] | _WithKeyword[_K_co, TakesSupplied[_R]]

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Final, TypeVar, overload
 from fdn.declarations import AppContents, is_rerun
 from fdn.errors import ConfigError
 from fdn.services.tasks.face.definition import TaskDefinition, define_task, refuse_unknown_options
+from fdn.services.tasks.face.task_function import TaskFunction, add_delay, declaring_apps
 
 __all__ = (
     "declare_with",
@@ -19,15 +20,15 @@ _OPTIONS: Final = "__fdn_task_options__"
 
 
 @overload
-def task(self: AppContents, function: H, /) -> H: ...
+def task(self: AppContents, function: H, /) -> TaskFunction[H]: ...
 @overload
-def task(self: AppContents, /, **options: Annotated[Any, define_task]) -> Callable[[H], H]: ...
+def task(self: AppContents, /, **options: Annotated[Any, define_task]) -> Callable[[H], TaskFunction[H]]: ...
 def task(self: AppContents, function: Any = None, /, **options: Any) -> Any:
     """Declare a task: a function whose calls `submit` stores until some node with this app has run them.
 
     A task runs at least once, and one result is stored. An `async def` runs on the event loop, and a plain `def` on
     a thread. The function may take `fdn.TaskContext`, `fdn.Context` and `fdn.Node` by annotation. The decorator
-    returns the function, which stays callable.
+    returns the function, which stays callable, and gains `delay` and `apply_async`.
 
     Args:
         function: The function, when the decorator has no parentheses.
@@ -68,6 +69,8 @@ def declare_with(
             )
         app.tasks[task.name] = dataclasses.replace(task, app=app.name).marked()
         vars(function)[_OPTIONS] = options
+        add_delay(function, task.name)
+        declaring_apps[task.name] = app
         return function
 
     return declare if function is None else declare(function)

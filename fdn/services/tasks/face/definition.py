@@ -17,6 +17,7 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError, Error
 from fdn.services.tasks.face.parameters import outline_parameters
+from fdn.services.tasks.face.task_function import TaskFunction, add_delay
 from fdn.services.tasks.records import HEADER, QueuePolicy
 from fdn.services.tasks.schedules import first_due
 from fdn.services.tasks.values import pack_value
@@ -144,6 +145,10 @@ class TaskDefinition:
             shape=self.signature.shape(),
         )
 
+    def final_errors(self, errors: int) -> tuple[type[BaseException], ...]:
+        """Return the exceptions after which no retry follows, given the number of earlier errors."""
+        return self.no_retry if errors < self.retries else (BaseException,)
+
     def pause_s(self, errors: int) -> float:
         """Return the pause after a run that has raised, given the number of earlier errors."""
         return Backoff(self.backoff_s, self.backoff_max_s).pause_s(errors + 1)
@@ -255,9 +260,9 @@ def define_task(
 
 
 @overload
-def task_stub(function: _F, /) -> _F: ...
+def task_stub(function: _F, /) -> TaskFunction[_F]: ...
 @overload
-def task_stub(*, name: str = "") -> Callable[[_F], _F]: ...
+def task_stub(*, name: str = "") -> Callable[[_F], TaskFunction[_F]]: ...
 def task_stub(function: Any = None, /, *, name: str = "") -> Any:
     """Mark a function without a body as the signature of a task that another program runs.
 
@@ -269,7 +274,7 @@ def task_stub(function: Any = None, /, *, name: str = "") -> Any:
     """
 
     def mark(function: _F) -> _F:
-        define_task(function, name=name)
+        add_delay(function, define_task(function, name=name).name)
         return function
 
     return mark if function is None else mark(function)

@@ -23,6 +23,7 @@ from fdn.values.entropy import random_bytes, wall_ms
 from fdn.values.unset_marks import SCALARS, without_marks
 from fdn.warnings.kinds import Warn
 from fdn.warnings.values import MODEL_CHANGES
+from fdn.warnings.work import KEYWORD_WITHHELD
 
 __all__ = ("StartTime", "new_task", "new_task_id", "read_call", "valid_arguments", "valid_task_id")
 
@@ -54,11 +55,14 @@ def read_call(
     chosen: dict[str, Any] = {key: options.pop(key) for key in _OPTIONS if key in options} if options else {}
     if options and definition is not None:
         chosen |= {key: options.pop(key) for key in _SHAPES & options.keys() if not definition.signature.takes(key)}
+    has_kwargs = "kwargs" in options
     kwargs = {**options.pop("kwargs", {}), **options}
     if definition is not None and chosen:
         parameters = definition.signature.stored.parameters.values()
         for place, it in enumerate(parameters):
             is_given = it.name in kwargs or (place < len(args) and it.kind <= it.POSITIONAL_OR_KEYWORD)
+            if it.kind is it.VAR_KEYWORD and not has_kwargs:
+                warn(KEYWORD_WITHHELD, f"task {name}", f"submit keeps {'=, '.join(chosen)}= from **{it.name}")
             if it.name in chosen and not is_given:
                 raise BadRequest(
                     f"{it.name}= is both an option of submit and a parameter of task {name}",

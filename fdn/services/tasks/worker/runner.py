@@ -500,9 +500,14 @@ class TaskRunner:
     def _call(self, run: HeldRun, values: dict[str, Any], supply: Callable[[type], object]) -> Coroutine[Any, Any, Any]:
         for key, kind in self._signature.supplied.items():
             values[key] = supply(kind)
-        about = FunctionRun(self._kind, self._name, run.grant.id, run.grant.runs + 1)
         limits = limits_of("task", self._definition, run.holding, run.flag)
-        return self._place.run(about, self._function, *self._signature.call_with(values), limits)
+        return self._place.run(self._about(run.grant), self._function, *self._signature.call_with(values), limits)
+
+    def _about(self, grant: TaskGrant) -> FunctionRun:
+        about = FunctionRun(self._kind, self._name, grant.id, grant.runs + 1)
+        if self._host.runner.hooks:
+            about._note(final=self._definition.final_errors(grant.errors), supplied=tuple(self._signature.supplied))
+        return about
 
     def _new_context(self, run: HeldRun) -> TaskContext:
         grant, definition = run.grant, self._definition
@@ -511,8 +516,7 @@ class TaskRunner:
         context.priority = grant.priority
         context.submitted_at = grant.submitted_at
         context.start_at = grant.start_at
-        if grant.errors < definition.retries:
-            context._final = definition.no_retry
+        context._final = definition.final_errors(grant.errors)
         return mark_running(context, self._name, grant.id)
 
     def _supply(self, run: HeldRun, scope: Scope, kind: type) -> object:

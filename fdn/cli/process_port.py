@@ -1,0 +1,55 @@
+"""The blocking port of `task.delay()`: the process's node, a worker's parent node, or else the process's client.
+
+The module belongs to the command line, because that client finds its cluster as the commands do.
+"""
+
+import os
+import sys
+from typing import cast
+
+import fdn.sync
+from fdn.cli.options import Invocation, default_target
+from fdn.errors import DeadlineExceeded, Unreachable
+from fdn.port import Port
+from fdn.runner.current import current_node
+
+__all__ = ("process_port",)
+
+# By process id. A forked child neither uses nor closes its parent's client, and inherits no lock that could be held.
+_clients: dict[int, "fdn.sync.Client"] = {}
+
+
+def process_port() -> Port:
+    """Return a port whose requests block the calling thread.
+
+    Raises:
+        Unreachable: The process has no node, and no node answers its client.
+    """
+    if (node := current_node()) is not None:
+        return cast("fdn.sync.Node", node._injected[fdn.sync.Node])._port
+    if (worker := sys.modules.get("fdn.workers.child")) and (parent := worker.parent_node()) is not None:
+        return cast("fdn.sync.Node", parent)._port
+    if os.getpid() not in _clients:
+        client = _connect()
+        if _clients.setdefault(os.getpid(), client) is not client:  # another thread was first
+            client.close()
+    return _clients[os.getpid()]._port
+
+
+def _connect() -> "fdn.sync.Client":
+    settings = Invocation().load().settings
+    client = fdn.sync.Client(
+        *settings.join or (default_target(),),
+        cluster=settings.cluster,
+        timeout=settings.calls.timeout_s,
+        key_file=settings.key_file,
+        strict=settings.strict,
+        warnings_off=settings.warnings_off,
+    )
+    try:
+        client.connect()
+    except (Unreachable, DeadlineExceeded) as error:
+        client.close()
+        error.hint = "start a node, and name it in FDN_JOIN or fdn.toml; in a test, use fdn.testing.eager_tasks"
+        raise
+    return client

@@ -1,0 +1,39 @@
+"""Finds the node of code that has no parameter for it, such as a call of `task.delay()`."""
+
+import asyncio
+import contextvars
+import sys
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from fdn.node import Node
+
+__all__ = ("CurrentRun", "current_node", "current_run_var")
+
+
+class CurrentRun(NamedTuple):
+    """The running task or step.
+
+    Attributes:
+        node: Its node, or None on a client.
+        unstored: Its submissions from the loop that are under way, or have failed.
+    """
+
+    node: "Node | None"
+    unstored: set[asyncio.Task[None]]
+
+
+current_run_var = contextvars.ContextVar[CurrentRun | None]("fdn_current_run", default=None)
+
+
+def current_node() -> "Node | None":
+    """Return the node of the running task, or else a running node of this process, preferably one on this loop."""
+    if (run := current_run_var.get()) is not None and run.node is not None and not run.node._guard.forked:
+        return run.node  # even a stopped one, so that a left-over thread reaches no other cluster
+    loop = asyncio._get_running_loop()
+
+    def distance(node: "Node") -> tuple[bool, bool, str]:
+        return node._loop is not loop, node._draining, node.name
+
+    nodes: list[Node] = list(getattr(sys.modules.get("fdn.node"), "_running", ()))
+    return min((it for it in nodes if not it._guard.forked and it._loop.is_running()), key=distance, default=None)

@@ -1,0 +1,37 @@
+"""Makes a Django worker import what the web process imports. It imports no Django into other programs.
+
+`django.setup()` imports the models. A web process also imports its middleware, views and template tags, and those
+modules may connect signal receivers or declare tasks. A worker may lack a package that only they need, so a failed
+import is a warning.
+"""
+
+import functools
+import sys
+from collections.abc import Callable
+from typing import Final
+
+from fdn.parts import resolve
+
+__all__ = ("import_web_modules", "web_imports")
+
+web_imports: Final[dict[str, str]] = {}  # the failure of each tried import, or an empty text
+
+
+def import_web_modules() -> None:
+    """Try each import once, if the program has set Django up. Each node warns of the failures."""
+    if web_imports or (registry := sys.modules.get("django.apps")) is None or not registry.apps.ready:
+        return
+    settings = resolve("django.conf:settings")
+    for path in settings.MIDDLEWARE or ():
+        _try(f"the middleware {path}", functools.partial(resolve("django.utils.module_loading:import_string"), path))
+    if getattr(settings, "ROOT_URLCONF", None):
+        _try("ROOT_URLCONF", lambda: resolve("django.urls:get_resolver")().url_patterns)
+    _try("the template tags", lambda: resolve("django.template:engines").all())
+
+
+def _try(place: str, load: Callable[[], object]) -> None:
+    web_imports[place] = ""
+    try:
+        load()
+    except (Exception, SystemExit) as error:
+        web_imports[place] = f"the import has raised {type(error).__name__}: {error}"

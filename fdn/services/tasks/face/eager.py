@@ -1,0 +1,203 @@
+"""Runs submitted tasks at once, in the submitter's process: `fdn.testing.eager_tasks`.
+
+Arguments and results pass the real encoding, and the app's hooks and `retries` apply. Delays, pauses, limits and
+timeouts do not. A task runs on the submitter's thread where it can, so it sees the test's database transaction.
+"""
+
+import asyncio
+import concurrent.futures
+import contextvars
+import dataclasses
+import functools
+import inspect
+import logging
+import math
+import sys
+import time
+import types
+from collections.abc import Callable
+from typing import Any
+
+from fdn.errors import Error
+from fdn.messages.interceptors import FunctionRun
+from fdn.messages.payloads import PLAIN
+from fdn.port import Port
+from fdn.runner.runner import Runner
+from fdn.runner.surroundings import call_surrounded, wraps_async
+from fdn.scopes.context import Context, scope_var
+from fdn.services.tasks.context import TaskContext
+from fdn.services.tasks.face.api import submit
+from fdn.services.tasks.face.definition import TaskDefinition
+from fdn.services.tasks.face.task_function import declaring_apps
+from fdn.services.tasks.face.task_run import TaskRun
+from fdn.services.tasks.requests import NewTask, TaskState
+from fdn.services.tasks.values import pack_value
+from fdn.sync.blocking import call_blocking, run_at_once
+from fdn.values.durations import Duration
+
+__all__ = ("EagerPort", "EagerTask")
+
+_log = logging.getLogger(__name__)
+_CLUSTER_HINT = "test this with fdn.testing.Cluster"
+
+
+@dataclasses.dataclass(kw_only=True)
+class EagerTask:
+    """One submission under `eager_tasks`.
+
+    Attributes:
+        name: The task's name.
+        id: The task's id.
+        args: The positional arguments, as stored.
+        kwargs: The keyword arguments, as stored.
+        after_s: The requested delay in seconds, or 0.
+        at: The requested start in seconds since 1970, or 0.
+        priority: The task's priority.
+        state: `succeeded` or `failed`. A workflow, or a task that no app of this process declares, stays `waiting`.
+        attempts: The number of runs.
+        result: The decoded result.
+        error: The exception with which the task has failed, or None.
+    """
+
+    name: str
+    id: str
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    after_s: float
+    at: float
+    priority: int
+    state: TaskState = "waiting"
+    attempts: int = 0
+    result: Any = None
+    error: Exception | None = None
+
+
+class _EagerRun(TaskRun[Any]):
+    task: EagerTask
+
+    async def status(self) -> TaskState:
+        return self.task.state
+
+    async def result(self, timeout: Duration | None = None) -> Any:
+        if self.task.error is not None:
+            raise self.task.error
+        if self.task.state != "succeeded":
+            raise Error(f"{self.name} has not run: eager_tasks runs only this process's @app.task", hint=_CLUSTER_HINT)
+        return self.task.result
+
+
+class EagerPort(Port):
+    """Takes all submissions of the process in the cluster's place, and refuses every other request."""
+
+    def __init__(self, propagates: bool) -> None:
+        super().__init__()
+        self.tasks: list[EagerTask] = []
+        self._propagates = propagates
+
+    async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
+        raise Error(f"eager_tasks has no node for the request {name}", hint=_CLUSTER_HINT)
+
+    async def sleep(self, seconds: float) -> None:
+        pass  # no delay applies
+
+    def wall(self) -> float:
+        return time.time()
+
+    @property
+    def timeout_s(self) -> float:
+        return math.inf
+
+    def store(self, function: Callable[..., Any] | str, new: NewTask) -> TaskRun[Any]:
+        """List a submission, and run it. A known id runs again, because one block may span many tests."""
+        run = _EagerRun(self, function, new.id)
+        args, kwargs = PLAIN.decode(new.packed)
+        task = EagerTask(
+            name=run.name,
+            id=new.id,
+            args=tuple(args),
+            kwargs=kwargs,
+            after_s=new.after_s,
+            at=new.at,
+            priority=new.priority or 0,
+        )
+        run.task = task
+        self.tasks.append(task)
+        app = declaring_apps.get(run.name)
+        definition = run._definition
+        if definition is None or not (definition.app or definition.limits.queue_of):  # a name, or a stub
+            definition = app and app.tasks.get(run.name)
+        if definition is not None and not definition.is_workflow:
+            _off_loop(functools.partial(self._run, task, definition, new, Runner(app.interceptors if app else ())))
+        return run
+
+    def _run(self, task: EagerTask, definition: TaskDefinition, new: NewTask, runner: Runner) -> None:
+        try:
+            result = self._call(task, definition, new, runner)
+            definition.signature.sample_result(self.warnings.warn, result)
+            task.result = definition.signature.read_result(pack_value(f"the result of task {task.name}", result))
+            task.state = "succeeded"
+        except Exception as error:
+            task.state = "failed"
+            task.error = error
+            if self._propagates:
+                raise
+            _log.exception("task %s %s failed", task.name, task.id)
+
+    def _call(self, task: EagerTask, definition: TaskDefinition, new: NewTask, runner: Runner) -> Any:
+        """Return the result of the first attempt that succeeds."""
+        signature = definition.signature
+        while True:
+            context = TaskContext(task.id, task.name, task.attempts + 1)
+            context.priority = task.priority
+            context._final = definition.final_errors(task.attempts)
+            task.attempts += 1
+            values = signature.read(new.packed)
+            values |= {key: self._supply(kind, context, new) for key, kind in signature.supplied.items()}
+            about = FunctionRun("task", task.name, task.id, task.attempts)
+            about._note(final=context._final, supplied=tuple(signature.supplied))
+            call = (runner.hooks, about, definition.function, *signature.call_with(values))
+            try:
+                return _await_call(*call) if wraps_async(definition.function) else call_surrounded(*call)
+            except Exception as error:
+                if isinstance(error, context._final):
+                    raise
+
+    def _supply(self, kind: type, context: TaskContext, new: NewTask) -> object:
+        """Return the value of a supplied parameter. The stand-in for a node has only `submit`."""
+        if kind is TaskContext:
+            return context
+        if kind is Context:
+            return Context(
+                node="eager",
+                caller="eager",
+                target=context.name,
+                trace_id=new.trace[:16].hex(),
+                span_id="",
+                deadline_at=math.inf,
+                headers=new.headers or {},
+            )
+        if inspect.iscoroutinefunction(getattr(kind, "start", None)):
+            return types.SimpleNamespace(submit=functools.partial(submit, self))
+        return types.SimpleNamespace(submit=functools.partial(call_blocking, run_at_once, submit, self))
+
+
+def _off_loop(work: Callable[[], None]) -> None:
+    """Call `work` in a context of its own. A thread with a running loop can run neither Django's ORM nor a loop."""
+    context = contextvars.Context()  # as on a node, only the trace and the headers follow a task
+    context.run(scope_var.set, scope_var.get())
+    if asyncio._get_running_loop() is None:
+        context.run(work)
+        return
+    with concurrent.futures.ThreadPoolExecutor(1, "fdn-eager") as thread:
+        thread.submit(context.run, work).result()
+
+
+def _await_call(*call: Any) -> Any:
+    async def run() -> Any:
+        result = call_surrounded(*call)
+        return await result if inspect.isawaitable(result) else result
+
+    if (bridge := sys.modules.get("asgiref.sync")) is not None:  # it brings Django's queries back to this thread
+        return bridge.async_to_sync(run)()
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # the thread keeps its own default loop
+        return runner.run(run())

@@ -1,0 +1,73 @@
+"""Tells a virtual clock when its loop waits for a server outside the loop, such as a mock or a database.
+
+An idle connection must not slow the clock, and no protocol tells the loop when an answer is due. So a client's socket
+counts as waiting from a write, or from the moment at which the loop begins to watch it, until shortly after data has
+arrived. A silent server gets `_ANSWER_S` real seconds once.
+"""
+
+import contextlib
+import socket
+import time
+from collections.abc import Container
+from typing import Final
+
+__all__ = ("OutsideSockets",)
+
+_ANSWER_S: Final = 10.0
+_REST_S: Final = 0.1  # for the next part of an answer
+
+
+class OutsideSockets:
+    """The sockets of one loop that wait for an answer."""
+
+    def __init__(self) -> None:
+        self._own_servers: set[object] = set()  # the ports and paths on which the loop listens
+        self._waits_until: dict[int, float] = {}  # real time, by descriptor
+        self._answered: set[int] = set()
+
+    def on_watched(self, descriptor: int, *, is_read: bool) -> None:
+        """The loop begins to watch a descriptor, which may be any kind of file."""
+        self._waits_until.pop(descriptor, None)
+        self._answered.discard(descriptor)
+        with contextlib.suppress(OSError):
+            borrowed = socket.socket(fileno=descriptor)
+            try:
+                if self._leads_outside(borrowed, is_read):
+                    self._waits_until[descriptor] = time.monotonic() + _ANSWER_S
+            finally:
+                borrowed.detach()
+
+    def on_written(self, descriptor: int) -> None:
+        """A request has left."""
+        if descriptor in self._answered:
+            self._answered.remove(descriptor)
+            self._waits_until[descriptor] = time.monotonic() + _ANSWER_S
+
+    def on_readable(self, descriptor: int) -> None:
+        """An answer has arrived."""
+        if descriptor in self._waits_until:
+            self._answered.add(descriptor)
+            self._waits_until[descriptor] = time.monotonic() + _REST_S
+
+    def wait_s(self, watched: Container[int]) -> float:
+        """Return the real seconds for which a watched socket may still get its answer."""
+        if not self._waits_until:
+            return 0.0
+        ends_at = max((at for it, at in self._waits_until.items() if it in watched), default=0.0)
+        return max(0.0, ends_at - time.monotonic())
+
+    def _leads_outside(self, connection: socket.socket, is_read: bool) -> bool:
+        if connection.type != socket.SOCK_STREAM:
+            return False
+        own = _port_or_path(connection.getsockname())
+        try:
+            peer = _port_or_path(connection.getpeername())
+        except OSError:
+            if is_read:
+                self._own_servers.add(own)
+            return not is_read  # without a peer, a socket listens or connects
+        return bool(peer) and self._own_servers.isdisjoint((own, peer))  # the ends of a socket pair have no names
+
+
+def _port_or_path(address: object) -> object:
+    return address[1] if isinstance(address, tuple) else address

@@ -1,0 +1,3 @@
+from mysite.settings import *  # noqa: F403
+
+CELERY_TASK_ALWAYS_EAGER = True

@@ -1,0 +1,11 @@
+from celery import shared_task
+
+from shop.models import Order
+
+
+@shared_task(time_limit=60)
+def charge(id):
+    order = Order.objects.get(pk=id)
+    order.is_paid = True
+    order.save(update_fields=["is_paid"])
+    return order.cents
