@@ -5,7 +5,7 @@ import click
 from fdn.cli.claim_commands import add_ls, claim_options
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 
 __all__ = ("command",)
 
@@ -18,8 +18,7 @@ def command() -> None:
 
 @examples("fdn barrier wait deployed -n 3", "fdn barrier wait deployed -n 3 --party $(hostname) --wait 10m")
 @command.command("wait")
-@output_options
-@target_options
+@cluster_options
 @claim_options
 @click.option("-n", "--parties", type=int, required=True, help="Number of participants; all must pass the same number.")
 @click.option("--party", default="", help="Participant name. Each name counts once, even after a crash.")

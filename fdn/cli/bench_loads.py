@@ -8,7 +8,7 @@ import click
 
 from fdn.cli.benching import Keep, number, own_processes_only, progress, refused_target_options, save_option, size
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, duration, output_options, stacked, target_options
+from fdn.cli.options import Invocation, cluster_options, duration, output_options, stacked
 from fdn.cli.output import Column, note
 from fdn.values.units import format_size
 
@@ -32,7 +32,7 @@ def _options(command: _Command) -> _Command:
     duration_option = click.option(
         "--duration", type=duration, default="6s", show_default=True, help="Duration per figure, over all rounds."
     )
-    return stacked(command, output_options, target_options, duration_option, save_option)
+    return stacked(command, cluster_options, duration_option, save_option)
 
 
 @examples("fdn bench mixed", "fdn bench mixed --peers erlang --json")

@@ -13,7 +13,7 @@ from fdn.bridge.running import run_bridge
 from fdn.bridge.sockets import BridgeSocket
 from fdn.cli.examples import examples
 from fdn.cli.log_setup import configure
-from fdn.cli.options import Invocation, UserPath, output_options, target_options
+from fdn.cli.options import Invocation, UserPath, cluster_options
 from fdn.cli.output import Column, Output, Printer, note
 from fdn.client.client import Client
 from fdn.errors import ConfigError
@@ -31,8 +31,7 @@ _socket_option = functools.partial(click.option, multiple=True, metavar="SOCKET"
     "fdn bridge --file bridge.conf",
 )
 @click.command("bridge")
-@output_options
-@target_options
+@cluster_options
 @_socket_option("--req", help="A REQ calls call=SERVICE, or the service or request that its first word names.")
 @_socket_option("--dealer", help="A DEALER makes the requests of a REQ, many at once.")
 @_socket_option("--rep", help="A REP is serve=SERVICE, or runs work=TASK.")

@@ -8,7 +8,7 @@ import click
 from fdn.cli.completing import complete_channels, node_option
 from fdn.cli.connection import ask, node_client
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 from fdn.cli.watching import watch_option, watch_rows
 from fdn.transports.channel import Channel
@@ -62,8 +62,7 @@ def command() -> None:
     "fdn channel ls --watch --json   # a line for each channel whose counters moved",
 )
 @command.command("ls")
-@output_options
-@target_options
+@cluster_options
 @watch_option
 @node_option
 @click.pass_obj
@@ -84,8 +83,7 @@ def ls(invocation: Invocation, /, node: str | None, watch: bool) -> None:
     "fdn channel stat data --explain",
 )
 @command.command("stat")
-@output_options
-@target_options
+@cluster_options
 @watch_option
 @node_option
 @click.option("--explain", is_flag=True, help="Explain each link's window, batch size and lane count.")

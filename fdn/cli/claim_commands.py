@@ -14,7 +14,7 @@ import click
 from fdn.cli.confirmation import confirm
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options, duration
 from fdn.cli.output import Column, note, printable
 from fdn.coordination.locks.lease import LeaseState
 from fdn.errors import Conflict, DeadlineExceeded, Error, NotFound
@@ -78,7 +78,7 @@ def runs(group: click.Group) -> Callable[[Callable[..., int]], click.Command]:
         named = click.argument("name")(
             click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)(function)
         )
-        options = output_options(target_options(claim_options(click.pass_obj(named))))
+        options = cluster_options(claim_options(click.pass_obj(named)))
         return group.command("run", context_settings={"ignore_unknown_options": True})(options)
 
     return make
@@ -89,8 +89,7 @@ def add_ls(group: click.Group, kind: str, example: str, summary: str) -> None:
 
     @examples(f"fdn {kind} ls", f"fdn {kind} ls {example} --json")
     @group.command("ls", help=summary)
-    @output_options
-    @target_options
+    @cluster_options
     @click.argument("name", required=False)
     @click.pass_obj
     def ls(invocation: Invocation, /, name: str | None) -> None:

@@ -14,7 +14,7 @@ from fdn.cli.connection import ask, node_client
 from fdn.cli.debug_cluster import print_all_stacks, profile, trace
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options, output_options
 from fdn.cli.output import note, printable
 from fdn.errors import NotFound
 
@@ -36,8 +36,7 @@ command.add_command(trace)
 
 @examples("fdn debug stacks", "fdn debug stacks --all", "fdn debug stacks n2 --json")
 @command.command("stacks")
-@output_options
-@target_options
+@cluster_options
 @click.option("--all", "everywhere", is_flag=True, help="Threads and tasks of all members, with equal stacks folded.")
 @_node_argument
 @click.pass_obj
@@ -69,8 +68,7 @@ def stacks(invocation: Invocation, /, node: str | None, everywhere: bool) -> Non
 
 @examples("fdn debug loop", "fdn debug loop n2 --json")
 @command.command("loop")
-@output_options
-@target_options
+@cluster_options
 @_node_argument
 @click.pass_obj
 def loop(invocation: Invocation, /, node: str | None) -> None:

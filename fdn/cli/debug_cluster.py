@@ -15,7 +15,7 @@ from fdn.cli.completing import complete_members
 from fdn.cli.connection import connected, find_member, members_of
 from fdn.cli.examples import examples
 from fdn.cli.gathered import ask_cluster, clock, echo, milliseconds, note_missing, print_frames
-from fdn.cli.options import Invocation, UserPath, duration, output_options, target_options
+from fdn.cli.options import Invocation, UserPath, cluster_options, duration
 from fdn.cli.output import Output, Printer, note, printable
 from fdn.errors import BadRequest, Denied, Error, NotFound, Unreachable
 
@@ -73,8 +73,7 @@ def print_black_box(box: Mapping[str, Any]) -> None:
 
 @examples("fdn debug profile --all --for 10s", "fdn debug profile n2 --file n2.folded")
 @click.command("profile")
-@output_options
-@target_options
+@cluster_options
 @_for_option
 @click.option("--all", "everywhere", is_flag=True, help="Profile all members.")
 @click.option("--file", type=UserPath(dir_okay=False), help="The SVG to write; *.folded takes collapsed stacks.")
@@ -119,8 +118,7 @@ def profile(invocation: Invocation, /, nodes: tuple[str, ...], everywhere: bool,
 
 @examples("fdn debug trace orders.place", "fdn debug trace orders.place --max 20 --for 10s 'amount > 100' --values")
 @click.command("trace")
-@output_options
-@target_options
+@cluster_options
 @_for_option
 @click.option("--max", "calls_max", type=click.IntRange(1, 1000), default=20, help="Calls to print (default 20).")
 @click.option("--values", is_flag=True, help="Print arguments and results, shortened and without secrets.")

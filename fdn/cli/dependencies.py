@@ -11,7 +11,7 @@ from fdn.cli.completing import complete_services
 from fdn.cli.connection import ask, ask_each, connected
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 from fdn.errors import NotFound
 from fdn.services.dependencies.graph import Dependencies, service_of
@@ -36,8 +36,7 @@ _HIT: Final = (Column("service"), Column("away", "CALLS AWAY"))
     "fdn service deps --dot | dot -Tsvg > services.svg",
 )
 @click.command("deps")
-@output_options
-@target_options
+@cluster_options
 @click.argument("name", required=False, shell_complete=complete_services)
 @click.option(
     "--impact", metavar="NAME", shell_complete=complete_services, help="List the services affected when NAME fails."

@@ -5,7 +5,7 @@ import click
 from fdn.cli.completing import complete_members
 from fdn.cli.connection import ask, node_client
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column
 
 __all__ = ("command",)
@@ -15,8 +15,7 @@ _SHOWN = ("name", "node", "cluster", "version", "python", "pid", "preset", "memb
 
 @examples("fdn info", "fdn info n2 --json")
 @click.command("info")
-@output_options
-@target_options
+@cluster_options
 @click.argument("node", required=False, shell_complete=complete_members)
 @click.pass_obj
 def command(invocation: Invocation, /, node: str | None) -> None:

@@ -4,7 +4,7 @@ import click
 
 from fdn.cli.connection import ask, connected, members_of
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import note
 from fdn.values.addresses import parse_join
 
@@ -13,8 +13,7 @@ __all__ = ("command",)
 
 @examples("fdn join 10.0.0.1:7400", "fdn join 10.0.0.1:7400 10.0.0.2:7400 --dry-run")
 @click.command("join")
-@output_options
-@target_options
+@cluster_options
 @click.option("--dry-run", is_flag=True, help="Only say which node would join.")
 @click.argument("seeds", nargs=-1, required=True, metavar="HOST:PORT...")
 @click.pass_obj

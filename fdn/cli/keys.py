@@ -10,7 +10,7 @@ import click
 from fdn.cli.confirmation import confirm
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, UserPath, output_options, target_options
+from fdn.cli.options import Invocation, UserPath, cluster_options, output_options
 from fdn.cli.output import Column, note
 from fdn.errors import ConfigError
 from fdn.keys.authorized import Authorized, AuthorizedKey, utc
@@ -172,8 +172,7 @@ def ls(invocation: Invocation, /, name: str | None, folder: Path | None) -> None
 
 @examples("fdn keys push", "fdn keys push --dir /etc/fdn/keys --join 10.0.0.1:7400")
 @command.command("push")
-@output_options
-@target_options
+@cluster_options
 @folder_option
 @click.pass_obj
 def push(invocation: Invocation, /, folder: Path | None) -> None:
@@ -193,8 +192,7 @@ def push(invocation: Invocation, /, folder: Path | None) -> None:
 
 @examples("fdn keys pull", "fdn keys pull --dir /etc/fdn/keys")
 @command.command("pull")
-@output_options
-@target_options
+@cluster_options
 @folder_option
 @click.pass_obj
 def pull(invocation: Invocation, /, folder: Path | None) -> None:

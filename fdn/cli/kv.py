@@ -11,7 +11,7 @@ import click
 from fdn.cli.arguments import value_bytes
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, Output, Printer, note, printable, write_raw
 from fdn.coordination.key_value.paging import pages
 from fdn.coordination.key_value.rows import ttl_seconds, warn_of_ignored_fields
@@ -52,8 +52,7 @@ def command() -> None:
 
 @examples("fdn kv get color", "fdn kv get color --json", "fdn kv get color --consistency local")
 @command.command("get")
-@output_options
-@target_options
+@cluster_options
 @_consistency
 @click.option("--raw", is_flag=True, help="Print exactly the stored bytes, with no line end added.")
 @click.argument("key")
@@ -81,8 +80,7 @@ def get(invocation: Invocation, /, key: str, consistency: str, raw: bool) -> Non
     "fdn kv put config - < config.toml",
 )
 @command.command("put")
-@output_options
-@target_options
+@cluster_options
 @click.option(
     "--revision", type=int, help="Write only if KEY last changed at this revision; 0 requires that KEY does not exist."
 )
@@ -108,8 +106,7 @@ def put(invocation: Invocation, /, key: str, value: str, revision: int | None, t
 
 @examples("fdn kv del color", "fdn kv del jobs/ --prefix")
 @command.command("del")
-@output_options
-@target_options
+@cluster_options
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY. Spares fdn's own unless KEY names them.")
 @click.argument("key")
 @click.pass_obj
@@ -129,8 +126,7 @@ def delete(invocation: Invocation, /, key: str, prefix: bool) -> None:
 
 @examples("fdn kv ls", "fdn kv ls jobs/ --json")
 @command.command("ls")
-@output_options
-@target_options
+@cluster_options
 @_consistency
 @click.argument("prefix", default="")
 @click.pass_obj
@@ -149,8 +145,7 @@ def ls(invocation: Invocation, /, prefix: str, consistency: str) -> None:
 
 @examples("fdn kv watch", "fdn kv watch jobs/ --json", "fdn kv watch --since 17")
 @command.command("watch")
-@output_options
-@target_options
+@cluster_options
 @click.option(
     "--since",
     "--from-revision",
@@ -201,8 +196,7 @@ def watch(invocation: Invocation, /, prefix: str, since: int) -> None:
     "fdn kv txn - < move.json",
 )
 @command.command("txn")
-@output_options
-@target_options
+@cluster_options
 @click.argument("transaction")
 @click.pass_obj
 def txn(invocation: Invocation, /, transaction: str) -> None:

@@ -10,7 +10,7 @@ from fdn.cli.completing import complete_members
 from fdn.cli.confirmation import confirm
 from fdn.cli.connection import ask, connected, find_member, member_client, members_of
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import note
 from fdn.errors import UNANSWERED, Conflict, Error, Unreachable
 
@@ -25,8 +25,7 @@ _RISKS_S: Final = 1.0
 
 @examples("fdn leave n2", "fdn leave n2 --yes --timeout 30s")
 @click.command("leave")
-@output_options
-@target_options
+@cluster_options
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @click.option("--dry-run", is_flag=True, help="Only say which node would leave.")
 @click.argument("node", required=False, shell_complete=complete_members)

@@ -4,7 +4,7 @@ import click
 
 from fdn.cli.claim_commands import add_ls, break_line, run_held, runs
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 
 __all__ = ("command",)
 
@@ -37,8 +37,7 @@ add_ls(command, "lock", "nightly", "List the holders and waiters of locks, with 
 
 @examples("fdn lock break nightly", "fdn lock break nightly --yes")
 @command.command("break")
-@output_options
-@target_options
+@cluster_options
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @click.argument("name")
 @click.pass_obj

@@ -11,7 +11,7 @@ from fdn.cli.completing import complete_members
 from fdn.cli.connection import connected, find_member, members_of, versioned_members
 from fdn.cli.examples import examples
 from fdn.cli.guesses import advice_for
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, Output, note
 from fdn.cli.watching import watch_option, watch_rows
 from fdn.errors import Error, NotFound
@@ -44,8 +44,7 @@ _COLUMNS: Final = (
     "fdn members --watch --json   # one line for each change",
 )
 @click.command("members")
-@output_options
-@target_options
+@cluster_options
 @click.option("--status", type=click.Choice(["alive", "suspect", "dead", "left"]), help="Only members of this status.")
 @click.option("-a", "--all", "show_all", is_flag=True, help="Also show members that are long gone.")
 @watch_option

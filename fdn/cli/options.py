@@ -30,6 +30,7 @@ __all__ = (
     "DEFAULT_TARGET",
     "Invocation",
     "UserPath",
+    "cluster_options",
     "default_target",
     "duration",
     "long_duration",
@@ -285,6 +286,11 @@ def target_options(command: _Command, *, hidden: bool = False) -> _Command:
             callback=_store(_set_timeout),
         ),
     )
+
+
+def cluster_options(command: _Command) -> _Command:
+    """Add the options of every command that asks a cluster and prints the result."""
+    return stacked(command, output_options, target_options)
 
 
 def _set_timeout(invocation: Invocation, value: float) -> None:

@@ -8,7 +8,7 @@ from fdn.cli.calling import header_option, items_of, items_option, key_option, p
 from fdn.cli.connection import connected
 from fdn.cli.decimals import note_rounded
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 
 __all__ = ("command",)
 
@@ -21,8 +21,7 @@ __all__ = ("command",)
     "tail -f orders.ndjson | fdn pub orders.eu.created --items -",
 )
 @click.command("pub")
-@output_options
-@target_options
+@cluster_options
 @click.argument("subject")
 @click.argument("body", required=False)
 @click.argument("fields", nargs=-1, metavar="[NAME=VALUE]...")

@@ -10,7 +10,7 @@ from fdn.cli.arguments import value_bytes
 from fdn.cli.claim_commands import ask_line, run_held, runs
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column
 from fdn.coordination.job_queue.failed_items import TRIES, failed_queue
 from fdn.errors import Denied
@@ -32,8 +32,7 @@ def command() -> None:
 
 @examples("fdn queue put invoices 4711", "fdn queue put invoices - < invoice.json")
 @command.command("put")
-@output_options
-@target_options
+@cluster_options
 @click.argument("name")
 @click.argument("value")
 @click.pass_obj
@@ -115,8 +114,7 @@ def run(
 
 @examples("fdn queue retry invoices")
 @command.command("retry")
-@output_options
-@target_options
+@cluster_options
 @click.argument("name")
 @click.pass_obj
 def retry(invocation: Invocation, /, name: str) -> None:
@@ -128,8 +126,7 @@ def retry(invocation: Invocation, /, name: str) -> None:
 
 @examples("fdn queue ls", "fdn queue ls invoices --json")
 @command.command("ls")
-@output_options
-@target_options
+@cluster_options
 @click.argument("name", required=False)
 @click.pass_obj
 def ls(invocation: Invocation, /, name: str | None) -> None:

@@ -9,7 +9,7 @@ from fdn.cli.arguments import value_bytes
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.kv import shown_value, write_value
-from fdn.cli.options import Invocation, output_options, split_addresses, target_options
+from fdn.cli.options import Invocation, cluster_options, split_addresses
 from fdn.errors import NotFound
 
 __all__ = ("command",)
@@ -45,8 +45,7 @@ def command() -> None:
 
 @examples("fdn quorum get carts 4711 --replicas n1,n2,n3", "fdn quorum get carts 4711 --replicas n1,n2,n3 -r 3 --json")
 @command.command("get")
-@output_options
-@target_options
+@cluster_options
 @_register_options
 @click.option("--raw", is_flag=True, help="Print exactly the stored bytes, with no line end added.")
 @click.pass_obj
@@ -66,8 +65,7 @@ def get(invocation: Invocation, /, name: str, key: str, raw: bool, **quorum: Any
     "fdn quorum put carts 4711 apples --replicas n1,n2,n3", "fdn quorum put carts 4711 - --replicas n1,n2,n3 -w 3"
 )
 @command.command("put")
-@output_options
-@target_options
+@cluster_options
 @_register_options
 @click.argument("value")
 @click.pass_obj

@@ -11,7 +11,7 @@ from fdn.cli.confirmation import confirm
 from fdn.cli.connection import ask, connected, find_member, member_client, members_of, node_client
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options, output_options
 from fdn.cli.output import Column, note
 from fdn.errors import Conflict
 
@@ -49,8 +49,7 @@ def command() -> None:
 
 @examples("fdn raft status", "fdn raft status n2 --explain", "fdn raft status --json")
 @command.command("status")
-@output_options
-@target_options
+@cluster_options
 @click.option("--explain", is_flag=True, help="Show each change of role or leader, and its cause.")
 @click.argument("node", required=False, shell_complete=complete_members)
 @click.pass_obj
@@ -76,8 +75,7 @@ def status(invocation: Invocation, /, explain: bool, node: str | None) -> None:
 
 @examples("fdn raft peers", "fdn raft peers --json")
 @command.command("peers")
-@output_options
-@target_options
+@cluster_options
 @click.pass_obj
 def peers(invocation: Invocation, /) -> None:
     """List the voters and learners, as the leader sees them."""
@@ -87,8 +85,7 @@ def peers(invocation: Invocation, /) -> None:
 
 @examples("fdn raft transfer", "fdn raft transfer n2")
 @command.command("transfer")
-@output_options
-@target_options
+@cluster_options
 @click.argument("node", required=False, shell_complete=complete_members)
 @click.pass_obj
 def transfer(invocation: Invocation, /, node: str | None) -> None:
@@ -102,8 +99,7 @@ def transfer(invocation: Invocation, /, node: str | None) -> None:
 
 @examples("fdn raft snapshot", "fdn raft snapshot n2")
 @command.command("snapshot")
-@output_options
-@target_options
+@cluster_options
 @click.argument("node", required=False, shell_complete=complete_members)
 @click.pass_obj
 def snapshot(invocation: Invocation, /, node: str | None) -> None:
@@ -114,8 +110,7 @@ def snapshot(invocation: Invocation, /, node: str | None) -> None:
 
 @examples("fdn raft verify", "fdn raft verify --json")
 @command.command("verify")
-@output_options
-@target_options
+@cluster_options
 @click.pass_obj
 def verify(invocation: Invocation, /) -> int:
     """Compare the state of all members that hold the log, by digest. Ends with 9 if they differ."""
@@ -136,8 +131,7 @@ def verify(invocation: Invocation, /) -> int:
 
 @examples("fdn raft add-voter n4")
 @command.command("add-voter")
-@output_options
-@target_options
+@cluster_options
 @_node
 @click.pass_obj
 def add_voter(invocation: Invocation, /, node: str) -> None:
@@ -151,8 +145,7 @@ def add_voter(invocation: Invocation, /, node: str) -> None:
 
 @examples("fdn raft remove n4 --yes")
 @command.command("remove")
-@output_options
-@target_options
+@cluster_options
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @_node
 @click.pass_obj

@@ -8,7 +8,7 @@ import click
 from fdn.cli.connection import connected, member_client, members_of
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 from fdn.errors import Error
 
@@ -29,8 +29,7 @@ _COLUMNS: Final = (
 
 @examples("fdn reachability", "fdn reachability --timeout 2s --json")
 @click.command("reachability")
-@output_options
-@target_options
+@cluster_options
 @click.pass_obj
 def command(invocation: Invocation) -> int:
     """Show which members each live member can reach.

@@ -15,7 +15,7 @@ import click
 from fdn.cli.calling import read_payload
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Output, Printer, jsonable, note, printable
 from fdn.client.handlers import ClientContext
 from fdn.errors import DeadlineExceeded, Error
@@ -35,8 +35,7 @@ _ERROR_SHOWN_MAX: Final = 1000  # characters of a command's standard error that 
     "fdn reply host.load --command uptime --json   # each request on standard output",
 )
 @click.command("reply")
-@output_options
-@target_options
+@cluster_options
 @click.argument("name")
 @click.argument("body", required=False)
 @click.option("--echo", is_flag=True, help="Reply with the payload.")

@@ -6,7 +6,7 @@ import click
 
 from fdn.cli.calling import call, call_options
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 
 __all__ = ("command",)
 
@@ -19,8 +19,7 @@ __all__ = ("command",)
     "fdn request stats.mean --items numbers.ndjson",
 )
 @click.command("request")
-@output_options
-@target_options
+@cluster_options
 @call_options
 @click.pass_obj
 def command(invocation: Invocation, /, **options: Any) -> None:

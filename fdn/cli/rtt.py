@@ -10,7 +10,7 @@ from fdn.cli.completing import complete_channels, complete_members
 from fdn.cli.connection import ask, node_client
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 from fdn.transports.channel import Channel
 
@@ -39,8 +39,7 @@ _COLUMNS: Final = (
     "fdn rtt --from n1 --channel data --json",
 )
 @click.command("rtt")
-@output_options
-@target_options
+@cluster_options
 @click.option(
     "--count", type=click.IntRange(1, 1000), default=10, show_default=True, help="Round trips per node and channel."
 )

@@ -5,7 +5,7 @@ import click
 from fdn.cli.claim_commands import add_ls, ask_line, run_held, runs
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 
 __all__ = ("command",)
 
@@ -41,8 +41,7 @@ add_ls(command, "semaphore", "downloads", "List the holders and waiters of semap
 
 @examples("fdn semaphore resize downloads 5", "fdn semaphore resize downloads 0   # use the size that callers pass")
 @command.command("resize")
-@output_options
-@target_options
+@cluster_options
 @click.argument("name")
 @click.argument("permits", type=int)
 @click.pass_obj

@@ -13,7 +13,7 @@ from fdn.cli.connection import ask, connected, member_client, members_of
 from fdn.cli.dependencies import deps
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options, duration
 from fdn.cli.output import Column, note, printable
 from fdn.cli.service_health import tending
 from fdn.cli.service_policy import command as policy_command
@@ -60,8 +60,7 @@ for _command in (policy_command, *tending):
     "fdn service ls --watch --json",
 )
 @command.command("ls")
-@output_options
-@target_options
+@cluster_options
 @watch_option
 @click.option("--match", metavar="EXPRESSION", help="List only matching instances; & is and, | or, ! not.")
 @click.argument("name", required=False, shell_complete=complete_services)
@@ -87,8 +86,7 @@ def ls(invocation: Invocation, /, name: str | None, match: str | None, watch: bo
 
 @examples("fdn service info math", "fdn service info math --json")
 @command.command("info")
-@output_options
-@target_options
+@cluster_options
 @_service_argument
 @click.pass_obj
 def info(invocation: Invocation, /, name: str) -> None:
@@ -109,8 +107,7 @@ def info(invocation: Invocation, /, name: str) -> None:
 
 @examples("fdn service ping math", "fdn service ping math --timeout 500ms --json")
 @command.command("ping")
-@output_options
-@target_options
+@cluster_options
 @_service_argument
 @click.pass_obj
 def ping(invocation: Invocation, /, name: str) -> int:
@@ -151,8 +148,7 @@ def _ping_one(client: Any, member: dict[str, Any], service: str) -> dict[str, An
 
 @examples("fdn service stats", "fdn service stats math --json", "fdn service stats --by method --last 5m")
 @command.command("stats")
-@output_options
-@target_options
+@cluster_options
 @click.argument("name", required=False, shell_complete=complete_services)
 @click.option("--by", type=click.Choice(tuple(GROUPINGS)), help="Show only the merged figures, in these groups.")
 @click.option("--last", type=duration, help="Show only the merged figures, of this period.")
@@ -217,8 +213,7 @@ def _stats_of(client: Any, member: dict[str, Any], services: Sequence[str], name
     'fdn service call math.add@n2 \'{"a": 2, "b": 3}\' --timeout 500ms',
 )
 @command.command("call")
-@output_options
-@target_options
+@cluster_options
 @call_options
 @click.pass_obj
 def service_call(invocation: Invocation, /, **options: Any) -> None:

@@ -8,7 +8,7 @@ from fdn.cli.completing import complete_services, node_option
 from fdn.cli.connection import ask, connected, member_client, members_of, node_client
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 from fdn.errors import BadRequest, Error, NotFound
 
@@ -28,8 +28,7 @@ _WHERE: Final = (Column("service"), Column("node"))
 
 @examples("fdn service health", "fdn service health math -o wide", "fdn service health --json")
 @click.command("health")
-@output_options
-@target_options
+@cluster_options
 @click.argument("name", required=False, shell_complete=complete_services)
 @click.pass_obj
 def health(invocation: Invocation, /, name: str | None) -> int:
@@ -58,8 +57,7 @@ def health(invocation: Invocation, /, name: str | None) -> int:
     "fdn service register shop --endpoint 10.0.0.6:80 --check http:/health --node n2",
 )
 @click.command("register")
-@output_options
-@target_options
+@cluster_options
 @node_option
 @click.option("--endpoint", required=True, metavar="HOST:PORT", help="Address of the service.")
 @click.option("--version", default="", help="Version of the service.")
@@ -85,8 +83,7 @@ def register(invocation: Invocation, /, name: str, node: str | None, labels: tup
 
 @examples("fdn service deregister db", "fdn service deregister db@n2")
 @click.command("deregister")
-@output_options
-@target_options
+@cluster_options
 @click.argument("name", shell_complete=complete_services)
 @click.pass_obj
 def deregister(invocation: Invocation, /, name: str) -> None:
@@ -96,8 +93,7 @@ def deregister(invocation: Invocation, /, name: str) -> None:
 
 @examples("fdn service drain math@n2", "fdn service drain math@n2 --undo")
 @click.command("drain")
-@output_options
-@target_options
+@cluster_options
 @click.option("--undo", is_flag=True, help="Send calls to the instance again.")
 @click.argument("name", shell_complete=complete_services)
 @click.pass_obj

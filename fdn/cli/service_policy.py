@@ -9,7 +9,7 @@ from fdn.cli.completing import complete_services
 from fdn.cli.connection import ask, connected, member_client, members_of
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 from fdn.errors import Error
 
@@ -20,8 +20,7 @@ _COUNTERS: Final = ("under_way", "calls", "refused", "failed", "retried", "out_o
 
 @examples("fdn service policy", "fdn service policy math --instances", "fdn service policy --json")
 @click.command("policy")
-@output_options
-@target_options
+@cluster_options
 @click.option("--instances", is_flag=True, help="Show each instance's state, as its callers see it.")
 @click.argument("name", required=False, shell_complete=complete_services)
 @click.pass_obj

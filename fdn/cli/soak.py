@@ -15,7 +15,7 @@ import click
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, UserPath, duration, output_options, target_options
+from fdn.cli.options import Invocation, UserPath, cluster_options, duration
 from fdn.cli.output import Column, note
 
 if TYPE_CHECKING:  # imported at first use, because `--help` needs no node
@@ -48,8 +48,7 @@ def percent(text: str) -> float:
 
 @examples("fdn soak --duration 10m", "fdn soak --join 10.0.0.5:7400 --rate 100 --json", "fdn soak --config fdn.toml")
 @click.command("soak")
-@output_options
-@target_options
+@cluster_options
 @click.option("--duration", "duration_s", type=duration, default="1m", help="The time of traffic, up to 7d.")
 @click.option("--rate", type=rate, default="20", help=f"Operations a second, up to {_RATE_MAX}.")
 @click.option(

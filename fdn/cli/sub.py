@@ -11,7 +11,7 @@ import click
 from fdn.cli.calling import write_value
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Output, Printer, jsonable, note, printable
 
 __all__ = ("command",)
@@ -24,8 +24,7 @@ __all__ = ("command",)
     "fdn sub images.new --raw --count 1 > image.png",
 )
 @click.command("sub")
-@output_options
-@target_options
+@cluster_options
 @click.argument("subject")
 @click.option(
     "--queue", default="", metavar="GROUP", help="Join a consumer group: each event goes to one of its members."

@@ -9,7 +9,7 @@ from fdn.cli.completing import node_option
 from fdn.cli.connection import ask, ask_each, connected, node_client
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 
 __all__ = ("command",)
@@ -48,8 +48,7 @@ def command() -> None:
 
 @examples("fdn topology show", "fdn topology show --node n2 --json")
 @command.command("show")
-@output_options
-@target_options
+@cluster_options
 @node_option
 @click.pass_obj
 def show(invocation: Invocation, /, node: str | None) -> None:
@@ -73,8 +72,7 @@ def show(invocation: Invocation, /, node: str | None) -> None:
 
 @examples("fdn topology set hyparview", "fdn topology set full-mesh --timeout 60s")
 @command.command("set")
-@output_options
-@target_options
+@cluster_options
 @click.argument("topology", type=click.Choice(["mesh", *_NAMES]))
 @click.pass_obj
 def set_(invocation: Invocation, /, topology: str) -> int:
@@ -97,8 +95,7 @@ def set_(invocation: Invocation, /, topology: str) -> int:
 
 @examples("fdn topology plan", "fdn topology plan --explain")
 @command.command("plan")
-@output_options
-@target_options
+@cluster_options
 @click.option("--explain", is_flag=True, help="Also show how the costs are calculated.")
 @click.pass_obj
 def plan(invocation: Invocation, /, explain: bool) -> None:
@@ -138,8 +135,7 @@ def _explained(found: dict[str, Any]) -> list[str]:
 
 @examples("fdn topology history", "fdn topology history --node n1")
 @command.command("history")
-@output_options
-@target_options
+@cluster_options
 @node_option
 @click.pass_obj
 def history(invocation: Invocation, /, node: str | None) -> None:
@@ -150,8 +146,7 @@ def history(invocation: Invocation, /, node: str | None) -> None:
 
 @examples("fdn topology graph", "fdn topology graph --dot | dot -Tsvg > cluster.svg")
 @command.command("graph")
-@output_options
-@target_options
+@cluster_options
 @click.option("--dot", is_flag=True, help="Print Graphviz DOT.")
 @click.pass_obj
 def graph(invocation: Invocation, /, dot: bool) -> int:

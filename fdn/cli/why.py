@@ -9,7 +9,7 @@ from fdn.cli.connection import ask, find_member, members_of, node_client
 from fdn.cli.debug_cluster import print_black_box
 from fdn.cli.examples import examples
 from fdn.cli.gathered import ask_cluster
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 from fdn.errors import DeadlineExceeded, Denied, NotFound
 
@@ -36,8 +36,7 @@ _COLUMNS: Final = (
     "fdn why orders",
 )
 @click.command("why")
-@output_options
-@target_options
+@cluster_options
 @click.option(
     "--from",
     "origin",

@@ -9,7 +9,7 @@ from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.gathered import ask_members
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note, printable
 from fdn.errors import BadRequest
 from fdn.port import plain
@@ -44,8 +44,7 @@ _NODES: Final = (
 
 @examples("fdn capacity", "fdn capacity orders --instances", "fdn capacity --utilization 50% --json")
 @click.command("capacity")
-@output_options
-@target_options
+@cluster_options
 @click.option("--utilization", metavar="SHARE", help="Plan for this share of the knee at the peak, such as 70%.")
 @click.option("--instances", is_flag=True, help="Show the knee of each instance.")
 @click.argument("service", default="", shell_complete=complete_services)

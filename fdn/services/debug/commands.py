@@ -11,7 +11,7 @@ from fdn.cli.completing import complete_members
 from fdn.cli.connection import ask, connected, members_of
 from fdn.cli.examples import examples
 from fdn.cli.gathered import ask_cluster, clock, echo, note_missing
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Output, Printer, note
 from fdn.cli.watching import persist
 from fdn.errors import NotFound, Unreachable
@@ -28,8 +28,7 @@ _POLL_S: Final = 0.5
 
 @examples("fdn logs", "fdn logs n2 --tail 20", "fdn logs orders --follow --level warning")
 @click.command("logs")
-@output_options
-@target_options
+@cluster_options
 @click.option("-f", "--follow", is_flag=True, help="Print new lines until Ctrl-C.")
 @click.option("--level", type=click.Choice(list(_LEVELS), case_sensitive=False), default="debug", help="Lowest level.")
 @click.option("-n", "--tail", type=click.IntRange(0, _LINES_MAX), default=100, help="Lines to print (default 100).")

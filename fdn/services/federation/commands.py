@@ -9,7 +9,7 @@ from fdn.cli.completing import complete_members
 from fdn.cli.connection import ask, ask_each, connected, node_client
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 
 __all__ = ("command",)
@@ -48,8 +48,7 @@ def command() -> None:
 
 @examples("fdn federation ls", "fdn federation ls -o wide", "fdn federation ls --json")
 @command.command("ls")
-@output_options
-@target_options
+@cluster_options
 @click.pass_obj
 def ls(invocation: Invocation, /) -> int:
     """List the links of all gateways. Exit status 9 when one is cut, or a node did not answer."""
@@ -68,8 +67,7 @@ def ls(invocation: Invocation, /) -> int:
     "fdn federation link west 10.2.0.1:7400 --events 'orders.>' --key-file keys/east.key --node gate1",
 )
 @command.command("link")
-@output_options
-@target_options
+@cluster_options
 @_node_option
 @click.argument("name")
 @click.argument("gateways", metavar="[HOST:PORT]...", nargs=-1)
@@ -100,8 +98,7 @@ def link(
 
 @examples("fdn federation export west 'billing.>' stock", "fdn federation export west")
 @command.command("export")
-@output_options
-@target_options
+@cluster_options
 @_node_option
 @click.argument("name")
 @click.argument("patterns", metavar="[PATTERN]...", nargs=-1)
@@ -113,8 +110,7 @@ def export(invocation: Invocation, /, node: str | None, name: str, patterns: Seq
 
 @examples("fdn federation import west 'billing.>'", "fdn federation import west '>'")
 @command.command("import")
-@output_options
-@target_options
+@cluster_options
 @_node_option
 @click.argument("name")
 @click.argument("patterns", metavar="[PATTERN]...", nargs=-1)
@@ -126,8 +122,7 @@ def import_(invocation: Invocation, /, node: str | None, name: str, patterns: Se
 
 @examples("fdn federation unlink west", "fdn federation unlink west --node gate1")
 @command.command("unlink")
-@output_options
-@target_options
+@cluster_options
 @_node_option
 @click.argument("name")
 @click.pass_obj

@@ -8,7 +8,7 @@ import click
 
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, operator_name, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options, operator_name
 from fdn.cli.output import printable
 from fdn.port import plain
 from fdn.runtime.parts.trends import rough_duration
@@ -42,8 +42,7 @@ def command() -> None:
 
 @examples("fdn heal plan", "fdn heal plan --json")
 @command.command("plan")
-@output_options
-@target_options
+@cluster_options
 @click.pass_obj
 def plan(invocation: Invocation, /) -> None:
     """Show what would be done now, why, what is ruled out, and what should change by when.
@@ -67,8 +66,7 @@ def plan(invocation: Invocation, /) -> None:
 
 @examples("fdn heal history", "fdn heal history restart --limit 5 --json")
 @command.command("history")
-@output_options
-@target_options
+@cluster_options
 @click.option("--limit", type=click.IntRange(1), default=20, show_default=True, help="The number of actions to list.")
 @_kinds
 @click.pass_obj
@@ -93,8 +91,7 @@ def history(invocation: Invocation, /, limit: int, kinds: tuple[str, ...]) -> No
     "fdn heal enable restart", "fdn heal enable eject rollback --why 'right for two weeks'", "fdn heal enable all"
 )
 @command.command("enable")
-@output_options
-@target_options
+@cluster_options
 @_why
 @_kinds
 @click.pass_obj
@@ -108,8 +105,7 @@ def enable(invocation: Invocation, /, why: str, kinds: tuple[str, ...]) -> None:
 
 @examples("fdn heal disable", "fdn heal disable restart --why maintenance")
 @command.command("disable")
-@output_options
-@target_options
+@cluster_options
 @_why
 @_kinds
 @click.pass_obj

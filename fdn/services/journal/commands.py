@@ -8,7 +8,7 @@ from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import ask_cluster, clock, note_missing
 from fdn.cli.moment_options import moment_option, wall_time
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 
 __all__ = ("command",)
@@ -28,8 +28,7 @@ _COLUMNS: Final = (
 
 @examples("fdn journal", "fdn journal n2 --since 1h", "fdn journal --kind deployment --json")
 @click.command("journal")
-@output_options
-@target_options
+@cluster_options
 @moment_option("--since")
 @moment_option("--until")
 @click.option(

@@ -12,7 +12,7 @@ import click
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, duration, long_duration, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options, duration, long_duration
 from fdn.cli.output import Column, note, printable
 from fdn.errors import NotFound
 from fdn.values.text import trim, unquote
@@ -34,8 +34,7 @@ def command() -> None:
 
 @examples("fdn metrics ls", "fdn metrics ls 'fdn_process_*'")
 @command.command("ls")
-@output_options
-@target_options
+@cluster_options
 @click.argument("names", nargs=-1)
 @click.pass_obj
 def ls(invocation: Invocation, /, names: Sequence[str]) -> int:
@@ -57,8 +56,7 @@ def ls(invocation: Invocation, /, names: Sequence[str]) -> int:
     "fdn metrics query fdn_message_errors_total --last 1h --step 5m --json",
 )
 @command.command("query")
-@output_options
-@target_options
+@cluster_options
 @click.argument("names", nargs=-1)
 @click.option("--where", multiple=True, metavar="LABEL=VALUE", help="Only series with this label; VALUE may contain *.")
 @click.option("--by", multiple=True, metavar="LABELS", help="Keep these labels, such as node; '' merges all series.")
@@ -110,8 +108,7 @@ def query(
 
 @examples("fdn metrics export", "fdn metrics export --json > otlp.json")
 @command.command("export")
-@output_options
-@target_options
+@cluster_options
 @click.argument("names", nargs=-1)
 @click.option("--scale", type=click.IntRange(0, 6), default=0, help="2^SCALE text buckets in a doubling; 6 is exact.")
 @click.pass_obj

@@ -7,7 +7,7 @@ import click
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import ask_members, note_missing
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column
 from fdn.port import plain
 from fdn.services.models.requests import ListModels
@@ -54,8 +54,7 @@ def command() -> None:
 
 @examples("fdn model ls", "fdn model ls embed --json")
 @command.command("ls")
-@output_options
-@target_options
+@cluster_options
 @click.argument("name", default="")
 @click.pass_obj
 def ls(invocation: Invocation, /, name: str) -> None:

@@ -13,7 +13,7 @@ from fdn.cli.completing import complete_members
 from fdn.cli.confirmation import confirm
 from fdn.cli.connection import ask, connected, find_member, member_client, versioned_members
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import note
 from fdn.errors import Conflict, DeadlineExceeded, Error, Unreachable, VersionMismatch, from_wire
 from fdn.runtime.membership.view import FIRST_VERSION
@@ -30,8 +30,7 @@ _SHOWN_MAX: Final = 3  # pending moves in one line of progress
 
 @examples("fdn retire n2", "fdn retire n2 --yes --timeout 10m --json", "fdn retire n2 --cancel")
 @click.command("retire")
-@output_options
-@target_options
+@cluster_options
 @click.option("--yes", is_flag=True, help="Do not ask on a terminal.")
 @click.option("--cancel", is_flag=True, help="Call off a retirement that is under way.")
 @click.argument("node", shell_complete=complete_members)

@@ -7,7 +7,7 @@ import click
 
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column
 from fdn.port import plain
 from fdn.services.supervision.requests import ListChildren
@@ -32,8 +32,7 @@ _COLUMNS: Final = (
     "fdn actor tree pipeline --stop",
 )
 @click.command("tree")
-@output_options
-@target_options
+@cluster_options
 @click.argument("name", default="")
 @click.option("--stop", is_flag=True, help="Stop the tree's children first, the last one first.")
 @click.option("--scale", multiple=True, metavar="CHILD=COUNT", help="Set the number of a child's copies first.")

@@ -7,7 +7,7 @@ import click
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import clock, echo
-from fdn.cli.options import Invocation, operator_name, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options, operator_name
 from fdn.cli.output import Column
 from fdn.port import plain
 from fdn.services.tuning.requests import GetTuning, SwitchTuning
@@ -39,8 +39,7 @@ def command() -> None:
 
 @examples("fdn tune status", "fdn tune status --json")
 @command.command("status")
-@output_options
-@target_options
+@cluster_options
 @click.pass_obj
 def status(invocation: Invocation, /) -> None:
     """Show what self-tuning does now, the tuned values, and the gain for each kind of load."""
@@ -58,8 +57,7 @@ def status(invocation: Invocation, /) -> None:
 
 @examples("fdn tune history")
 @command.command("history")
-@output_options
-@target_options
+@cluster_options
 @click.pass_obj
 def history(invocation: Invocation, /) -> None:
     """List the values that self-tuning has tried, each with its measurement."""
@@ -72,8 +70,7 @@ def history(invocation: Invocation, /) -> None:
 def _switch(to: Literal["on", "off", "reset"], text: str) -> None:
     @examples(f"fdn tune {to}")
     @command.command(to, help=text)
-    @output_options
-    @target_options
+    @cluster_options
     @click.pass_obj
     def switch(invocation: Invocation, /) -> None:
         with connected(invocation) as client:

@@ -11,7 +11,7 @@ from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import clock, echo
 from fdn.cli.moment_options import moment_option, wall_time
-from fdn.cli.options import Invocation, long_duration, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options, long_duration
 from fdn.cli.output import Column, note, printable
 from fdn.services.alerts.requests import (
     AckAlerts,
@@ -41,8 +41,7 @@ def command() -> None:
 
 @examples("fdn alerts ls", "fdn alerts ls --json")
 @command.command("ls")
-@output_options
-@target_options
+@cluster_options
 @click.pass_obj
 def ls(invocation: Invocation, /) -> None:
     """List the open alerts, the worst first.
@@ -74,8 +73,7 @@ def ls(invocation: Invocation, /) -> None:
 
 @examples("fdn alerts ack error_budget:orders -m 'rolling back'", "fdn alerts ack node_gone:n3 --close")
 @command.command("ack")
-@output_options
-@target_options
+@cluster_options
 @click.argument("match")
 @_comment
 @click.option("--close", is_flag=True, help="End the alert, as for a node that will not return.")
@@ -91,8 +89,7 @@ def ack(invocation: Invocation, /, match: str, comment: str, close: bool) -> Non
 
 @examples("fdn alerts silence n3 --for 2h -m 'new disk'", "fdn alerts silence n3 --end", "fdn alerts silence")
 @command.command("silence")
-@output_options
-@target_options
+@cluster_options
 @click.argument("match", required=False)
 @click.option("--for", "for_s", type=long_duration, help="The length of the silence (default 1h).")
 @click.option("--end", is_flag=True, help="End the silence.")
@@ -118,8 +115,7 @@ def silence(invocation: Invocation, /, match: str | None, for_s: float | None, e
 
 @examples("fdn alerts test")
 @command.command("test")
-@output_options
-@target_options
+@cluster_options
 @click.pass_obj
 def try_outputs(invocation: Invocation, /) -> int:
     """Send a test notification to every output.
@@ -148,8 +144,7 @@ def try_outputs(invocation: Invocation, /) -> int:
 
 @examples("fdn alerts history", "fdn alerts history orders --since 7d --json")
 @command.command("history")
-@output_options
-@target_options
+@cluster_options
 @click.argument("match", default="*")
 @moment_option("--since")
 @click.option("-n", "--limit", type=click.IntRange(1, 2000), default=100, help="Entries to list (default 100).")

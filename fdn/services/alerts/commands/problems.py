@@ -11,7 +11,7 @@ from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.gathered import clock, echo
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note, printable
 from fdn.cli.watching import watch_option, watch_rows
 from fdn.problems import ProblemList
@@ -24,8 +24,7 @@ _FIGURES: Final = ("sentence", "reason", "numbers", "since", "sources", "causes"
 
 @examples("fdn problems", "fdn problems --json", "fdn problems --watch --json   # one line for each change")
 @click.command("problems")
-@output_options
-@target_options
+@cluster_options
 @watch_option
 @click.pass_obj
 def command(invocation: Invocation, /, watch: bool) -> int:

@@ -12,7 +12,7 @@ import click
 
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options, output_options
 from fdn.cli.output import note, printable
 from fdn.errors import Conflict, Error, NotFound, VersionMismatch
 from fdn.runtime.parts.trends import rough_duration
@@ -60,8 +60,7 @@ def command() -> None:
 @click.argument("file")
 @reading.passphrase_option
 @click.option("--force", "-f", is_flag=True, help="Replace FILE although it is no backup.")
-@output_options
-@target_options
+@cluster_options
 @click.pass_obj
 def create(invocation: Invocation, /, file: str, passphrase_file: str | None, force: bool) -> None:
     """Write a backup of the running cluster to FILE, or to standard output for `-`.
@@ -170,8 +169,7 @@ def verify(invocation: Invocation, /, file: str, passphrase_file: str | None) ->
 
 @examples("fdn backup status", "fdn backup status --json")
 @command.command("status")
-@output_options
-@target_options
+@cluster_options
 @click.pass_obj
 def status(invocation: Invocation, /) -> None:
     """Show the cluster's last backup with its content, the schedule, and an unfinished restore."""

@@ -13,7 +13,7 @@ import click
 from fdn.cli.confirmation import confirm
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import note
 from fdn.errors import Error
 from fdn.services.backup.commands import reading
@@ -35,8 +35,7 @@ __all__ = ("command",)
 @click.option("--dry-run", is_flag=True, help="Check the file and the cluster, and change nothing.")
 @click.option("--yes", "-y", is_flag=True, help="Do not ask before --replace removes data.")
 @reading.passphrase_option
-@output_options
-@target_options
+@cluster_options
 @click.pass_obj
 def command(
     invocation: Invocation,

@@ -6,7 +6,7 @@ from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.gathered import echo
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.services.code.breaks.findings import BuildBreak, BuildReport
 from fdn.services.code.commands.asking import some_names
 
@@ -17,8 +17,7 @@ __all__ = ("breaks",)
     "fdn code breaks .", "fdn code breaks dist/shop-2.0-py3-none-any.whl", "fdn code breaks . --allow billing.old"
 )
 @click.command("breaks")
-@output_options
-@target_options
+@cluster_options
 @click.option(
     "--app", "apps", multiple=True, metavar="MODULE:APP", help="An app of the build (default: those that run)."
 )

@@ -9,7 +9,7 @@ from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.gathered import echo
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 from fdn.services.code.commands.asking import ask_code, note_lacks, some_names
 from fdn.services.code.commands.breaks import breaks
@@ -63,8 +63,7 @@ def _placed(rows: list[_Row]) -> list[dict[str, object]]:
 
 @examples("fdn code running", "fdn code running shop.billing", "fdn code running shop --check")
 @command.command("running")
-@output_options
-@target_options
+@cluster_options
 @click.option("--check", is_flag=True, help="Exit with status 9 if the deployment is mixed, or a node did not answer.")
 @click.argument("module", default="")
 @click.pass_obj
@@ -92,8 +91,7 @@ def running(invocation: Invocation, /, module: str, check: bool) -> int:
 
 @examples("fdn code find charge", "fdn code find billing.charge", "fdn code find 'shop.billing.*'")
 @command.command("find")
-@output_options
-@target_options
+@cluster_options
 @click.argument("name")
 @click.pass_obj
 def find(invocation: Invocation, /, name: str) -> None:
@@ -106,8 +104,7 @@ def find(invocation: Invocation, /, name: str) -> None:
 
 @examples("fdn code callers billing.charge", "fdn code callers shop.prices.net --certain")
 @command.command("callers")
-@output_options
-@target_options
+@cluster_options
 @click.option("--certain", is_flag=True, help="Leave out the possible callers.")
 @click.argument("name")
 @click.pass_obj
@@ -125,8 +122,7 @@ def callers(invocation: Invocation, /, name: str, certain: bool) -> None:
 
 @examples("fdn code source shop.billing", "fdn code source billing.charge --digest 3f2a")
 @command.command("source")
-@output_options
-@target_options
+@cluster_options
 @click.option("--digest", default="", metavar="DIGEST", help="Print only the version whose digest begins so.")
 @click.argument("name")
 @click.pass_obj
@@ -143,8 +139,7 @@ def source(invocation: Invocation, /, name: str, digest: str) -> None:
 
 @examples("fdn code index")
 @command.command("index")
-@output_options
-@target_options
+@cluster_options
 @click.pass_obj
 def index(invocation: Invocation, /) -> None:
     """Parse all modules now, and show each node's share of the index. A search otherwise parses what it needs."""

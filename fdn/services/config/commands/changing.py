@@ -10,7 +10,7 @@ from typing import Any, Final
 import click
 
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options, duration
 from fdn.cli.output import note, printable
 from fdn.errors import BadRequest, ConfigError, Conflict, Error, NotFound
 from fdn.services.config.commands.reading import RELEASE, author, emit_rows, node_option, request, tell_silent, written
@@ -65,8 +65,7 @@ _assignments = click.argument("assignments", nargs=-1, required=True, metavar="P
     "fdn config set fdn.log.level=debug --node n2",
 )
 @click.command("set")
-@output_options
-@target_options
+@cluster_options
 @_assignments
 @_why
 @node_option
@@ -82,8 +81,7 @@ def set_values(invocation: Invocation, /, assignments: Sequence[str], **options:
 
 @examples("fdn config unset shop.timeout_s", "fdn config unset fdn.log.level --node n2")
 @click.command("unset")
-@output_options
-@target_options
+@cluster_options
 @click.argument("paths", nargs=-1, required=True)
 @_why
 @node_option
@@ -98,8 +96,7 @@ def unset(invocation: Invocation, /, paths: Sequence[str], **options: Any) -> No
 
 @examples("fdn config edit shop --why 'sale'", "fdn config edit --base 17")
 @click.command("edit")
-@output_options
-@target_options
+@cluster_options
 @click.argument("path", default="")
 @_why
 @_first
@@ -142,8 +139,7 @@ def edit(invocation: Invocation, /, path: str, base: int | None, **options: Any)
 
 @examples("fdn config rollback", "fdn config rollback 17 --why 'checkout fails'")
 @click.command("rollback")
-@output_options
-@target_options
+@cluster_options
 @click.argument("release", type=RELEASE, required=False)
 @_why
 @click.pass_obj
@@ -154,8 +150,7 @@ def rollback(invocation: Invocation, /, release: int | None, why: str) -> None:
 
 @examples("fdn config promote", "fdn config promote --why 'checked by hand'")
 @click.command("promote")
-@output_options
-@target_options
+@cluster_options
 @_why
 @click.pass_obj
 def promote(invocation: Invocation, /, why: str) -> None:
@@ -165,8 +160,7 @@ def promote(invocation: Invocation, /, why: str) -> None:
 
 @examples("fdn config override shop.open=false --for 30m --why 'cut off'", "fdn config override fdn.log.level=debug")
 @click.command("override")
-@output_options
-@target_options
+@cluster_options
 @_assignments
 @click.option("--for", "--ttl", "ttl_s", type=duration, default="1h", show_default=True, help="Its lifetime.")
 @_why
@@ -179,8 +173,7 @@ def override(invocation: Invocation, /, assignments: Sequence[str], **options: A
 
 @examples("fdn config keep shop.open", "fdn config keep shop --why 'still needed'")
 @click.command("keep")
-@output_options
-@target_options
+@cluster_options
 @click.argument("path")
 @_why
 @click.pass_obj
@@ -191,8 +184,7 @@ def keep(invocation: Invocation, /, path: str, why: str) -> None:
 
 @examples("fdn config drop shop.open", "fdn config drop shop")
 @click.command("drop")
-@output_options
-@target_options
+@cluster_options
 @click.argument("path")
 @_why
 @click.pass_obj
@@ -203,8 +195,7 @@ def drop(invocation: Invocation, /, path: str, why: str) -> None:
 
 @examples("fdn config learn shop.batch --watch 5m", "fdn config learn --stop")
 @click.command("learn")
-@output_options
-@target_options
+@cluster_options
 @click.argument("path", default="")
 @click.option("--stop", is_flag=True, help="Stop learning, and revert the running experiment.")
 @_first

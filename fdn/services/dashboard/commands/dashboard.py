@@ -8,7 +8,7 @@ import click
 
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, UserPath, output_options, target_options
+from fdn.cli.options import Invocation, UserPath, cluster_options
 from fdn.cli.output import Output, Printer, note
 
 __all__ = ("DEFAULT_LISTEN", "command")
@@ -18,8 +18,7 @@ DEFAULT_LISTEN: Final = "127.0.0.1:7390+"
 
 @examples("fdn dashboard --open", "fdn dashboard --listen 0.0.0.0:7390 --tokens-file tokens")
 @click.command("dashboard")
-@output_options
-@target_options
+@cluster_options
 @click.option("--open", "opens", is_flag=True, help="Open the page in the default browser.")
 @click.option("--listen", metavar="HOST:PORT", default=DEFAULT_LISTEN, show_default=True, help="Address of the page.")
 @click.option("--tokens-file", type=UserPath(), metavar="FILE", help="File with lines ROLE NAME TOKEN.")

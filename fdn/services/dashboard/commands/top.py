@@ -17,7 +17,7 @@ import click
 
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options, duration
 from fdn.cli.output import Output, Printer
 from fdn.cli.watching import persist
 from fdn.errors import Error
@@ -35,8 +35,7 @@ _ARROWS: Final = {"\x1b[A": "k", "\x1b[B": "j", "\x1b[5~": "k" * 10, "\x1b[6~": 
 
 @examples("fdn top", "fdn top services --last 1h", "fdn top --once --json")
 @click.command("top")
-@output_options
-@target_options
+@cluster_options
 @click.option("--once", is_flag=True, help="Print the overview once, and exit.")
 @click.option("--last", type=duration, metavar="DURATION", default="15m", show_default=True, help="The time axis.")
 @click.argument("block", type=click.Choice(BLOCKS), required=False)

@@ -11,7 +11,7 @@ import click
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, UserPath, output_options, target_options
+from fdn.cli.options import Invocation, UserPath, cluster_options
 from fdn.cli.output import Column, note, printable
 from fdn.errors import Error
 from fdn.services.doctor.commands.cluster_checks import examine_cluster, examine_versions
@@ -29,8 +29,7 @@ _OF_MACHINE: Final = ("python", "libzmq", "sqlite", "packages", "file ", "clock"
 
 @examples("fdn doctor", "fdn doctor --all", "fdn doctor --bundle report.zip", "fdn doctor --json")
 @click.command("doctor")
-@output_options
-@target_options
+@cluster_options
 @click.option("--all", "everywhere", is_flag=True, help="Also check every member, and end with what to do.")
 @click.option(
     "--bundle",

@@ -7,7 +7,7 @@ import click
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import echo
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.services.foresight.commands.shared import duration_within, findings, note_unknown, selection_options
 from fdn.services.foresight.requests import ListAdvice
 from fdn.values.units import format_duration
@@ -19,8 +19,7 @@ _RULES: Final = ("blocking_handler", "too_few_workers", "too_few_instances", "ho
 
 @examples("fdn advise", "fdn advise blocking_handler --for 30s", "fdn advise orders --json")
 @click.command("advise")
-@output_options
-@target_options
+@cluster_options
 @selection_options
 @click.option(
     "--for",

@@ -7,7 +7,7 @@ import click
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import clock, echo
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 from fdn.metrics.forecast import DAY_S
 from fdn.services.foresight.commands.shared import (
@@ -29,8 +29,7 @@ _COLUMNS: Final = tuple(map(Column, ("score", "signal", "subject", "detector", "
 
 @examples("fdn anomalies", "fdn anomalies latency --last 2h", "fdn anomalies n1 --json")
 @click.command("anomalies")
-@output_options
-@target_options
+@cluster_options
 @selection_options
 @click.option(
     "--last", type=duration_within(10, 7 * DAY_S), default="15m", metavar="DURATION", help="The period, up to 7d."

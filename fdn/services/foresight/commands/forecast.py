@@ -6,7 +6,7 @@ import click
 
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 from fdn.errors import NotFound
 from fdn.metrics.forecast import DAY_S
@@ -28,8 +28,7 @@ _COLUMNS: Final = (
 
 @examples("fdn forecast", "fdn forecast memory n1 --ahead 10m", "fdn forecast load --ahead 7d --peak --json")
 @click.command("forecast")
-@output_options
-@target_options
+@cluster_options
 @selection_options
 @click.option(
     "--ahead",

@@ -9,7 +9,7 @@ from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import clock, milliseconds, note_missing
 from fdn.cli.moment_options import moment_option
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, jsonable, note
 from fdn.errors import NotFound
 
@@ -38,8 +38,7 @@ def command() -> None:
 
 @examples("fdn events story order-4711", "fdn events story 4711 --since 2h --json")
 @command.command("story")
-@output_options
-@target_options
+@cluster_options
 @moment_option("--since", "7d")
 @click.option(
     "-n", "--limit", type=click.IntRange(1, 10_000), default=200, help="Newest entries to show (default 200)."

@@ -11,7 +11,7 @@ from fdn.cli.confirmation import confirm
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import clock, echo
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, jsonable, note, printable
 from fdn.errors import UNANSWERED, BadRequest, NotFound
 from fdn.services.streams.consumers.requests import (
@@ -69,8 +69,7 @@ def consumer() -> None:
 
 @examples("fdn stream consumer ls", "fdn stream consumer ls orders billing -o wide")
 @consumer.command("ls")
-@output_options
-@target_options
+@cluster_options
 @click.argument("words", metavar="[STREAM] [GROUP]", nargs=-1)
 @click.pass_obj
 def list_groups(invocation: Invocation, /, words: tuple[str, ...]) -> None:
@@ -88,8 +87,7 @@ def list_groups(invocation: Invocation, /, words: tuple[str, ...]) -> None:
     "fdn stream consumer update orders billing --ordered-by customer",
 )
 @consumer.command("update")
-@output_options
-@target_options
+@cluster_options
 @click.argument("stream")
 @click.argument("group", default="")
 @click.option("--pattern", "--filter", help="The subject or pattern that the group reads.")
@@ -112,8 +110,7 @@ def update_group(
 
 @examples("fdn stream consumer rm orders billing", "fdn stream consumer rm orders billing --yes")
 @consumer.command("rm")
-@output_options
-@target_options
+@cluster_options
 @_yes
 @click.argument("stream")
 @click.argument("group", default="")
@@ -135,8 +132,7 @@ def dead() -> None:
 
 @examples("fdn stream dead ls", "fdn stream dead ls orders/billing --json")
 @dead.command("ls")
-@output_options
-@target_options
+@cluster_options
 @click.option("-n", "--limit", type=click.IntRange(1, 1000), default=100, help="Letters per group (default 100).")
 @_selection
 @click.pass_obj
@@ -152,8 +148,7 @@ def list_letters(invocation: Invocation, /, words: tuple[str, ...], limit: int) 
 
 @examples("fdn stream dead show orders/billing/17", "fdn stream dead show orders billing 17 --json")
 @dead.command("show")
-@output_options
-@target_options
+@cluster_options
 @click.argument("words", metavar="ID", nargs=-1, required=True)
 @click.pass_obj
 def show_letter(invocation: Invocation, /, words: tuple[str, ...]) -> None:
@@ -178,8 +173,7 @@ def show_letter(invocation: Invocation, /, words: tuple[str, ...]) -> None:
 def _add_resolution(verb: str, kind: type[GroupQuery[int]], done: str, line: str) -> None:
     @examples(f"fdn stream dead {verb} orders/billing/17", f"fdn stream dead {verb} orders/billing")
     @dead.command(verb, help=f"{line}\n\nName one letter, or a stream or group for all its letters.")
-    @output_options
-    @target_options
+    @cluster_options
     @click.option("--all", "everything", is_flag=True, help="Without a stream, select the letters of all streams.")
     @_yes
     @_selection

@@ -16,7 +16,7 @@ from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import clock
 from fdn.cli.moment_options import moment_option, wall_time
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 from fdn.errors import ConfigError, NotFound
 
@@ -30,8 +30,7 @@ _PLACE: Final = operator.attrgetter("at", "stream", "sequence")
 
 @examples("fdn stream match patterns.toml --since 7d", "fdn stream match 'login.failed 5 times within 1m by user'")
 @click.command("match")
-@output_options
-@target_options
+@cluster_options
 @click.argument("file")
 @moment_option("--since")
 @moment_option("--until", "now")

@@ -16,7 +16,7 @@ from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.gathered import clock, echo
 from fdn.cli.moment_options import moment_option
-from fdn.cli.options import Invocation, output_options, stacked, target_options
+from fdn.cli.options import Invocation, cluster_options, stacked
 from fdn.cli.output import Column, Output, Printer, note
 from fdn.errors import NoQuorum, NotFound
 from fdn.port import plain
@@ -118,8 +118,7 @@ def _exceeded_limit(client: "Client", name: str, fields: dict[str, Any]) -> str:
 
 @examples("fdn stream create orders", "fdn stream create audit --subjects 'login.*,logout.*' --keep 90d --copies 3")
 @command.command("create")
-@output_options
-@target_options
+@cluster_options
 @_declaration
 @click.pass_obj
 def create(invocation: Invocation, /, name: str, **given: Any) -> None:
@@ -131,8 +130,7 @@ def create(invocation: Invocation, /, name: str, **given: Any) -> None:
 
 @examples("fdn stream update orders --keep 30d", "fdn stream update orders --copies 5")
 @command.command("update")
-@output_options
-@target_options
+@cluster_options
 @click.option("--yes", "-y", "--force", "-f", is_flag=True, help="Do not ask for confirmation.")
 @_declaration
 @click.pass_obj
@@ -150,8 +148,7 @@ def update(invocation: Invocation, /, name: str, yes: bool, **given: Any) -> Non
 
 @examples("fdn stream ls", "fdn stream ls -o wide")
 @command.command("ls")
-@output_options
-@target_options
+@cluster_options
 @click.pass_obj
 def ls(invocation: Invocation, /) -> None:
     """List the streams."""
@@ -161,8 +158,7 @@ def ls(invocation: Invocation, /) -> None:
 
 @examples("fdn stream info orders", "fdn stream info orders --json")
 @command.command("info")
-@output_options
-@target_options
+@cluster_options
 @click.argument("name")
 @click.pass_obj
 def info(invocation: Invocation, /, name: str) -> None:
@@ -178,8 +174,7 @@ def info(invocation: Invocation, /, name: str) -> None:
 
 @examples("fdn stream rm orders", "fdn stream rm orders --yes")
 @command.command("rm")
-@output_options
-@target_options
+@cluster_options
 @click.option("--yes", "-y", "--force", "-f", is_flag=True, help="Do not ask for confirmation.")
 @click.argument("name")
 @click.pass_obj
@@ -193,8 +188,7 @@ def rm(invocation: Invocation, /, name: str, yes: bool) -> None:
 
 @examples("fdn stream purge orders", "fdn stream purge orders --yes")
 @command.command("purge")
-@output_options
-@target_options
+@cluster_options
 @click.option("--yes", "-y", "--force", "-f", is_flag=True, help="Do not ask for confirmation.")
 @click.argument("name")
 @click.pass_obj
@@ -207,8 +201,7 @@ def purge(invocation: Invocation, /, name: str, yes: bool) -> None:
 
 @examples("fdn stream recover orders", "fdn stream recover '*' --yes")
 @command.command("recover")
-@output_options
-@target_options
+@cluster_options
 @click.option("--yes", "-y", "--force", "-f", is_flag=True, help="Do not ask for confirmation.")
 @click.argument("name")
 @click.pass_obj
@@ -237,8 +230,7 @@ def recover(invocation: Invocation, /, name: str, yes: bool) -> int:
 
 @examples("fdn stream get orders 4711", "fdn stream get orders 4711 --json")
 @command.command("get")
-@output_options
-@target_options
+@cluster_options
 @click.argument("name")
 @click.argument("sequence", type=click.IntRange(1, 2**62))
 @click.pass_obj
@@ -257,8 +249,7 @@ def get(invocation: Invocation, /, name: str, sequence: int) -> None:
     "fdn stream replay orders --since 2030-01-31T12:00 --speed 1 --follow",
 )
 @command.command("replay")
-@output_options
-@target_options
+@cluster_options
 @moment_option("--since")
 @moment_option("--until")
 @click.option("--from-sequence", type=click.IntRange(1, 2**62), metavar="N", help="Start at this sequence number.")

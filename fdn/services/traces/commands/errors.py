@@ -7,7 +7,7 @@ import click
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import ask_members, clock, echo, note_missing
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 from fdn.errors import NotFound
 from fdn.services.traces.requests import ListErrors
@@ -36,8 +36,7 @@ _COLUMNS: Final = (
 
 @examples("fdn errors", "fdn errors orders --json", "fdn errors orders --source")
 @click.command("errors")
-@output_options
-@target_options
+@cluster_options
 @click.option("-n", "--limit", type=click.IntRange(1, 1000), default=100, help="Groups to list (default 100).")
 @click.option("--source", is_flag=True, help="Show the source that ran, and the deployment that brought it.")
 @click.argument("target", default="")

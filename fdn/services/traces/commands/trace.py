@@ -10,7 +10,7 @@ import click
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import ask_members, clock, echo, milliseconds, note_missing, print_frames
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, Output, Printer, note
 from fdn.errors import NotFound
 from fdn.services.traces.requests import GetTrace, ListTraces
@@ -48,8 +48,7 @@ def command() -> None:
 def _add_list(name: str, only: Literal["", "slow", "errors"], line: str) -> None:
     @examples(f"fdn trace {name}", f"fdn trace {name} orders --limit 5 --json")
     @command.command(name, help=f"{line}\n\nTARGET selects the traces that pass through a service or method.")
-    @output_options
-    @target_options
+    @cluster_options
     @click.option("-n", "--limit", type=click.IntRange(1, 1000), default=20, help="Traces to list (default 20).")
     @click.argument("target", default="")
     @click.pass_obj
@@ -71,8 +70,7 @@ _add_list("errors", "errors", "List the traces of failed and retried calls, the 
 
 @examples("fdn trace show 4bf92f35", "fdn trace show 4bf92f3577b34da6a3ce929d0e0e4736 --json")
 @command.command("show")
-@output_options
-@target_options
+@cluster_options
 @click.option("--also", metavar="CONTEXT", multiple=True, help="Add the spans of another cluster; may be repeated.")
 @click.argument("trace_id", metavar="ID")
 @click.pass_obj
@@ -106,8 +104,7 @@ def show(invocation: Invocation, /, trace_id: str, also: tuple[str, ...]) -> Non
 
 @examples("fdn trace export", "fdn trace export 4bf92f35")
 @command.command("export")
-@output_options
-@target_options
+@cluster_options
 @click.argument("trace_ids", metavar="[ID]...", nargs=-1)
 @click.pass_obj
 def export(invocation: Invocation, /, trace_ids: tuple[str, ...]) -> None:

@@ -12,7 +12,7 @@ from fdn.cli.completing import complete_members
 from fdn.cli.confirmation import confirm
 from fdn.cli.connection import ask, connected, find_member, member_client, members_of
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, operator_name, output_options, target_options
+from fdn.cli.options import Invocation, cluster_options, operator_name
 from fdn.cli.output import note
 from fdn.errors import Conflict, DeadlineExceeded, Error, NotFound, VersionMismatch
 from fdn.services.upgrade.requests import CheckRestart, RestartNode
@@ -25,8 +25,7 @@ _RETURN_S: Final = 120.0
 
 @examples("fdn restart n2", "fdn restart n2 --dry-run", "fdn restart n2 --yes --why 'new settings' --timeout 5m")
 @click.command("restart")
-@output_options
-@target_options
+@cluster_options
 @click.option("--why", default="", help="The reason, for the journal.")
 @click.option("--force", is_flag=True, help="Restart also a node that is not safe to stop.")
 @click.option("--dry-run", is_flag=True, help="Only say how the node would restart, and at which risk.")

@@ -15,7 +15,7 @@ from fdn.cli.connection import ask, connected, versioned_members
 from fdn.cli.contexts import user_folder
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, duration, output_options, stacked, target_options
+from fdn.cli.options import Invocation, cluster_options, duration, stacked
 from fdn.cli.output import Column, note, printable
 from fdn.cli.versions import confirmed_version, listed_versions, upgrade_status
 from fdn.errors import Conflict, Error, NotFound
@@ -51,8 +51,7 @@ def _version(text: str) -> str:
 def _selection(command: _Command) -> _Command:
     return stacked(
         command,
-        output_options,
-        target_options,
+        cluster_options,
         click.option("--node", "patterns", multiple=True, metavar="NAME", help="Only this node; `*` is a wildcard."),
         click.option("--stateless", is_flag=True, help="Only the stateless nodes."),
         click.option(
@@ -132,8 +131,7 @@ def run(invocation: Invocation, /, words: Sequence[str], resume: bool, again: bo
 
 @examples("fdn upgrade status", "fdn upgrade status --json")
 @command.command("status")
-@output_options
-@target_options
+@cluster_options
 @click.pass_obj
 def status(invocation: Invocation, /) -> None:
     """Show which members run which version, and the oldest version that reads their stores.
@@ -153,8 +151,7 @@ def status(invocation: Invocation, /) -> None:
 
 @examples("fdn upgrade confirm", "fdn upgrade confirm --yes --json")
 @command.command("confirm")
-@output_options
-@target_options
+@cluster_options
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @click.option("--force", is_flag=True, help="Confirm although a member is dead, and its version is unknown.")
 @click.pass_obj
