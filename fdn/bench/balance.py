@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from fdn.bench.figures import median_of, percentile, tail
-from fdn.bench.plan import ANSWER_S, in_turn
+from fdn.bench.plan import ANSWER_S, in_turn, start_members
 from fdn.bench.worker import BenchProcess
 from fdn.registry.balancing.pool import Choice, Pool, Traits
 from fdn.settings.policy import BALANCES, Policy
@@ -112,16 +112,11 @@ def pick(balance: str, picks: int, instances: int) -> dict[str, Any]:
 @contextlib.contextmanager
 def cluster(count: int, work_s: float, workers: int) -> Iterator[tuple[list[BenchProcess], BenchProcess]]:
     """Instances of a service, and a node that calls them."""
-    endpoint, join = "tcp://127.0.0.1:0", ""
     with contextlib.ExitStack() as stack:
-        instances: list[BenchProcess] = []
-        for number in range(count):
-            about: dict[str, Any] = {"name": f"instance-{number + 1}", "work_s": work_s, "workers": workers}
-            instances.append(
-                stack.enter_context(BenchProcess("service-instance", endpoint=endpoint, join=join, **about))
-            )
-            join = instances[0].ready["endpoint"]
-        yield instances, stack.enter_context(BenchProcess("service-caller", endpoint=endpoint, join=join))
+        own = [{"name": f"instance-{number + 1}"} for number in range(count)]
+        instances = start_members(stack, "service-instance", own, work_s=work_s, workers=workers)
+        join = instances[0].ready["endpoint"]
+        yield instances, stack.enter_context(BenchProcess("service-caller", endpoint="tcp://127.0.0.1:0", join=join))
 
 
 def _failed(outcomes: dict[str, int]) -> int:

@@ -1,9 +1,11 @@
 """The call benchmark: round trips to each kind of handler and over bare pyzmq, sequential and concurrent."""
 
+import functools
 from typing import Any
 
-from fdn.bench.figures import median_of, ratios
-from fdn.bench.plan import ANSWER_S, ROUNDS, Pair, Plan, pairs
+from fdn.bench.comparison import compare_kinds
+from fdn.bench.figures import median_of
+from fdn.bench.plan import ANSWER_S, Pair, Plan
 
 __all__ = ("measure_call",)
 
@@ -18,31 +20,8 @@ def measure_call(plan: Plan) -> dict[str, Any]:
         too: processor time of both for a call of many. `keys` has `of_without`: what part that is of the same without
         keys, the median of the rounds.
     """
-    results: dict[str, list[dict[str, Any]]] = {kind: [] for kind in plan.kinds}
-    with pairs(plan) as made:
-        plan.say("warming up")
-        for kind in results:
-            _one_round(plan.handler(kind), made[kind], plan.warm_up(), plan.in_flight)
-        for number in range(1, ROUNDS + 1):
-            plan.say(f"round {number} of {ROUNDS}")
-            for kind, rounds in results.items():
-                rounds.append(_one_round(plan.handler(kind), made[kind], plan.round(), plan.in_flight))
-    first, *rest = plan.handlers
-    return {
-        **_summary(results[first], first),
-        "in_flight": plan.in_flight,
-        "transport": plan.transport,
-        "clients": plan.clients,
-        "size": plan.size,
-        **{handler: _summary(results[handler], handler) for handler in rest},
-        **({"keys": _summary(results["keys"], first) | {"of_without": _cost(results, first)}} if plan.keys else {}),
-        "raw": _summary(results["raw"]),
-        "rounds": [{kind: results[kind][number] for kind in results} for number in range(ROUNDS)],
-    }
-
-
-def _cost(results: dict[str, list[dict[str, Any]]], handler: str) -> dict[str, float]:
-    return ratios(zip(results["keys"], results[handler], strict=True), ("calls_per_s", "p50_us", "cpu_us"))
+    one_round = functools.partial(_one_round, in_flight=plan.in_flight)
+    return compare_kinds(plan, one_round, _summary, ("calls_per_s", "p50_us", "cpu_us")) | {"in_flight": plan.in_flight}
 
 
 def _one_round(kind: str, pair: Pair, amount: dict[str, Any], in_flight: int) -> dict[str, Any]:
@@ -65,7 +44,7 @@ def _one_round(kind: str, pair: Pair, amount: dict[str, Any], in_flight: int) ->
     }
 
 
-def _summary(rounds: list[dict[str, Any]], handler: str = "") -> dict[str, Any]:
+def _summary(rounds: list[dict[str, Any]], handler: str) -> dict[str, Any]:
     summary: dict[str, Any] = {
         "calls_per_s": median_of(rounds, "calls_per_s"),
         "p50_us": median_of(rounds, "p50_us", 1),

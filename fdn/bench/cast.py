@@ -2,8 +2,9 @@
 
 from typing import Any
 
-from fdn.bench.figures import median_of, ratios
-from fdn.bench.plan import ANSWER_S, ROUNDS, Pair, Plan, pairs
+from fdn.bench.comparison import compare_kinds
+from fdn.bench.figures import median_of
+from fdn.bench.plan import ANSWER_S, Pair, Plan
 
 __all__ = ("measure_cast",)
 
@@ -18,43 +19,14 @@ def measure_cast(plan: Plan) -> dict[str, Any]:
         processor time of both for a message. `keys` is there if the plan says so, with `of_without`: what part that is
         of the same without keys, the median of the rounds.
     """
-    results: dict[str, list[dict[str, Any]]] = {kind: [] for kind in plan.kinds}
-    with pairs(plan) as made:
-        plan.say("warming up")
-        for kind in results:
-            _one_round(plan.handler(kind), made[kind], plan.warm_up())
-        for number in range(1, ROUNDS + 1):
-            plan.say(f"round {number} of {ROUNDS}")
-            # Interleaved, so that a machine that is busier for a while is so for all of them.
-            for kind, rounds in results.items():
-                rounds.append(_one_round(plan.handler(kind), made[kind], plan.round()))
-    first, *rest = plan.handlers
-    return {
-        **_summary(results[first], first),
-        "transport": plan.transport,
-        "clients": plan.clients,
-        "size": plan.size,
-        **{handler: _summary(results[handler], handler) for handler in rest},
-        **({"keys": _summary(results["keys"], first) | {"of_without": _cost(results, first)}} if plan.keys else {}),
-        "raw": _summary(results["raw"]),
-        "rounds": [
-            {kind: round(results[kind][number]["messages_per_s"]) for kind in results} for number in range(ROUNDS)
-        ],
-    }
-
-
-def _cost(results: dict[str, list[dict[str, Any]]], handler: str) -> dict[str, float]:
-    return ratios(zip(results["keys"], results[handler], strict=True), ("messages_per_s", "cpu_us"))
+    report = compare_kinds(plan, _one_round, _summary, ("messages_per_s", "cpu_us"))
+    report["rounds"] = [{kind: round(it["messages_per_s"]) for kind, it in each.items()} for each in report["rounds"]]
+    return report
 
 
 def _one_round(kind: str, pair: Pair, amount: dict[str, Any]) -> dict[str, Any]:
     if kind == "raw":
-        pair.receiver.tell("count")
-        result = pair.sender.ask("cast", ANSWER_S, **amount)
-        counted = pair.receiver.answer(ANSWER_S)
-        # Both read the machine's one monotonic clock.
-        elapsed_s = counted["ended_at"] - result["started_at"]
-        result = {"sent": result["sent"], "received": counted["received"], "elapsed_s": elapsed_s}
+        result = pair.one_way("cast", "count", **amount)
     else:
         result = pair.sender.ask("cast", ANSWER_S, handler=kind, **amount)
         result["cpu_us"] = result["cpu_s"] / result["received"] * 1e6
@@ -62,7 +34,7 @@ def _one_round(kind: str, pair: Pair, amount: dict[str, Any]) -> dict[str, Any]:
     return result
 
 
-def _summary(rounds: list[dict[str, Any]], handler: str = "") -> dict[str, Any]:
+def _summary(rounds: list[dict[str, Any]], handler: str) -> dict[str, Any]:
     total = {key: sum(item[key] for item in rounds) for key in rounds[0]}
     summary: dict[str, Any] = {
         "messages_per_s": median_of(rounds, "messages_per_s"),

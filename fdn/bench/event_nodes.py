@@ -10,7 +10,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-from fdn.bench.nodes import joined, run_loop
+from fdn.bench.nodes import joined
+from fdn.bench.serving import await_count
 from fdn.bench.worker import orders_on_loop, until
 from fdn.events.subscriptions import Subscription
 from fdn.node import Node
@@ -32,11 +33,7 @@ class EventTally:
 
     async def wait(self, expected: int) -> dict[str, Any]:
         """Return when all have come, or no more come."""
-        last, last_at = self.count, time.monotonic()
-        while self.count < expected and time.monotonic() - last_at < _STILL_S:
-            await asyncio.sleep(_LOOK_S)
-            if self.count != last:
-                last, last_at = self.count, time.monotonic()
+        last_at = await await_count(lambda: self.count, expected, _LOOK_S, _STILL_S)
         return {
             "received": self.count,
             "ended_at": last_at if self.count < expected else time.monotonic(),
@@ -86,27 +83,19 @@ class _Readers:
         return {}
 
 
-def subscriber(endpoint: str, join: str, key_file: str = "") -> None:
+async def subscriber(endpoint: str, join: str, key_file: str = "") -> None:
     """Join the publisher, and subscribe as ordered."""
-
-    async def main() -> None:
-        async with joined("", endpoint, join, key_file) as node:
-            readers = _Readers(node)
-            await orders_on_loop({}, lambda order: getattr(readers, order.pop("order"))(**order))
-            await readers.unsubscribe()
-
-    run_loop(main)
+    async with joined("", endpoint, join, key_file) as node:
+        readers = _Readers(node)
+        await orders_on_loop({}, lambda order: getattr(readers, order.pop("order"))(**order))
+        await readers.unsubscribe()
 
 
-def publisher(endpoint: str, join: str = "", key_file: str = "") -> None:
+async def publisher(endpoint: str, join: str = "", key_file: str = "") -> None:
     """Publish to the subscribers, as ordered."""
-
-    async def main() -> None:
-        async with joined("publisher", endpoint, join, key_file) as node:
-            source = _Source(node)
-            await orders_on_loop({"endpoint": node.endpoint}, lambda order: source.publish(**order))
-
-    run_loop(main)
+    async with joined("publisher", endpoint, join, key_file) as node:
+        source = _Source(node)
+        await orders_on_loop({"endpoint": node.endpoint}, lambda order: source.publish(**order))
 
 
 class _Source:

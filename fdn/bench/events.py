@@ -15,7 +15,7 @@ from typing import Any
 
 from fdn.bench.event_nodes import FORMS
 from fdn.bench.nodes import BURST
-from fdn.bench.plan import ANSWER_S, ROUNDS, Plan, in_turn, start_cluster
+from fdn.bench.plan import ANSWER_S, ROUNDS, Plan, announced_rounds, in_turn, start_cluster
 from fdn.bench.worker import BenchProcess
 
 __all__ = ("EventContestant", "EventPlan", "Figure", "contestant", "measure_events", "one_round", "report", "rows")
@@ -96,8 +96,7 @@ def measure_events(plan: EventPlan) -> dict[str, Any]:
         plan.say("warming up")
         for side, case in itertools.product(sides, cases):
             one_round(side, *case, plan.warm_up())
-        for number in range(1, ROUNDS + 1):
-            plan.say(f"round {number} of {ROUNDS}")
+        for number in announced_rounds(ROUNDS, plan.say):
             for case in in_turn(cases, number):
                 for side, found in zip(sides, figures, strict=True):
                     found[case].append(one_round(side, *case, plan.round()))

@@ -15,7 +15,7 @@ from typing import Any, Final
 from fdn.bench import etcd
 from fdn.bench.figures import median_of, to_etcd
 from fdn.bench.load import LoadPlan, LoadRun
-from fdn.bench.plan import ANSWER_S, in_turn
+from fdn.bench.plan import ANSWER_S, in_turn, start_members
 from fdn.bench.worker import BenchProcess
 
 __all__ = ("KvPlan", "measure_kv")
@@ -59,7 +59,8 @@ def measure_kv(plan: KvPlan) -> dict[str, Any]:
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-", dir=plan.folder)))
         plan.say(f"{plan.voters} voters begin")
-        voters = _voters(stack, plan, folder)
+        own = [{"name": name, "seed": seed, "data_dir": str(folder / name)} for seed, name in enumerate(_names(plan))]
+        voters = start_members(stack, "load-member", own, voters=plan.voters)
         join = voters[0].ready["endpoint"]
         writer = stack.enter_context(BenchProcess("kv-writer", endpoint=_ENDPOINT, join=join, voters=plan.voters))
         writers = {"fdn": writer}
@@ -86,20 +87,6 @@ def measure_kv(plan: KvPlan) -> dict[str, Any]:
         "etcd": _summary(rounds["etcd"]) if "etcd" in rounds else None,
         "skipped": {"etcd": reason} if reason else {},
     }
-
-
-def _voters(stack: contextlib.ExitStack, plan: KvPlan, folder: Path) -> list[BenchProcess]:
-    voters: list[BenchProcess] = []
-    for seed, name in enumerate(_names(plan)):
-        join = voters[0].ready["endpoint"] if voters else ""
-        place: dict[str, Any] = {
-            "endpoint": _ENDPOINT,
-            "join": join,
-            "voters": plan.voters,
-            "data_dir": str(folder / name),
-        }
-        voters.append(stack.enter_context(BenchProcess("load-member", name=name, seed=seed, **place)))
-    return voters
 
 
 def _names(plan: KvPlan) -> list[str]:

@@ -6,7 +6,7 @@ import statistics
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from fdn.bench.plan import ANSWER_S, ROUNDS, Pair, Plan, endpoints, in_turn
+from fdn.bench.plan import ANSWER_S, ROUNDS, Pair, Plan, announced_rounds, endpoints, in_turn, start_raw_pair
 from fdn.bench.worker import BenchProcess
 
 __all__ = ("KINDS", "SIZES", "LargePlan", "measure_large", "node_pair", "one_round", "rate_row", "rows")
@@ -42,13 +42,11 @@ def measure_large(plan: LargePlan) -> dict[str, Any]:
     with contextlib.ExitStack() as stack:
         endpoint = stack.enter_context(endpoints(plan.transport))
         nodes = stack.enter_context(node_pair(endpoint))
-        raw_receiver = stack.enter_context(BenchProcess("raw-receiver", endpoint=endpoint("z").replace(":0", ":*")))
-        raw = Pair(raw_receiver, stack.enter_context(BenchProcess("raw-sender", **raw_receiver.ready)))
+        raw = start_raw_pair(stack, endpoint("z"))
         plan.say("warming up")
         for size, kind in rounds:
             one_round(kind, nodes, raw, {**plan.warm_up(), "size": size, "seconds": 0.05}, plan.in_flight)
-        for number in range(1, plan.rounds + 1):
-            plan.say(f"round {number} of {plan.rounds}")
+        for number in announced_rounds(plan.rounds, plan.say):
             for size, kind in in_turn(rounds, number):
                 amount = {**plan.round(plan.rounds), "size": size}
                 rounds[size, kind].append(one_round(kind, nodes, raw, amount, plan.in_flight))
@@ -79,11 +77,7 @@ def node_pair(endpoint: Any, shared: bool = True) -> Iterator[Pair]:
 def one_round(kind: str, nodes: Pair, raw: Pair, amount: dict[str, Any], in_flight: int) -> dict[str, Any]:
     """One size, one kind: `sent`, `received`, `bytes`, `elapsed_s`, `mb_s`."""
     if kind == "raw":
-        raw.receiver.tell("bulk-count")
-        sent = raw.sender.ask("bulk", ANSWER_S, **amount)
-        counted = raw.receiver.answer(ANSWER_S)
-        elapsed_s = counted["ended_at"] - sent["started_at"]  # both read the machine's one monotonic clock
-        result = {**counted, "sent": sent["sent"], "elapsed_s": elapsed_s}
+        result = raw.one_way("bulk", "bulk-count", **amount)
     else:
         result = nodes.sender.ask(kind, ANSWER_S, in_flight=in_flight, **amount)
     return {**result, "mb_s": result["bytes"] / result["elapsed_s"] / 1e6}

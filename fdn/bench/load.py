@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from fdn.bench.figures import percentile, tail
-from fdn.bench.plan import ANSWER_S, ROUNDS, in_turn
+from fdn.bench.plan import ANSWER_S, ROUNDS, announced_rounds, in_turn, start_members
 from fdn.bench.worker import BenchProcess
 
 __all__ = ("LoadPlan", "LoadRun", "measure_load")
@@ -78,8 +78,7 @@ def measure_load(plan: LoadPlan) -> dict[str, Any]:
         rate = run.rate(capacity, min(_STEP_S, plan.duration_s))
         rates = {"quiet": rate, "bulk": rate, "by_rate": plan.load * capacity}
         rounds: dict[str, list[dict[str, Any]]] = {state: [] for state in _STATES}
-        for number in range(1, plan.rounds + 1):
-            plan.say(f"round {number} of {plan.rounds}")
+        for number in announced_rounds(plan.rounds, plan.say):
             for state in in_turn(_STATES, number):
                 rounds[state].append(run.calls(state, rates[state], plan.duration_s / plan.rounds))
     return {
@@ -189,12 +188,8 @@ def _processors() -> int:
 @contextlib.contextmanager
 def _members(plan: LoadPlan) -> Iterator[list[BenchProcess]]:
     with contextlib.ExitStack() as stack:
-        members: list[BenchProcess] = []
         names = [f"node-{number}" for number in range(1, plan.nodes + 1)]
-        for seed, name in enumerate(names):
-            arguments: dict[str, Any] = {"endpoint": "tcp://127.0.0.1:0", "name": name, "seed": seed}
-            join = {"join": members[0].ready["endpoint"]} if members else {}
-            members.append(stack.enter_context(BenchProcess("load-member", **arguments, **join)))
+        members = start_members(stack, "load-member", [{"name": name, "seed": seed} for seed, name in enumerate(names)])
         for member in members:
             member.ask("ready", ANSWER_S, names=names)
         yield members

@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import random
+import sys
 import time
 from typing import Any, Final
 
@@ -12,7 +13,7 @@ from fdn.bench.kv_nodes import settings_of
 from fdn.bench.nodes import CLUSTER
 from fdn.bench.open_loop import offer, poisson
 from fdn.bench.serving import closed_loop
-from fdn.bench.worker import orders_on_loop
+from fdn.bench.worker import orders_on_loop, until
 from fdn.errors import NotFound, Unreachable
 from fdn.node import Node
 from fdn.repetition import repeat
@@ -63,7 +64,7 @@ class _Calls:
     async def capacity(self, size: int, seconds: float, in_flight: int) -> dict[str, Any]:
         """Run a closed loop, with a constant number of calls in flight."""
         data = bytes(size)
-        return await closed_loop(lambda _: self._call(data), seconds, in_flight)
+        return await closed_loop(lambda _: self._call(data), until(sys.maxsize, seconds, 1), in_flight)
 
     async def calls(
         self, size: int, rate: float, seconds: float, bulk_to: str = "", bulk_size: int = 0, bulk_mb_s: float = 0.0

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from fdn.bench import etcd
 from fdn.bench.figures import median_of, to_etcd
-from fdn.bench.plan import ANSWER_S
+from fdn.bench.plan import ANSWER_S, announced_rounds, start_members
 from fdn.bench.worker import BenchProcess
 
 __all__ = ("LockPlan", "measure_lock")
@@ -62,11 +62,8 @@ def measure_lock(plan: LockPlan) -> dict[str, Any]:
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-", dir=plan.folder)))
         plan.say(f"{plan.voters} voters begin")
-        join = ""
-        for number in range(plan.voters):
-            place = {"endpoint": "tcp://127.0.0.1:0", "join": join, "data_dir": str(folder / f"n{number}")}
-            voter = stack.enter_context(BenchProcess("kv-voter", voters=plan.voters, **place))
-            join = join or voter.ready["endpoint"]
+        own = [{"data_dir": str(folder / f"n{number}")} for number in range(plan.voters)]
+        join = start_members(stack, "kv-voter", own, voters=plan.voters)[0].ready["endpoint"]
         member = stack.enter_context(BenchProcess("lock-member", join=join, voters=plan.voters))
         beside = None
         if not reason:
@@ -75,8 +72,7 @@ def measure_lock(plan: LockPlan) -> dict[str, Any]:
             port = stack.enter_context(etcd.cluster(folder / "etcd", plan.voters))
             beside = stack.enter_context(BenchProcess("etcd-locker", port=port))
         rounds, theirs = list[dict[str, Any]](), list[dict[str, Any]]()
-        for number in range(_ROUNDS):
-            plan.say(f"round {number + 1} of {_ROUNDS}")
+        for _ in announced_rounds(_ROUNDS, plan.say):
             rounds.append(_locks(plan, member) | {"barriers": _barriers(plan, member)})
             if beside is not None:
                 theirs.append(_locks(plan, beside))

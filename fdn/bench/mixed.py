@@ -14,7 +14,7 @@ from typing import Any, Final
 from fdn.bench import erlang
 from fdn.bench.figures import incidents, percentile, tail
 from fdn.bench.pauses import Pause, Pauses, within
-from fdn.bench.plan import ANSWER_S, ROUNDS, in_turn
+from fdn.bench.plan import ANSWER_S, ROUNDS, announced_rounds, in_turn
 from fdn.bench.worker import BenchProcess
 
 __all__ = ("PEERS", "SCENARIOS", "Contestant", "MixedPlan", "measure_mixed")
@@ -92,8 +92,7 @@ def measure_mixed(plan: MixedPlan) -> dict[str, Any]:
         for name, state in work:
             _one_round(contestants[name], state, plan, _WARM_UP_S)
             rounds.setdefault(name, {})[state] = []
-        for number in range(1, plan.rounds + 1):
-            plan.say(f"round {number} of {plan.rounds}")
+        for number in announced_rounds(plan.rounds, plan.say):
             for name, state in in_turn(work, number):
                 rounds[name][state].append(_one_round(contestants[name], state, plan, plan.duration_s / plan.rounds))
         scenarios = {name: _scenarios(who, plan) for name, who in contestants.items()}

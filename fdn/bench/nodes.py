@@ -15,12 +15,13 @@ import msgspec
 
 from fdn.app import App
 from fdn.bench.figures import latency
-from fdn.bench.worker import exchange, orders_on_loop, run_loop, until
+from fdn.bench.serving import await_count, closed_loop
+from fdn.bench.worker import exchange, orders_on_loop, until
 from fdn.client.client import Client
 from fdn.node import Node
 from fdn.settings import DataSettings, Settings
 
-__all__ = ("BURST", "CLUSTER", "Sample", "hub", "joined", "receiver", "run_loop", "sender", "service_app")
+__all__ = ("BURST", "CLUSTER", "Sample", "hub", "joined", "receiver", "sender", "service_app")
 
 CLUSTER: Final = "fdn-bench"
 BURST: Final = 4096  # one-way messages of a client between two tallies, because a receiving client slows no sender
@@ -65,11 +66,7 @@ def _handlers() -> dict[str, Callable[..., Any]]:
         time of this process, in seconds.
         """
         loop = asyncio.get_running_loop()
-        last, last_at = received[handler], loop.time()
-        while received[handler] < expected and loop.time() - last_at < _STILL_S:
-            await asyncio.sleep(_LOOK_S)
-            if received[handler] != last:
-                last, last_at = received[handler], loop.time()
+        last_at = await await_count(lambda: received[handler], expected, _LOOK_S, _STILL_S, loop.time)
         missing = received[handler] < expected
         return received[handler], loop.time() - last_at if missing else 0.0, time.process_time()
 
@@ -92,40 +89,28 @@ def joined(name: str, endpoint: str, join: str, key_file: str, app: App | None =
     return Node(settings=settings) if app is None else Node(app, settings=settings)
 
 
-def hub(endpoint: str, key_file: str = "") -> None:
+async def hub(endpoint: str, key_file: str = "") -> None:
     """Be the node of the clients until there are no more orders."""
     app = App("hub")
     app.service("bench.hub-cpu")(lambda: time.process_time())
-
-    async def run() -> None:
-        async with joined("hub", endpoint, "", key_file, app) as node:
-            await asyncio.to_thread(exchange, {"endpoint": node.endpoint})
-
-    run_loop(run)
+    async with joined("hub", endpoint, "", key_file, app) as node:
+        await asyncio.to_thread(exchange, {"endpoint": node.endpoint})
 
 
-def receiver(endpoint: str, latency: str = "sleep", key_file: str = "", join: str = "") -> None:
+async def receiver(endpoint: str, latency: str = "sleep", key_file: str = "", join: str = "") -> None:
     """Serve until there are no more orders; `latency` is that of the settings."""
-
-    async def run() -> None:
-        async with joined("receiver", endpoint, join, key_file, service_app(), latency) as side:
-            if isinstance(side, Client):
-                for name, handler in _handlers().items():
-                    await side.serve(name, handler)
-            await asyncio.to_thread(exchange, {"endpoint": side.endpoint})
-
-    run_loop(run)
+    async with joined("receiver", endpoint, join, key_file, service_app(), latency) as side:
+        if isinstance(side, Client):
+            for name, handler in _handlers().items():
+                await side.serve(name, handler)
+        await asyncio.to_thread(exchange, {"endpoint": side.endpoint})
 
 
-def sender(endpoint: str, join: str, latency: str = "sleep", key_file: str = "") -> None:
+async def sender(endpoint: str, join: str, latency: str = "sleep", key_file: str = "") -> None:
     """Join the receiver's cluster, and cast or call as ordered."""
-
-    async def run() -> None:
-        async with joined("sender", endpoint, join, key_file, None, latency) as side:
-            work = _WORK if endpoint else {**_WORK, "cast": _cast_in_bursts}
-            await orders_on_loop({}, lambda order: work[order.pop("order")](side, **order))
-
-    run_loop(run)
+    async with joined("sender", endpoint, join, key_file, None, latency) as side:
+        work = _WORK if endpoint else {**_WORK, "cast": _cast_in_bursts}
+        await orders_on_loop({}, lambda order: work[order.pop("order")](side, **order))
 
 
 async def _cast(node: Node, handler: str, size: int, seconds: float, count: int | None) -> dict[str, Any]:
@@ -194,21 +179,9 @@ async def _many(
     node: Node | Client, handler: str, size: int, seconds: float, count: int | None, in_flight: int
 ) -> dict[str, Any]:
     call, numbers = _call_of(node, handler, size), until(count or sys.maxsize, seconds, 64)
-    done = 0
-
-    async def one_of_many() -> None:
-        nonlocal done
-        for number in numbers:  # one source for all: together they make `count` calls
-            await call(number)
-            done += 1
-
     cpu_s = -await _cpu_s(node)
-    started = time.perf_counter()
-    async with asyncio.TaskGroup() as group:
-        for _ in range(in_flight):
-            group.create_task(one_of_many())
-    elapsed_s = time.perf_counter() - started
-    return {"calls": done, "elapsed_s": elapsed_s, "cpu_s": cpu_s + await _cpu_s(node)}
+    run = await closed_loop(call, numbers, in_flight)
+    return {"calls": run["answered"], "elapsed_s": run["elapsed_s"], "cpu_s": cpu_s + await _cpu_s(node)}
 
 
 def _call_of(node: Node | Client, handler: str, size: int) -> Callable[[int], Awaitable[Any]]:

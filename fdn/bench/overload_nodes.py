@@ -10,10 +10,10 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from fdn.app import App
-from fdn.bench.nodes import CLUSTER, run_loop
+from fdn.bench.nodes import CLUSTER
 from fdn.bench.open_loop import offer, poisson
 from fdn.bench.serving import await_count, closed_loop, serve
-from fdn.bench.worker import orders_on_loop
+from fdn.bench.worker import orders_on_loop, run_loop, until
 from fdn.node import Node
 from fdn.settings import Settings
 
@@ -101,7 +101,7 @@ def _caller(node: Node, handler: str, timeout_s: float | None) -> Callable[[int]
 
 async def _capacity(node: Node, handler: str, seconds: float, in_flight: int) -> dict[str, Any]:
     """Run a closed loop, with a constant number of calls in flight."""
-    return await closed_loop(_caller(node, handler, None), seconds, in_flight)
+    return await closed_loop(_caller(node, handler, None), until(sys.maxsize, seconds, 1), in_flight)
 
 
 async def _calls(

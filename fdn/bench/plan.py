@@ -13,7 +13,19 @@ from fdn.keys.files import KeyFolder
 from fdn.keys.rules import EVERYTHING, Rule
 from fdn.transports.zmq.keypair import new_keypair
 
-__all__ = ("ANSWER_S", "ROUNDS", "Pair", "Plan", "endpoints", "in_turn", "pairs", "start_cluster")
+__all__ = (
+    "ANSWER_S",
+    "ROUNDS",
+    "Pair",
+    "Plan",
+    "announced_rounds",
+    "endpoints",
+    "in_turn",
+    "pairs",
+    "start_cluster",
+    "start_members",
+    "start_raw_pair",
+)
 
 _T = TypeVar("_T")
 ROUNDS: Final = 5
@@ -68,6 +80,13 @@ class Plan:
         return {"size": self.size, "seconds": min(_WARM_UP_S, self.duration_s), "count": None}
 
 
+def announced_rounds(count: int, say: Callable[[str], None]) -> Iterator[int]:
+    """Yield the numbers from 1 to `count`, and announce each round."""
+    for number in range(1, count + 1):
+        say(f"round {number} of {count}")
+        yield number
+
+
 def in_turn(kinds: Iterable[_T], number: int) -> list[_T]:
     """All kinds, beginning with another one in each round: none is always the first, or always behind the same one."""
     kinds = list(kinds)
@@ -81,6 +100,14 @@ class Pair:
 
     receiver: BenchProcess
     sender: BenchProcess
+
+    def one_way(self, sending: str, counting: str, **amount: Any) -> dict[str, Any]:
+        """Give each bare pyzmq process its order. Return the receiver's counts, with `sent` and `elapsed_s`."""
+        self.receiver.tell(counting)
+        sent = self.sender.ask(sending, ANSWER_S, **amount)
+        counted = self.receiver.answer(ANSWER_S)
+        # Both processes read the machine's one monotonic clock.
+        return {**counted, "sent": sent["sent"], "elapsed_s": counted["ended_at"] - sent["started_at"]}
 
 
 @contextlib.contextmanager
@@ -98,9 +125,25 @@ def pairs(plan: Plan) -> Iterator[Mapping[str, Pair]]:
         made = dict.fromkeys(plan.handlers, _pair(stack, plan, has_keys=False))
         if plan.keys:
             made["keys"] = _pair(stack, plan, has_keys=True)
-        raw_receiver = stack.enter_context(BenchProcess("raw-receiver", endpoint=endpoint("z").replace(":0", ":*")))
-        raw_sender = stack.enter_context(BenchProcess("raw-sender", **raw_receiver.ready))
-        yield made | {"raw": Pair(raw_receiver, raw_sender)}
+        yield made | {"raw": start_raw_pair(stack, endpoint("z"))}
+
+
+def start_raw_pair(stack: contextlib.ExitStack, endpoint: str) -> Pair:
+    """Start two connected processes of bare pyzmq."""
+    receiver = stack.enter_context(BenchProcess("raw-receiver", endpoint=endpoint.replace(":0", ":*")))
+    return Pair(receiver, stack.enter_context(BenchProcess("raw-sender", **receiver.ready)))
+
+
+def start_members(
+    stack: contextlib.ExitStack, role: str, own: Iterable[Mapping[str, Any]], **common: Any
+) -> list[BenchProcess]:
+    """Start a node on loopback for each map of arguments in `own`. All join the first."""
+    members: list[BenchProcess] = []
+    for arguments in own:
+        join = members[0].ready["endpoint"] if members else ""
+        member = BenchProcess(role, endpoint="tcp://127.0.0.1:0", join=join, **arguments, **common)
+        members.append(stack.enter_context(member))
+    return members
 
 
 def start_cluster(

@@ -2,12 +2,11 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 from fdn.app import App
-from fdn.bench.nodes import run_loop
-from fdn.bench.worker import exchange, until
+from fdn.bench.worker import exchange, run_loop
 from fdn.node import Node
 from fdn.settings import Settings
 
@@ -24,19 +23,23 @@ def serve(*apps: App, settings: Settings) -> None:
     run_loop(main)
 
 
-async def await_count(count: Callable[[], int], expected: int, look_s: float, still_s: float) -> float:
+async def await_count(
+    count: Callable[[], int], expected: int, look_s: float, still_s: float, clock: Callable[[], float] = time.monotonic
+) -> float:
     """Wait until a count reaches `expected`, or stands still for `still_s`. Return the time of its last change."""
-    last, last_at = count(), time.monotonic()
-    while last < expected and time.monotonic() - last_at < still_s:
+    last, last_at = count(), clock()
+    while last < expected and clock() - last_at < still_s:
         await asyncio.sleep(look_s)
         if count() != last:
-            last, last_at = count(), time.monotonic()
+            last, last_at = count(), clock()
     return last_at
 
 
-async def closed_loop(call: Callable[[int], Awaitable[object]], seconds: float, in_flight: int) -> dict[str, Any]:
-    """Keep a constant number of calls in flight, and count the answers. `call` gets a running number."""
-    numbers, answered = until(1 << 62, seconds, 1), 0
+async def closed_loop(
+    call: Callable[[int], Awaitable[object]], numbers: Iterator[int], in_flight: int
+) -> dict[str, Any]:
+    """Keep a constant number of calls in flight, and count the answers. `call` gets each of `numbers` once."""
+    answered = 0
 
     async def keep_calling() -> None:
         nonlocal answered

@@ -9,12 +9,20 @@ import contextlib
 import dataclasses
 import statistics
 import time
-from collections.abc import Iterator
 from typing import Any, Final
 
 from fdn.bench.large import rate_row
-from fdn.bench.plan import ANSWER_S, ROUNDS, Pair, Plan, endpoints, in_turn
-from fdn.bench.worker import BenchProcess
+from fdn.bench.plan import (
+    ANSWER_S,
+    ROUNDS,
+    Pair,
+    Plan,
+    announced_rounds,
+    endpoints,
+    in_turn,
+    start_cluster,
+    start_raw_pair,
+)
 
 __all__ = ("HANDLE_SIZES", "KINDS", "SIZES", "SharedPlan", "measure_shared")
 
@@ -56,11 +64,14 @@ def measure_shared(plan: SharedPlan) -> dict[str, Any]:
     """
     rounds: dict[tuple[int, str], list[dict[str, Any]]] = {(size, kind): [] for size in plan.sizes for kind in KINDS}
     passes: dict[int, list[dict[str, Any]]] = {size: [] for size in plan.handle_sizes}
-    with _pairs() as (nodes, raw):
+    with contextlib.ExitStack() as stack:
+        roles = {"r": "shared-receiver", "s": "shared-sender"}
+        nodes = Pair(*start_cluster(stack, "ipc", roles, clients=(), has_keys=False).values())
+        endpoint = stack.enter_context(endpoints("ipc"))
+        raw = start_raw_pair(stack, endpoint("z"))
         plan.say("warming up")
         counts = {one: _calibrated(one, nodes, raw, plan.duration_s / plan.rounds) for one in rounds}
-        for number in range(1, plan.rounds + 1):
-            plan.say(f"round {number} of {plan.rounds}")
+        for number in announced_rounds(plan.rounds, plan.say):
             for one in in_turn(rounds, number):
                 rounds[one].append(_one_round(one, nodes, raw, counts[one]))
             for size in in_turn(passes, number):
@@ -91,11 +102,7 @@ def _one_round(one: tuple[int, str], nodes: Pair, raw: Pair, count: int) -> dict
     if kind != "raw":
         result = nodes.sender.ask("pass", ANSWER_S, size=size, count=count, again=kind == "again")
     else:
-        raw.receiver.tell("bulk-read")
-        sent = raw.sender.ask("bulk-fresh", ANSWER_S, size=size, count=count)
-        counted = raw.receiver.answer(ANSWER_S)
-        elapsed_s = counted["ended_at"] - sent["started_at"]
-        result = {"sent": sent["sent"], "received": counted["received"], "elapsed_s": elapsed_s}
+        result = raw.one_way("bulk-fresh", "bulk-read", size=size, count=count)
     return {**result, "mb_s": result["received"] * size / result["elapsed_s"] / 1e6}
 
 
@@ -104,16 +111,3 @@ def _row(size: int, kind: str, of: list[dict[str, Any]], raw: list[dict[str, Any
     if kind != "raw":
         row["as_handles"] = sum(one["as_handles"] for one in of)
     return row
-
-
-@contextlib.contextmanager
-def _pairs() -> Iterator[tuple[Pair, Pair]]:
-    with contextlib.ExitStack() as stack:
-        endpoint = stack.enter_context(endpoints("ipc"))
-        receiver = stack.enter_context(BenchProcess("shared-receiver", endpoint=endpoint("r")))
-        sender = stack.enter_context(
-            BenchProcess("shared-sender", endpoint=endpoint("s"), join=receiver.ready["endpoint"])
-        )
-        raw_receiver = stack.enter_context(BenchProcess("raw-receiver", endpoint=endpoint("z")))
-        raw_sender = stack.enter_context(BenchProcess("raw-sender", **raw_receiver.ready))
-        yield Pair(receiver, sender), Pair(raw_receiver, raw_sender)

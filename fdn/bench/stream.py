@@ -2,13 +2,10 @@
 
 import contextlib
 import statistics
-import tempfile
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any, Final
 
 from fdn.bench.figures import median_of
-from fdn.bench.plan import ANSWER_S, ROUNDS, Plan, in_turn
+from fdn.bench.plan import ANSWER_S, ROUNDS, Plan, announced_rounds, in_turn, start_cluster
 from fdn.bench.stream_nodes import KINDS
 from fdn.bench.worker import BenchProcess
 
@@ -27,12 +24,13 @@ def measure_stream(plan: Plan) -> dict[str, Any]:
         `iterator_to_function`, medians of the ratios of the rates within each round; and every round under `rounds`.
     """
     results: dict[str, list[dict[str, Any]]] = {kind: [] for kind in KINDS}
-    with _client(plan.transport) as client:
+    with contextlib.ExitStack() as stack:
+        roles = {"s": "stream-server", "c": "stream-client"}
+        client = start_cluster(stack, plan.transport, roles, clients=(), has_keys=False)["c"]
         plan.say("warming up")
         for kind in results:
             _one_round(client, kind, plan.warm_up())
-        for number in range(1, _ROUNDS + 1):
-            plan.say(f"round {number} of {_ROUNDS}")
+        for number in announced_rounds(_ROUNDS, plan.say):
             for kind in in_turn(results, number):
                 results[kind].append(_one_round(client, kind, plan.round(_ROUNDS)))
     summaries = {kind: _summary(rounds) for kind, rounds in results.items()}
@@ -45,18 +43,6 @@ def measure_stream(plan: Plan) -> dict[str, Any]:
         **summaries,
         "rounds": [{kind: results[kind][number] for kind in results} for number in range(_ROUNDS)],
     }
-
-
-@contextlib.contextmanager
-def _client(transport: str) -> Iterator[BenchProcess]:
-    with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-")))
-
-        def endpoint(name: str) -> str:
-            return "tcp://127.0.0.1:0" if transport == "tcp" else f"ipc://{folder / name}"
-
-        server = stack.enter_context(BenchProcess("stream-server", endpoint=endpoint("s")))
-        yield stack.enter_context(BenchProcess("stream-client", endpoint=endpoint("c"), join=server.ready["endpoint"]))
 
 
 def _one_round(client: BenchProcess, kind: str, amount: dict[str, Any]) -> dict[str, Any]:

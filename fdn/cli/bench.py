@@ -280,8 +280,6 @@ def stall(invocation: Invocation, /, names: tuple[str, ...]) -> None:
 
 
 def _figure(value: object) -> str:
-    if value is None:
-        return "-"
     return f"{value:,.2f}" if isinstance(value, float) else str(value)
 
 

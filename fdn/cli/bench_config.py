@@ -4,26 +4,22 @@ from pathlib import Path
 
 import click
 
-from fdn.cli.benching import Keep, own_processes_only, progress, refused_target_options, save_option
+from fdn.cli.benching import Keep, bench_options, progress
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, duration, output_options
+from fdn.cli.options import Invocation, duration
 
 __all__ = ("command",)
 
 
 @examples("fdn bench config --json", "fdn bench config --trials 20 --watch 20s")
 @click.command("config")
-@output_options
-@refused_target_options
-@save_option
+@bench_options
 @click.option("--nodes", type=click.IntRange(2, 64), default=5, show_default=True, help="Nodes, a process each.")
 @click.option("--changes", type=click.IntRange(1), default=300, show_default=True, help="Releases to time.")
 @click.option("--trials", type=click.IntRange(0), default=0, help="Also stage this many harmful and harmless values.")
 @click.option("--watch", type=duration, default="20s", show_default=True, help="The length of each trial.")
-@click.pass_obj
 def command(invocation: Invocation, /, save: Path | None, nodes: int, changes: int, trials: int, watch: float) -> int:
     """Measure the time from `set` until all nodes run a value, and the time of one read."""
-    own_processes_only(invocation)
     if watch <= 0:
         raise click.BadParameter("expected a duration above 0", param_hint="--watch")
     from fdn.bench.config import measure_config

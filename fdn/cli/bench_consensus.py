@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
-from fdn.cli.benching import Keep, number, own_processes_only, progress, refused_target_options, save_option, size
+from fdn.cli.benching import Keep, bench_options, check_duration, disk_option, number, progress, size
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, UserPath, duration, output_options
+from fdn.cli.options import Invocation, duration
 from fdn.cli.output import Column, note
 
 __all__ = ("COMMANDS",)
@@ -18,9 +18,7 @@ _FAULTS = ("sigkill", "sigstop", "drop")
 
 @examples("fdn bench kv", "fdn bench kv --voters 5 --json")
 @click.command("kv")
-@save_option
-@refused_target_options
-@output_options
+@bench_options
 @click.option(
     "--voters", type=click.IntRange(1, 9), default=3, show_default=True, help="Number of nodes, one process each."
 )
@@ -29,12 +27,7 @@ _FAULTS = ("sigkill", "sigstop", "drop")
 @click.option(
     "--duration", type=duration, default="5s", show_default=True, help="Duration per figure, over all rounds."
 )
-@click.option(
-    "--folder",
-    type=UserPath(path_type=Path, exists=True, file_okay=False),
-    help="Directory for temporary data; it selects the disk to measure.",
-)
-@click.pass_obj
+@disk_option
 def _kv(invocation: Invocation, /, save: Path | None, duration: float, **load: Any) -> int:
     """Write to the key-value store: one at a time for the latency, many at once for the rate.
 
@@ -44,9 +37,7 @@ def _kv(invocation: Invocation, /, save: Path | None, duration: float, **load: A
     """
     from fdn.bench.kv import KvPlan, measure_kv
 
-    own_processes_only(invocation)
-    if not 0.05 <= duration <= 600:
-        raise click.BadParameter(f"{duration:g} s: expected 50ms to 600s", param_hint="--duration")
+    check_duration(duration)
     result = measure_kv(KvPlan(duration_s=duration, say=progress(), **load))
     rows = [{"what": "fdn", **result}] + ([{"what": "etcd", **result["etcd"]}] if result["etcd"] else [])
     if result["at_half_load"]:
@@ -64,9 +55,7 @@ def _kv(invocation: Invocation, /, save: Path | None, duration: float, **load: A
 
 @examples("fdn bench failover --trials 20", "fdn bench failover --voters 3 --fault sigkill --json")
 @click.command("failover")
-@save_option
-@refused_target_options
-@output_options
+@bench_options
 @click.option("--trials", type=click.IntRange(1, 100_000), default=200, show_default=True, help="Trials per figure.")
 @click.option(
     "--voters",
@@ -87,7 +76,6 @@ def _kv(invocation: Invocation, /, save: Path | None, duration: float, **load: A
 @click.option(
     "--load", "load_s", type=duration, default="60s", show_default=True, help="How long all processors are kept busy."
 )
-@click.pass_obj
 def _failover(invocation: Invocation, /, save: Path | None, **plan: Any) -> int:
     """Fail the leader, and measure the time to elect a new one.
 
@@ -97,7 +85,6 @@ def _failover(invocation: Invocation, /, save: Path | None, **plan: Any) -> int:
     """
     from fdn.bench.failover import FailoverPlan, measure_failover
 
-    own_processes_only(invocation)
     result = measure_failover(FailoverPlan(say=progress(), **plan))
     return Keep(save, None, 0.0).emit(invocation, result, lambda: _show(invocation, result))
 

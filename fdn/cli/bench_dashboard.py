@@ -4,9 +4,9 @@ from pathlib import Path
 
 import click
 
-from fdn.cli.benching import Keep, own_processes_only, refused_target_options, save_option
+from fdn.cli.benching import Keep, bench_options
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, duration, output_options
+from fdn.cli.options import Invocation, duration
 from fdn.cli.output import note
 
 __all__ = ("command",)
@@ -14,19 +14,15 @@ __all__ = ("command",)
 
 @examples("fdn bench dashboard", "fdn bench dashboard --nodes 1000 --json")
 @click.command("dashboard")
-@output_options
-@refused_target_options
-@save_option
+@bench_options
 @click.option("--nodes", type=click.IntRange(1, 10_000), default=1000, show_default=True, help="Simulated nodes.")
 @click.option("--seconds", type=duration, metavar="DURATION", default="20s", show_default=True, help="Time to watch.")
 @click.option("--no-browser", is_flag=True, help="Leave out the first paint, which needs Chromium.")
-@click.pass_obj
 def command(invocation: Invocation, /, save: Path | None, nodes: int, seconds: float, no_browser: bool) -> int:
     """Measure the dashboard's traffic, processor time and first paint.
 
     One viewer watches simulated nodes. bytes_per_s and server_cpu (in cores) include the first, complete update.
     """
-    own_processes_only(invocation)
     from fdn.bench.dashboard import measure_dashboard
 
     result = measure_dashboard(nodes, seconds, note, paint=not no_browser)

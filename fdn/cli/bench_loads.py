@@ -6,9 +6,18 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from fdn.cli.benching import Keep, number, own_processes_only, progress, refused_target_options, save_option, size
+from fdn.cli.benching import (
+    Keep,
+    bench_options,
+    check_duration,
+    number,
+    own_processes_only,
+    progress,
+    save_option,
+    size,
+)
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, cluster_options, duration, output_options, stacked
+from fdn.cli.options import Invocation, cluster_options, duration, stacked
 from fdn.cli.output import Column, note
 from fdn.values.units import format_size
 
@@ -17,7 +26,6 @@ __all__ = ("COMMANDS",)
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _KINDS: Final = ("def", "async", "actor")
 _HANDLERS: Final = {**{kind: (kind,) for kind in _KINDS}, "both": ("def", "async"), "all": _KINDS}
-_DURATION_S_MAX: Final = 600.0
 _SIZE_MAX: Final = 1024 * 1024 * 1024
 
 
@@ -92,7 +100,7 @@ def _show_mixed(invocation: Invocation, result: Mapping[str, Any]) -> None:
                 for scenario, figures in part["scenarios"].items()
             ]
     keys = ("count", "p50_us", "p99_us", "p999_us", "max_us", "mb_s", "incidents", "excused")
-    invocation.emit(rows, Column("what", " "), *(Column(key, show=_figure) for key in keys))
+    invocation.emit(rows, Column("what", " "), *(Column(key, show=number) for key in keys))
 
 
 @examples("fdn bench overload", "fdn bench overload --factor 4 --handler def --json")
@@ -157,7 +165,7 @@ def _overload(
 def _show_overload(invocation: Invocation, result: Mapping[str, Any]) -> None:
     rows = [result, *({"handler": kind, **result[kind]} for kind in _KINDS if kind in result)]
     keys = ("capacity_per_s", "offered_per_s", "goodput_per_s", "goodput_to_capacity", "p50_us", "p99_us", "wasted")
-    invocation.emit(rows, Column("handler"), *(Column(key, show=_figure) for key in keys))
+    invocation.emit(rows, Column("handler"), *(Column(key, show=number) for key in keys))
     for row in (row for row in rows if "casts" in row):
         casts = row["casts"]
         memory = {**row["memory"], **{f"{name}, casts": of for name, of in casts["memory"].items()}}
@@ -190,7 +198,7 @@ def _large(invocation: Invocation, /, duration: float, save: Path | None, **load
     plan: Any = LargePlan(duration_s=_seconds(invocation, duration), say=progress(), **load)
     result = measure_large(plan)
     keys = ("mb_s", "lowest", "highest", "to_raw", "sent", "received")
-    columns = (Column("size", show=format_size), Column("kind"), *(Column(key, show=_figure) for key in keys))
+    columns = (Column("size", show=format_size), Column("kind"), *(Column(key, show=number) for key in keys))
     return Keep(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(result["rows"], *columns))
 
 
@@ -229,15 +237,13 @@ def _shared(invocation: Invocation, /, duration: float, save: Path | None, **loa
     result = measure_shared(plan)
     rows = [*result["rows"], *({"kind": "handle", **row} for row in result["handles"])]
     keys = ("mb_s", "lowest", "highest", "to_raw", "sent", "received", "p50_us", "p99_us")
-    columns = (Column("size", show=format_size), Column("kind"), *(Column(key, show=_figure) for key in keys))
+    columns = (Column("size", show=format_size), Column("kind"), *(Column(key, show=number) for key in keys))
     return Keep(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
 
 
 @examples("fdn bench blob", "fdn bench blob --cuts 2", "fdn bench blob --size 64MiB --times 1 --json")
 @click.command("blob")
-@save_option
-@refused_target_options
-@output_options
+@bench_options
 @click.option("--size", type=size, default="1GiB", show_default=True, help="Bytes of the object.")
 @click.option("--times", type=click.IntRange(1, 100), default=3, show_default=True, help="Number of fetches.")
 @click.option(
@@ -247,7 +253,6 @@ def _shared(invocation: Invocation, /, duration: float, save: Path | None, **loa
     show_default=True,
     help="Number of times that all connections are cut during each fetch.",
 )
-@click.pass_obj
 def _blob(invocation: Invocation, /, save: Path | None, **load: Any) -> int:
     """Fetch a large object from another process, in frames and by shared memory, every piece checked.
 
@@ -256,7 +261,6 @@ def _blob(invocation: Invocation, /, save: Path | None, **load: Any) -> int:
     """
     from fdn.bench.blob import BlobPlan, measure_blob
 
-    own_processes_only(invocation)
     plan: Any = BlobPlan(say=progress(), **load)
     result = measure_blob(plan)
     rows = [
@@ -266,7 +270,7 @@ def _blob(invocation: Invocation, /, save: Path | None, **load: Any) -> int:
         if isinstance(of, dict)
     ]
     keys = ("mb_s", "holder_extra_mib", "taker_extra_mib")
-    columns = [Column("way"), *(Column(key, show=_figure) for key in keys)]
+    columns = [Column("way"), *(Column(key, show=number) for key in keys)]
     if plan.cuts:
         columns.append(Column("whole"))
     return Keep(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
@@ -307,7 +311,7 @@ def _load(invocation: Invocation, /, duration: float, save: Path | None, **load:
     result = measure_load(plan)
     rows = [{"beside": state, **result[state]} for state in ("quiet", "bulk", "by_rate")]
     keys = ("offered_per_s", "busy", "p50_us", "p99_us", "p999_us", "max_us", "bulk_mb_s")
-    columns = (Column("beside"), *(Column(key, show=_figure) for key in keys))
+    columns = (Column("beside"), *(Column(key, show=number) for key in keys))
     status = Keep(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
     if not invocation.is_json:
         capacity = result["capacity_per_s"]
@@ -317,13 +321,8 @@ def _load(invocation: Invocation, /, duration: float, save: Path | None, **load:
 
 def _seconds(invocation: Invocation, seconds: float) -> float:
     own_processes_only(invocation)
-    if not 0.05 <= seconds <= _DURATION_S_MAX:
-        raise click.BadParameter(f"{seconds:g} s: expected 50ms to {_DURATION_S_MAX:g}s", param_hint="--duration")
+    check_duration(seconds)
     return seconds
-
-
-def _figure(value: Any) -> str:
-    return "-" if value is None else number(value)
 
 
 COMMANDS: Final = (_mixed, _overload, _large, _shared, _blob, _load)

@@ -6,9 +6,9 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.benching import Keep, number, own_processes_only, progress, refused_target_options, save_option
+from fdn.cli.benching import Keep, bench_options, number, progress
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, duration, output_options
+from fdn.cli.options import Invocation, duration
 from fdn.cli.output import Column
 
 __all__ = ("command",)
@@ -18,10 +18,8 @@ _DURATION_S_MAX: Final = 600.0
 
 @examples("fdn bench lock", "fdn bench lock --contenders 10 --json")
 @click.command("lock")
-@output_options
-@refused_target_options
+@bench_options
 @click.option("--duration", type=duration, default="6s", show_default=True, help="Duration per rate, over all rounds.")
-@save_option
 @click.option("--voters", type=click.IntRange(1, 7), default=3, show_default=True, help="Number of voters.")
 @click.option(
     "--contenders",
@@ -33,7 +31,6 @@ _DURATION_S_MAX: Final = 600.0
 @click.option(
     "--ttl", type=duration, default="2s", show_default=True, help="Lease duration of the lock whose holder is killed."
 )
-@click.pass_obj
 def command(
     invocation: Invocation, /, duration: float, save: Path | None, voters: int, contenders: int, ttl: float
 ) -> int:
@@ -45,7 +42,6 @@ def command(
     """
     from fdn.bench.lock import LockPlan, measure_lock
 
-    own_processes_only(invocation)
     if not 0 < duration <= _DURATION_S_MAX:
         raise click.BadParameter(f"{duration:g} s: expected up to {_DURATION_S_MAX:g} s", param_hint="--duration")
     plan = LockPlan(voters=voters, contenders=contenders, ttl_s=ttl, duration_s=duration, say=progress())
@@ -62,7 +58,7 @@ def _show(invocation: Invocation, result: Mapping[str, Any]) -> None:
     ]
     keys = ("locks_per_s", "p50_ms", "p99_ms", "fairness", "p50_to_etcd")
     rows[0]["p50_to_etcd"] = result.get("p50_to_etcd")
-    invocation.emit(rows, Column("what", " "), *(Column(key, show=_figure) for key in keys))
+    invocation.emit(rows, Column("what", " "), *(Column(key, show=number) for key in keys))
 
 
 def _locks(whose: str, result: Mapping[str, Any]) -> list[dict[str, Any]]:
@@ -77,7 +73,3 @@ def _locks(whose: str, result: Mapping[str, Any]) -> list[dict[str, Any]]:
             "fairness": contended["fairness"],
         },
     ]
-
-
-def _figure(value: Any) -> str:
-    return "-" if value is None else number(value)

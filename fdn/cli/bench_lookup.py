@@ -5,9 +5,9 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.benching import Keep, own_processes_only, refused_target_options, save_option
+from fdn.cli.benching import Keep, bench_options
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, duration, output_options
+from fdn.cli.options import Invocation, duration
 from fdn.cli.output import Column, note
 
 __all__ = ("command",)
@@ -24,9 +24,7 @@ _KINDS: Final = {
 
 @examples("fdn bench lookup", "fdn bench lookup --services 100 --instances 10000 --json")
 @click.command("lookup")
-@output_options
-@refused_target_options
-@save_option
+@bench_options
 @click.option("--services", type=click.IntRange(1, 10_000), default=100, show_default=True, help="Number of services.")
 @click.option(
     "--instances",
@@ -43,14 +41,12 @@ _KINDS: Final = {
     help="Instance changes per second.",
 )
 @click.option("--duration", type=duration, default="5s", show_default=True)
-@click.pass_obj
 def command(invocation: Invocation, /, save: Path | None, changes: float, duration: float, **sizes: int) -> int:
     """Look up services among many instances in one node's memory, while some of them change.
 
     Every node of a made-up cluster has one instance of each service. Changes come as from the node's control plane,
     on a thread of its own.
     """
-    own_processes_only(invocation)
     from fdn.bench.lookup import LookupPlan, measure_lookups
 
     result = measure_lookups(LookupPlan(changes_per_s=changes, duration_s=duration, **sizes))

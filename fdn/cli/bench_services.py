@@ -5,9 +5,9 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.benching import Keep, number, own_processes_only, progress, refused_target_options, save_option
+from fdn.cli.benching import Keep, bench_options, check_duration, number, progress
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, duration, output_options
+from fdn.cli.options import Invocation, duration
 from fdn.cli.output import Column, note
 
 __all__ = ("COMMANDS",)
@@ -15,9 +15,7 @@ __all__ = ("COMMANDS",)
 
 @examples("fdn bench balance", "fdn bench balance --instances 3 --slow 20 --json")
 @click.command("balance")
-@output_options
-@refused_target_options
-@save_option
+@bench_options
 @click.option(
     "--duration", type=duration, default="6s", show_default=True, help="Duration per algorithm, over all rounds."
 )
@@ -32,7 +30,6 @@ __all__ = ("COMMANDS",)
     help="Slowdown factor of the last instance.",
 )
 @click.option("--rate", type=click.FloatRange(1, 100_000), default=100.0, show_default=True, help="Calls a second.")
-@click.pass_obj
 def _balance(invocation: Invocation, /, duration: float, save: Path | None, **load: Any) -> int:
     """Compare the load balancing algorithms on a service with one slow instance.
 
@@ -41,22 +38,19 @@ def _balance(invocation: Invocation, /, duration: float, save: Path | None, **lo
     """
     from fdn.bench.balance import BalancePlan, measure_balance
 
-    own_processes_only(invocation)
-    _check_duration(duration)
+    check_duration(duration)
     plan: Any = BalancePlan(duration_s=duration, say=progress(), **load)
     result = measure_balance(plan)
     picks = {row["balance"]: row for row in result["picks"]}
     rows = [{**picks.get(row["balance"], {}), **row} for row in result["rows"]]
     keys = ("count", "mean_us", "p50_us", "p90_us", "p99_us", "slow_share", "failed", "max_to_mean", "us")
-    columns = (Column("balance"), *(Column(key, show=_figure) for key in keys))
+    columns = (Column("balance"), *(Column(key, show=number) for key in keys))
     return Keep(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
 
 
 @examples("fdn bench storm", "fdn bench storm --slow 10 --json")
 @click.command("storm")
-@output_options
-@refused_target_options
-@save_option
+@bench_options
 @click.option(
     "--slow", type=click.FloatRange(1, 1000), default=5.0, show_default=True, help="Slowdown factor during the storm."
 )
@@ -71,7 +65,6 @@ def _balance(invocation: Invocation, /, duration: float, save: Path | None, **lo
 @click.option(
     "--rounds", type=click.IntRange(1, 100), default=3, show_default=True, help="Number of rounds; results are medians."
 )
-@click.pass_obj
 def _storm(invocation: Invocation, /, duration: float, save: Path | None, **load: Any) -> int:
     """Measure a retry storm with and without a retry budget, a circuit breaker and a limit.
 
@@ -80,27 +73,17 @@ def _storm(invocation: Invocation, /, duration: float, save: Path | None, **load
     """
     from fdn.bench.storm import StormPlan, measure_storm
 
-    own_processes_only(invocation)
-    _check_duration(duration)
+    check_duration(duration)
     plan: Any = StormPlan(storm_s=duration, say=progress(), **load)
     result = measure_storm(plan)
     keys = ("calm_per_s", "storm_per_s", "could_do_per_s", "begun_per_s", "recovery_s")
-    columns = (Column("policy"), *(Column(key, show=_figure) for key in keys))
+    columns = (Column("policy"), *(Column(key, show=number) for key in keys))
 
     def show() -> None:
         invocation.emit(result["rows"], *columns)
         note(f"{plan.rate:,.0f} calls a second; medians of {plan.rounds} rounds")
 
     return Keep(save, None, 0.0).emit(invocation, result, show)
-
-
-def _check_duration(seconds: float) -> None:
-    if not 0.05 <= seconds <= 600.0:
-        raise click.BadParameter(f"{seconds:g} s: expected 50ms to 600s", param_hint="--duration")
-
-
-def _figure(value: Any) -> str:
-    return "-" if value is None else number(value)
 
 
 COMMANDS: Final = (_balance, _storm)

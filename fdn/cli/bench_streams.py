@@ -5,9 +5,9 @@ from typing import Any
 
 import click
 
-from fdn.cli.benching import Keep, number, own_processes_only, progress, refused_target_options, save_option, size
+from fdn.cli.benching import Keep, bench_options, check_duration, disk_option, number, progress, size
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, UserPath, duration, output_options
+from fdn.cli.options import Invocation, duration
 from fdn.cli.output import Column, note
 
 __all__ = ("command",)
@@ -15,9 +15,7 @@ __all__ = ("command",)
 
 @examples("fdn bench streams --json", "fdn bench streams --scale")
 @click.command("streams")
-@save_option
-@refused_target_options
-@output_options
+@bench_options
 @click.option("--size", type=size, default="100", show_default=True, help="Bytes of an event.")
 @click.option("--in-flight", type=click.IntRange(1, 4096), default=256, show_default=True, help="Events at once.")
 @click.option(
@@ -35,12 +33,7 @@ __all__ = ("command",)
     show_default=True,
     help="Streams in the first run of --scale. The second run has ten times as many.",
 )
-@click.option(
-    "--folder",
-    type=UserPath(path_type=Path, exists=True, file_okay=False),
-    help="Directory for temporary data; it selects the disk to measure.",
-)
-@click.pass_obj
+@disk_option
 def command(invocation: Invocation, /, save: Path | None, duration: float, scale: bool, **load: Any) -> int:
     """Publish to durable streams with one and three copies, replay, and restart a node.
 
@@ -49,9 +42,7 @@ def command(invocation: Invocation, /, save: Path | None, duration: float, scale
     """
     from fdn.bench.durable import DurablePlan, measure_scale, measure_streams
 
-    own_processes_only(invocation)
-    if not 0.05 <= duration <= 600:
-        raise click.BadParameter(f"{duration:g} s: expected 50ms to 600s", param_hint="--duration")
+    check_duration(duration)
     if load["size"] > 65_536:
         raise click.BadParameter("expected at most 64KiB", param_hint="--size")
     load["events"] = load["events"] or 10**9 // max(100, load["size"])

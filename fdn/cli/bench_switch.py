@@ -5,10 +5,10 @@ from typing import Any
 
 import click
 
-from fdn.cli.benching import Keep, own_processes_only, progress, refused_target_options, save_option
+from fdn.cli.benching import Keep, bench_options, progress
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, output_options
+from fdn.cli.options import Invocation
 from fdn.cli.output import note
 
 __all__ = ("command",)
@@ -16,9 +16,7 @@ __all__ = ("command",)
 
 @examples("fdn bench switch --rounds 3", "fdn bench switch --nodes 12 --json")
 @click.command("switch")
-@output_options
-@refused_target_options
-@save_option
+@bench_options
 @click.option(
     "--nodes", type=click.IntRange(2, 64), default=8, show_default=True, help="Number of nodes, all in one process."
 )
@@ -36,7 +34,6 @@ __all__ = ("command",)
     show_default=True,
     help="Casts, and events, that each node sends a second.",
 )
-@click.pass_obj
 def command(invocation: Invocation, /, save: Path | None, **load: Any) -> int:
     """Switch a cluster's topology repeatedly under traffic.
 
@@ -44,7 +41,6 @@ def command(invocation: Invocation, /, save: Path | None, **load: Any) -> int:
     lost, duplicated and reordered messages are counted. Exit status 10 if there are any, if no message arrived,
     or if a switch was rolled back.
     """
-    own_processes_only(invocation)
     from fdn.bench.switching import SwitchPlan, measure_switches
 
     result = measure_switches(SwitchPlan(say=progress(), **load))

@@ -1,5 +1,6 @@
 """The shared code of the bench commands, which measure processes of their own and save the result."""
 
+import functools
 import json
 import os
 import sys
@@ -10,12 +11,15 @@ from typing import Any, TypeVar
 import click
 
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, UserPath, target_options
+from fdn.cli.options import Invocation, UserPath, output_options, stacked, target_options
 from fdn.cli.output import note
 from fdn.values.units import parse_size
 
 __all__ = (
     "Keep",
+    "bench_options",
+    "check_duration",
+    "disk_option",
     "name_ignored_settings",
     "number",
     "own_processes_only",
@@ -28,6 +32,11 @@ __all__ = (
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 save_option = click.option(
     "--save", type=UserPath(path_type=Path), metavar="FILE", help="Write the result to this file as JSON."
+)
+disk_option = click.option(
+    "--folder",
+    type=UserPath(path_type=Path, exists=True, file_okay=False),
+    help="Directory for temporary data; it selects the disk to measure.",
 )
 
 
@@ -42,6 +51,23 @@ def size(text: str) -> int:
 def refused_target_options(command: _Command) -> _Command:
     """Parse `--join`, `--context` and `--timeout` without offering them, so that `own_processes_only` can explain."""
     return target_options(command, hidden=True)
+
+
+def bench_options(command: Callable[..., int]) -> Callable[..., int]:
+    """Add the output options and `--save`, refuse a running cluster, and pass the `Invocation` first."""
+
+    @functools.wraps(command)
+    def checked(invocation: Invocation, /, **options: Any) -> int:
+        own_processes_only(invocation)
+        return command(invocation, **options)
+
+    return stacked(click.pass_obj(checked), output_options, refused_target_options, save_option)
+
+
+def check_duration(seconds: float) -> None:
+    """Refuse a `--duration` that is too short to measure, or too long to wait for."""
+    if not 0.05 <= seconds <= 600:
+        raise click.BadParameter(f"{seconds:g} s: expected 50ms to 600s", param_hint="--duration")
 
 
 def own_processes_only(invocation: Invocation) -> None:

@@ -1,0 +1,44 @@
+"""Compares the kinds of a plan: each handler, nodes with keys, and bare pyzmq.
+
+The kinds take turns in every round, so that a busy spell of the machine slows all of them.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from fdn.bench.figures import ratios
+from fdn.bench.plan import ROUNDS, Pair, Plan, announced_rounds, pairs
+
+__all__ = ("compare_kinds",)
+
+
+def compare_kinds(
+    plan: Plan,
+    one_round: Callable[[str, Pair, dict[str, Any]], dict[str, Any]],
+    summary: Callable[[list[dict[str, Any]], str], dict[str, Any]],
+    costs: tuple[str, ...],
+) -> dict[str, Any]:
+    """Start the processes, measure in rounds, and end them.
+
+    Args:
+        one_round: Measures one handler, or `raw`, with a pair of processes and an amount.
+        summary: Combines the rounds of a handler. The handler of bare pyzmq is an empty string.
+        costs: The figures that are compared with and without keys.
+    """
+    results: dict[str, list[dict[str, Any]]] = {kind: [] for kind in plan.kinds}
+    with pairs(plan) as made:
+        plan.say("warming up")
+        for kind in results:
+            one_round(plan.handler(kind), made[kind], plan.warm_up())
+        for _ in announced_rounds(ROUNDS, plan.say):
+            for kind, rounds in results.items():
+                rounds.append(one_round(plan.handler(kind), made[kind], plan.round()))
+    first, *rest = plan.handlers
+    report = summary(results[first], first) | {"transport": plan.transport, "clients": plan.clients, "size": plan.size}
+    report |= {handler: summary(results[handler], handler) for handler in rest}
+    if plan.keys:
+        of_without = ratios(zip(results["keys"], results[first], strict=True), costs)
+        report["keys"] = summary(results["keys"], first) | {"of_without": of_without}
+    report["raw"] = summary(results["raw"], "")
+    report["rounds"] = [{kind: results[kind][number] for kind in results} for number in range(ROUNDS)]
+    return report
