@@ -6,12 +6,22 @@ wait for its cancelled tasks, because their clean-up may still use its sockets a
 
 import asyncio
 import contextvars
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable, Coroutine, Iterable
 from typing import Any, Protocol, TypeVar
 
 from fdn.transports.task_start import as_future, start_task
 
-__all__ = ("TaskSet", "as_future", "cancel", "cancel_all", "done_within", "settle", "start_task", "stop_task")
+__all__ = (
+    "TaskSet",
+    "as_future",
+    "cancel",
+    "cancel_all",
+    "done_within",
+    "run_all",
+    "settle",
+    "start_task",
+    "stop_task",
+)
 
 _T = TypeVar("_T")
 
@@ -70,6 +80,15 @@ async def cancel_all(*tasks: asyncio.Future[Any] | None) -> None:
     started = [task for task in tasks if task is not None]
     cancel(*started)
     await asyncio.gather(*started, return_exceptions=True)
+
+
+async def run_all(work: Iterable[Coroutine[Any, Any, object]]) -> None:
+    """Run coroutines concurrently. The first error cancels the others, and is raised without an exception group."""
+    tasks = [start_task(each) for each in work]
+    try:
+        await asyncio.gather(*tasks)
+    finally:
+        await cancel_all(*tasks)
 
 
 async def done_within(timeout_s: float | None, work: Awaitable[object]) -> bool:

@@ -27,7 +27,7 @@ from typing import Any, Final, TextIO
 
 import msgspec
 
-from fdn.background import cancel_all
+from fdn.background import run_all
 from fdn.calls.retry import Retry
 from fdn.client.client import Client
 from fdn.demo.indexer import FileSource, Indexed, Sum
@@ -205,11 +205,7 @@ class Demonstration:
 
     async def _deal(self) -> None:
         """Deal out what is in the queue, a few files per node at a time, until each has its answer."""
-        workers = [asyncio.create_task(self._work()) for _ in range(_IN_FLIGHT_PER_NODE * len(self._cluster.nodes))]
-        try:
-            await asyncio.gather(*workers)
-        finally:
-            await cancel_all(*workers)
+        await run_all(self._work() for _ in range(_IN_FLIGHT_PER_NODE * len(self._cluster.nodes)))
 
     async def _work(self) -> None:
         while self._queue:

@@ -15,7 +15,7 @@ import msgspec
 from fdn.discovery.consul_agent import ConsulAgent
 from fdn.discovery.self_registration import SelfRegistration
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
-from fdn.discovery.web import HttpResponse
+from fdn.discovery.web import HttpResponse, decoded
 from fdn.values.addresses import parse_join
 from fdn.values.sources import Source
 
@@ -116,7 +116,4 @@ class ConsulSessions:
             )
         if answer.status != 200:
             raise LookFailed(f"{self._agent.base} keeps no key under {self._prefix}: {answer}")
-        try:
-            return msgspec.json.decode(answer.body, type=kind)
-        except msgspec.MsgspecError as error:
-            raise LookFailed(f"{self._agent.base} does not answer as Consul does: {error}") from error
+        return decoded(answer.body, kind, f"{self._agent.base} does not answer as Consul does")

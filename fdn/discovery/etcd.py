@@ -16,7 +16,7 @@ import msgspec
 
 from fdn.discovery.self_registration import SelfRegistration
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
-from fdn.discovery.web import Web
+from fdn.discovery.web import Web, decoded
 from fdn.values.addresses import parse_join
 from fdn.values.sources import Source
 
@@ -160,10 +160,7 @@ class Etcd:
 
 
 def _decoded(content: bytes, kind: Any) -> Any:
-    try:
-        return msgspec.json.decode(content, type=kind)
-    except msgspec.MsgspecError as error:
-        raise LookFailed(f"the answer is not a valid etcd response: {error}") from error
+    return decoded(content, kind, "the answer is not a valid etcd response")
 
 
 def _coded(text: str) -> str:

@@ -16,7 +16,7 @@ from typing import Any, ClassVar, Final
 import msgspec
 
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
-from fdn.discovery.web import HttpResponse, Web, read_secret
+from fdn.discovery.web import HttpResponse, Web, decoded, read_secret
 from fdn.transports.endpoint import Endpoint
 from fdn.values.sources import DEFAULT_PORT, Source
 
@@ -262,7 +262,4 @@ def _api() -> str:
 
 
 def _decoded(content: bytes | msgspec.Raw, kind: Any) -> Any:
-    try:
-        return msgspec.json.decode(content, type=kind)
-    except msgspec.MsgspecError as error:
-        raise LookFailed(f"the answer is not a valid Kubernetes response: {error}") from error
+    return decoded(content, kind, "the answer is not a valid Kubernetes response")

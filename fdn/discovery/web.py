@@ -4,9 +4,10 @@ import contextlib
 import socket
 import ssl
 from collections.abc import AsyncIterator, Iterator, Mapping
-from typing import Final
+from typing import Any, Final
 
 import aiohttp
+import msgspec
 from aiohttp.abc import AbstractResolver, ResolveResult
 
 from fdn.discovery.strategy import LookFailed
@@ -15,7 +16,7 @@ from fdn.transports.resolver import addresses_of
 from fdn.values.text import unquote
 from fdn.values.text_files import read_text
 
-__all__ = ("HttpResponse", "Web", "read_secret")
+__all__ = ("HttpResponse", "Web", "decoded", "read_secret")
 
 _CONNECT_S: Final = 4.0
 _ANSWER_S: Final = 15.0
@@ -183,6 +184,18 @@ async def _lines(content: aiohttp.StreamReader, base: str) -> AsyncIterator[byte
                 yield bytes(line)
         if len(held) > _LINE_BYTES_MAX:
             raise LookFailed(f"a line of more than {_LINE_BYTES_MAX} bytes")
+
+
+def decoded(content: bytes | msgspec.Raw, kind: Any, complaint: str) -> Any:
+    """Decode a server's JSON as `kind`.
+
+    Raises:
+        LookFailed: The content does not fit. The message begins with `complaint`.
+    """
+    try:
+        return msgspec.json.decode(content, type=kind)
+    except msgspec.MsgspecError as error:
+        raise LookFailed(f"{complaint}: {error}") from error
 
 
 def read_secret(path: str) -> str:

@@ -5,12 +5,14 @@ Pure, and light enough for the thin client. `fdn.values.text_files` applies it t
 
 import codecs
 import re
+from collections.abc import Sequence
 from typing import Final
 
 __all__ = (
     "TRUTH_WORDS",
     "check_encoding",
     "decode",
+    "first_names",
     "full_address",
     "indented",
     "split_list",
@@ -96,6 +98,12 @@ def full_address(text: str) -> str:
         host, percent, zone = rest.rstrip("/").partition("%")  # the name of an interface keeps its case
         rest = host.lower() + percent + zone
     return f"{scheme.lower()}://{rest}"
+
+
+def first_names(names: Sequence[str], shown_max: int) -> str:
+    """Join the first names, and count the others: `a, b and 3 more`."""
+    more = len(names) - shown_max
+    return ", ".join(names[:shown_max]) + (f" and {more} more" if more > 0 else "")
 
 
 def indented(text: str) -> str:

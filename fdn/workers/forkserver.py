@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable, Collection
 from typing import Final
 
+from fdn.background import settle
 from fdn.errors import Cancelled
 from fdn.runtime.diagnostics.loaded_code import LOADED, ModuleSource
 from fdn.runtime.loops.fork import ForkGuard
@@ -195,8 +196,7 @@ class ForkServer:
         if self._order is not None:
             self._order[1].close()
             self._order = None
-        if self._forked is not None and not self._forked.done():
-            self._forked.set_result(None)
+        settle(self._forked)
 
     def _stop(self) -> None:
         if self._running is None:

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
-from fdn.background import start_task
+from fdn.background import settle, start_task
 from fdn.errors import BadRequest, Error, WorkerDied
 from fdn.metrics.api import CounterMetric, GaugeMetric, MetricFamily, Metrics
 from fdn.metrics.histogram import HistogramMetric
@@ -242,5 +242,4 @@ class WorkerProcess:
         return WorkerDied(f"the worker process of {self._name} {how}", hint=hint, exit_code=code)
 
     def _fail(self, error: Error) -> None:
-        if self._answer is not None and not self._answer.done():
-            self._answer.set_result(("error", error))
+        settle(self._answer, ("error", error))

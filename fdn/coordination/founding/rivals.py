@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from fdn.values.entropy import random_bytes
+from fdn.values.text import first_names
 
 __all__ = ("describe_groups", "new_cluster_id")
 
@@ -31,8 +32,8 @@ def describe_groups(groups: Mapping[str, Collection[str]], restored_at: Mapping[
     """
     restores = restored_at or {}
     kept, *others = sorted(groups, key=lambda it: (-max(restores.get(it, 0), _recovered_at(it)), it))
-    listed = " and ".join(f"{it} ({_listed(groups[it])})" for it in sorted(groups))
-    restart = _listed({name for it in others for name in groups[it]})
+    listed = " and ".join(f"{it} ({first_names(sorted(groups[it]), _NAMES_MAX)})" for it in sorted(groups))
+    restart = first_names(sorted({name for it in others for name in groups[it]}), _NAMES_MAX)
     if restores.get(kept, 0) > _recovered_at(kept):
         why = f"{kept} was filled by `fdn restore`, and lacks what was written elsewhere after that backup"
     elif _recovered_at(kept):
@@ -48,8 +49,3 @@ def describe_groups(groups: Mapping[str, Collection[str]], restored_at: Mapping[
 
 def _recovered_at(cluster_id: str) -> int:
     return ~int(cluster_id[2:10], 16) & _SECONDS_MASK if re.fullmatch("00[0-9a-f]{14}", cluster_id) else 0
-
-
-def _listed(names: Collection[str]) -> str:
-    more = len(names) - _NAMES_MAX
-    return ", ".join(sorted(names)[:_NAMES_MAX]) + (f" and {more} more" if more > 0 else "")

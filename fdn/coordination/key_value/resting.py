@@ -7,7 +7,7 @@ import dataclasses
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from fdn.background import start_task
+from fdn.background import settle, start_task
 from fdn.coordination.key_value.watchers import KeyIndex
 from fdn.coordination.requests.messages import Changes, WatchFor, WatchSet
 from fdn.errors import Error
@@ -71,8 +71,7 @@ class RestingWatches:
     async def _poll(self, since: int) -> None:
         def wake(rests: list[Rest]) -> None:
             for rest in rests:
-                if not rest.woken.done():
-                    rest.woken.set_result(since if rest.is_covered else rest.since)
+                settle(rest.woken, since if rest.is_covered else rest.since)
 
         while True:
             for rest in self._fresh:

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import cancel
+from fdn.background import cancel, settle
 from fdn.consensus.claims import ClaimQueue, OnLine
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex, NodeId
@@ -180,8 +180,7 @@ class Group:
         for request in list(self._waiting):
             self._tell(request, unknown("this node stopped"))
         for known in self._elections:
-            if not known.done():
-                known.set_exception(closed())
+            settle(known, closed())
 
     # -- what others tell
 
@@ -228,7 +227,7 @@ class Group:
             Error: This node's part in consensus has ended.
         """
         answer = self._loop.create_future()
-        request = self.submit(encode_command(command), lambda outcome: _settle(answer, outcome))
+        request = self.submit(encode_command(command), lambda outcome: settle(answer, outcome))
         if len(self._proposed) == 1:
             self._loop.call_soon(self.flush)
         result: Result = await self._wait(request, answer, timeout_s)
@@ -439,7 +438,7 @@ class Group:
 
     def _await(self) -> tuple[int, "asyncio.Future[Any]"]:
         answer = self._loop.create_future()
-        return self._ask(lambda outcome: _settle(answer, outcome)), answer
+        return self._ask(lambda outcome: settle(answer, outcome)), answer
 
     async def _wait(self, request: int, answer: "asyncio.Future[Any]", timeout_s: float) -> Any:
         try:
@@ -556,8 +555,7 @@ class Group:
             self._leases.follow()
         if changed.leader is not None:
             for known in self._elections:
-                if not known.done():
-                    known.set_result(changed.leader)
+                settle(known, changed.leader)
         self._on_changed(changed)
 
     def _on_line(self, line: ClaimQueue, settled: Collection[int]) -> None:
@@ -625,12 +623,3 @@ class Group:
                 self._raft.campaign_at(now + self._settings.heartbeat_interval_s)
             self._give(Tick())
         self._rearm(now)
-
-
-def _settle(answer: "asyncio.Future[Any]", outcome: Any) -> None:
-    if answer.done():
-        return  # the caller no longer waits
-    if isinstance(outcome, Error):
-        answer.set_exception(outcome)
-    else:
-        answer.set_result(outcome)

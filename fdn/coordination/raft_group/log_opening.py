@@ -4,6 +4,7 @@ import asyncio
 import shutil
 from collections.abc import Callable
 
+from fdn.background import settle
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.machine import MachineLimits, MachineState
 from fdn.consensus.raft import Configuration, Snapshot
@@ -77,14 +78,5 @@ async def _read_state(thread: StorageThread[Write, Opened], snapshot: Snapshot) 
     if not snapshot.size:
         return None
     read: asyncio.Future[MachineState] = asyncio.get_running_loop().create_future()
-
-    def done(state: MachineState | StorageError) -> None:
-        if read.cancelled():
-            return
-        if isinstance(state, StorageError):
-            read.set_exception(state)
-        else:
-            read.set_result(state)
-
-    thread.on_files(lambda files: state_of(files, snapshot, MachineLimits()), done)
+    thread.on_files(lambda files: state_of(files, snapshot, MachineLimits()), lambda state: settle(read, state))
     return await read

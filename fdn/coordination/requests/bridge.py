@@ -9,7 +9,7 @@ import functools
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from fdn.background import start_task
+from fdn.background import settle, start_task
 from fdn.consensus.machine import Operation, Txn
 from fdn.coordination.requests.messages import Answer, QuestionKind
 from fdn.errors import Error
@@ -77,7 +77,7 @@ class Bridge:
         woken = self._loop.create_future()
         waiters = self._waiters.setdefault(answered, [])
         waiters.append(woken)
-        timer = self._loop.call_at(ends_at, _wake, woken)
+        timer = self._loop.call_at(ends_at, settle, woken)
         try:
             await woken
         finally:
@@ -162,7 +162,7 @@ class Bridge:
             else:
                 future.set_result(answer)
             for woken in self._waiters.get(future, ()):
-                _wake(woken)
+                settle(woken)
 
     # -- on the control plane's loop
 
@@ -210,8 +210,3 @@ class Bridge:
             self._loop.call_soon_threadsafe(self._settle, answered)
         except RuntimeError:
             pass  # the user's loop is closed, so there is no receiver
-
-
-def _wake(woken: "asyncio.Future[None]") -> None:
-    if not woken.done():
-        woken.set_result(None)

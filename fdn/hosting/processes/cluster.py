@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn._dataclass import dataclass
-from fdn.background import cancel_all, start_task
+from fdn.background import run_all, start_task
 from fdn.errors import ConfigError, Conflict, DeadlineExceeded, Error, from_wire
 from fdn.hosting.processes.spares import ChildProcess, NodeSpawner
 from fdn.transports.channel import Channel
@@ -144,11 +144,7 @@ class LocalCluster:
             self.nodes.append(node)
         async with self._spawner.preforked(count):
             await self._start(self.nodes[0])  # the other nodes need a seed to join
-            starts = [start_task(self._start(node)) for node in self.nodes[1:]]
-            try:
-                await asyncio.gather(*starts)
-            finally:
-                await cancel_all(*starts)
+            await run_all(self._start(node) for node in self.nodes[1:])
 
     async def restart(self, node: LocalNode) -> None:
         """Start an ended node again, on its ports and with its data directory; return when it is ready.

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn._dataclass import dataclass
-from fdn.background import cancel, cancel_all, start_task
+from fdn.background import cancel, run_all, start_task
 from fdn.errors import DeadlineExceeded, Error, from_wire
 from fdn.hosting.processes.cluster import describe_end
 from fdn.hosting.processes.interrupt import Interrupt
@@ -144,19 +144,11 @@ class WorkerProcesses:
             worker.ready = {}
         async with self._spawner.preforked(len(self.workers)):
             await self._start(self.workers[0])  # the other workers need a seed to join
-            starts = [start_task(self._start(worker)) for worker in self.workers[1:]]
-            try:
-                await asyncio.gather(*starts)
-            finally:
-                await cancel_all(*starts)
+            await run_all(self._start(worker) for worker in self.workers[1:])
 
     async def keep(self) -> int:
         """Restart each worker that dies, except one that was told to leave. Return 1 when none is left."""
-        tends = [start_task(self._tend(worker)) for worker in self.workers]
-        try:
-            await asyncio.gather(*tends)
-        finally:
-            await cancel_all(*tends)
+        await run_all(self._tend(worker) for worker in self.workers)
         self._note("every worker has ended")
         return 1
 

@@ -492,8 +492,7 @@ class Link:
     def _fail_waiters(self, failure: str) -> None:
         waiters, self._waiters = self._waiters, []
         for waiter in waiters:
-            if not waiter.done():
-                waiter.set_exception(self._unreachable(failure))
+            settle(waiter, self._unreachable(failure))
 
     def _unreachable(self, failure: str) -> Unreachable:
         who = self.peer or self.endpoint

@@ -5,7 +5,7 @@ import contextlib
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from fdn.background import start_task
+from fdn.background import settle, start_task
 from fdn.errors import Unreachable
 
 __all__ = ("run_on", "run_there")
@@ -59,8 +59,7 @@ async def run_there(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T
             here.call_soon_threadsafe(finish, task)
 
     def finish(task: "asyncio.Task[T]") -> None:
-        if not ended.done():
-            ended.set_result(task)
+        settle(ended, task)
 
     try:
         loop.call_soon_threadsafe(start)

@@ -13,6 +13,7 @@ import sys
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Protocol
 
+from fdn.background import settle
 from fdn.errors import BadRequest, Conflict
 from fdn.runtime.control.control_links import ControlLinks
 from fdn.runtime.diagnostics import facts
@@ -370,8 +371,7 @@ class Overlays:
         )
         waiting, self._waiting = self._waiting, []
         for waiter in waiting:
-            if not waiter.done():
-                waiter.set_result(effect)
+            settle(waiter, effect)
 
     def _told(self, effect: switching.SwitchEnded) -> dict[str, Any]:
         return {

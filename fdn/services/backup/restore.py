@@ -2,7 +2,7 @@
 
 import collections
 import difflib
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from typing import Final
 
 import msgspec
@@ -14,6 +14,7 @@ from fdn.errors import BadRequest, Conflict, Corrupt, NotFound
 from fdn.runtime.parts.backup_hooks import KEYS, SHARED, VOID, BackupRun, is_named
 from fdn.services.backup.file import RecordParser, manifest_of
 from fdn.services.backup.requests import BackupItem, BeginRestore, UnfinishedRestore
+from fdn.values.text import first_names
 
 __all__ = ("RESTORE_KEY", "BackupRestore", "selected")
 
@@ -43,12 +44,6 @@ def selected(items: Collection[BackupItem], only: Collection[str]) -> list[Backu
         names |= found
     parts = {it.part for it in items if it.name in names}
     return [it for it in items if it.name in names or (it.name == SHARED and it.part in parts)]
-
-
-def _listed(names: Iterable[str]) -> str:
-    names = sorted(names)
-    more = len(names) - _NAMES_SHOWN
-    return ", ".join(names[:_NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")
 
 
 class BackupRestore:
@@ -90,7 +85,7 @@ class BackupRestore:
         used = [it for part, names in self._names.items() for it in await self.run.hook(part).conflicts(names)]
         if used and not (request.replace or is_repeated):
             raise Conflict(
-                f"this cluster already holds {_listed(used)}",
+                f"this cluster already holds {first_names(sorted(used), _NAMES_SHOWN)}",
                 hint="restore into a new cluster, select other items with --only, or pass --replace",
             )
 

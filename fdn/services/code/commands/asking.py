@@ -9,6 +9,7 @@ from fdn.cli.connection import ask
 from fdn.cli.output import note, printable
 from fdn.services.code.api import SEARCH_TIMEOUT_S
 from fdn.services.code.requests import CodeAnswer, CodeQuery
+from fdn.values.text import first_names
 
 if TYPE_CHECKING:
     from fdn.sync import Client
@@ -38,5 +39,4 @@ def note_lacks(answer: CodeAnswer[_Row]) -> None:
 
 def some_names(names: Sequence[str]) -> str:
     """Join the first names, and count the others."""
-    more = len(names) - _NAMES_SHOWN
-    return ", ".join(names[:_NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "") or "-"
+    return first_names(names, _NAMES_SHOWN) or "-"

@@ -10,6 +10,7 @@ from fdn.cli.connection import ask, members_of
 from fdn.errors import Error, NotFound, VersionMismatch
 from fdn.keys.authorized import utc
 from fdn.services.doctor.commands.machine_checks import FDS_FAIL, FDS_WARN, SHM_WARN, CheckResult, Verdict
+from fdn.values.text import first_names
 from fdn.values.units import format_size
 
 if TYPE_CHECKING:
@@ -193,4 +194,4 @@ def _spread(values: Mapping[str, str]) -> str:
 
 def _some(names: Iterable[str]) -> str:
     listed = sorted(names)
-    return ", ".join(listed[:_SHOWN_MAX]) + (f" and {len(listed) - _SHOWN_MAX} more" if listed[_SHOWN_MAX:] else "")
+    return first_names(listed, _SHOWN_MAX)

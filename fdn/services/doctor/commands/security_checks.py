@@ -19,6 +19,7 @@ from fdn.keys.rules import EVERYTHING
 from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict
 from fdn.settings import Settings
 from fdn.settings.paths import exposed_mode
+from fdn.values.text import first_names
 
 __all__ = ("examine_security",)
 
@@ -217,5 +218,4 @@ def _revision(settings: Settings, text: str) -> CheckResult:
 
 
 def _some(names: list[str]) -> str:
-    more = len(names) - _SHOWN_MAX
-    return ", ".join(names[:_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
+    return first_names(names, _SHOWN_MAX)

@@ -6,6 +6,7 @@ from fdn.cli.connection import ask, connected
 from fdn.cli.options import Invocation
 from fdn.errors import Error
 from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict
+from fdn.values.text import first_names
 
 __all__ = ("examine_services",)
 
@@ -24,5 +25,5 @@ def examine_services(invocation: Invocation) -> list[CheckResult]:
     ill = sorted(f"{row['service']} on {row['node']}" for row in rows if row.get("health") == "critical")
     if not ill:
         return [CheckResult("services", Verdict.OK, f"{len(rows)} instances, none of them critical")]
-    named = ", ".join(ill[:_SHOWN_MAX]) + (f" and {len(ill) - _SHOWN_MAX} more" if len(ill) > _SHOWN_MAX else "")
+    named = first_names(ill, _SHOWN_MAX)
     return [CheckResult("services", Verdict.WARN, f"critical: {named}", "`fdn service health` says why")]
