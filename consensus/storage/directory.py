@@ -7,7 +7,7 @@ from pathlib import Path
 
 from fdn.consensus.storage.descriptors import await_descriptors, open_patiently
 from fdn.consensus.storage.errors import DirectoryLocked, StorageFailed
-from fdn.consensus.storage.files import make_private, sync
+from fdn.consensus.storage.files import make_private, sync_folder
 
 __all__ = ("LockedDirectory",)
 
@@ -51,11 +51,7 @@ class LockedDirectory:
         Raises:
             OSError: They may not.
         """
-        descriptor = open_patiently(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            sync(descriptor)
-        finally:
-            os.close(descriptor)
+        sync_folder(self.path, open_patiently)
 
     def close(self) -> None:
         """Unlock. Idempotent."""

@@ -4,6 +4,7 @@ import contextlib
 import os
 import re
 import zlib
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -19,9 +20,9 @@ def sync(descriptor: int) -> None:
     device.current.sync(descriptor)
 
 
-def sync_folder(folder: Path) -> None:
+def sync_folder(folder: Path, opener: Callable[[Path, int], int] | None = None) -> None:
     """Return when the names in a folder survive a power cut."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    descriptor = (opener or os.open)(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         sync(descriptor)
     finally:

@@ -17,7 +17,7 @@ from fdn.consensus.identity import LogIndex, Term
 from fdn.consensus.storage.chain import START
 from fdn.consensus.storage.files import private_opener, sync
 
-__all__ = ("Mark", "MarkFile", "ProgressMark", "Trust")
+__all__ = ("Mark", "MarkFile", "ProgressMark", "Trust", "checksum_of")
 
 _SLOT_BYTES: Final = 512  # a disk writes a sector as a whole, or not
 _CHECK_BYTES: Final = 16
@@ -77,7 +77,7 @@ class _Slots(Generic[_M]):
     def put(self, value: _M) -> None:
         """Replace the older value, without a sync."""
         packed = _encode(value)
-        slot = (bytes((len(packed),)) + packed + _checksum(packed)).ljust(_SLOT_BYTES, b"\0")
+        slot = (bytes((len(packed),)) + packed + checksum_of(packed)).ljust(_SLOT_BYTES, b"\0")
         if os.pwrite(self._descriptor, slot, _SLOT_BYTES * self._slot) != _SLOT_BYTES:
             raise OSError("the mark was written in part only")
         self._slot = 1 - self._slot
@@ -94,7 +94,7 @@ class _Slots(Generic[_M]):
 
     def _unpack(self, slot: bytes) -> _M:
         end = 1 + slot[0] if slot else 0
-        if end and _checksum(slot[1:end]) == slot[end : end + _CHECK_BYTES]:
+        if end and checksum_of(slot[1:end]) == slot[end : end + _CHECK_BYTES]:
             try:
                 return msgspec.msgpack.decode(slot[1:end], type=self._kind)
             except msgspec.MsgspecError:
@@ -172,6 +172,7 @@ class ProgressMark:
         self._slots.close()
 
 
-def _checksum(packed: bytes) -> bytes:
+def checksum_of(packed: bytes) -> bytes:
+    """Return the checksum that is stored beside a small record."""
     digest: bytes = blake3.blake3(packed).digest(length=_CHECK_BYTES)
     return digest

@@ -16,7 +16,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-import blake3
 import msgspec
 
 from fdn.consensus.identity import LogIndex, NodeId, Term
@@ -30,7 +29,7 @@ from fdn.consensus.storage.descriptors import is_shortage
 from fdn.consensus.storage.directory import LockedDirectory
 from fdn.consensus.storage.errors import LogCorrupted, StorageError, StorageFailed, StorageForeign
 from fdn.consensus.storage.interface import Opened, Write
-from fdn.consensus.storage.mark import Mark, MarkFile
+from fdn.consensus.storage.mark import Mark, MarkFile, checksum_of
 from fdn.consensus.storage.snapshot_files import SnapshotFiles
 
 __all__ = ("SqliteStorage",)
@@ -38,7 +37,6 @@ __all__ = ("SqliteStorage",)
 _FORMAT: Final = 1
 _DATABASE: Final = "raft.sqlite"
 _MARK: Final = "mark"
-_CHECK_BYTES: Final = 16
 _PAGE_BYTES: Final = 1024  # a commit writes two pages at least, and most entries are small
 _COMMIT_BYTES: Final = 4 * _PAGE_BYTES  # in the write-ahead log, besides the entries; rounded up to fit the room
 _WAL_ROOM_BYTES: Final = 2 << 20
@@ -330,7 +328,7 @@ class SqliteStorage:
         directory.sync()
 
     def _read_facts(self, packed: bytes, checksum: bytes) -> _Facts:
-        if _checksum(packed) != checksum:
+        if checksum_of(packed) != checksum:
             raise LogCorrupted(f"term, vote and snapshot in {self._path} do not match their checksum")
         try:
             version = msgspec.msgpack.decode(packed)["format"]
@@ -417,7 +415,7 @@ class SqliteStorage:
 
     def _put_facts(self, database: sqlite3.Connection, facts: _Facts) -> None:
         packed = _encode(facts)
-        database.execute("INSERT OR REPLACE INTO facts VALUES (1, ?, ?)", (packed, _checksum(packed)))
+        database.execute("INSERT OR REPLACE INTO facts VALUES (1, ?, ?)", (packed, checksum_of(packed)))
 
     def _note(self) -> None:
         assert self._mark is not None
@@ -441,11 +439,6 @@ def _floor(facts: _Facts, last_index: LogIndex) -> tuple[LogIndex, Term]:
     """The floor, until what was lost has come back, in a later term."""
     index, term = facts.floor
     return _NO_FLOOR if last_index >= index and facts.term > term else facts.floor
-
-
-def _checksum(packed: bytes) -> bytes:
-    digest: bytes = blake3.blake3(packed).digest(length=_CHECK_BYTES)
-    return digest
 
 
 def _where(mark: Mark) -> str:

@@ -19,7 +19,7 @@ from fdn.errors import ConfigError, Conflict, DeadlineExceeded, Error, from_wire
 from fdn.hosting.processes.spares import ChildProcess, NodeSpawner
 from fdn.transports.channel import Channel
 
-__all__ = ("DRIVER", "VIEWER", "ClusterPlan", "LocalCluster", "LocalNode", "describe_end", "start_error")
+__all__ = ("DRIVER", "VIEWER", "ClusterPlan", "LocalCluster", "LocalNode", "describe_end", "send_signal", "start_error")
 
 HOST: Final = "127.0.0.1"
 DRIVER: Final = "driver"  # the demonstration's own node
@@ -160,7 +160,7 @@ class LocalCluster:
 
     def kill(self, node: LocalNode) -> None:
         """Send SIGKILL: the node gets no chance to say goodbye."""
-        _send(node, signal.SIGKILL)
+        send_signal(node.process, signal.SIGKILL)
 
     async def close(self, at_once: asyncio.Event) -> bool:
         """End every node: SIGTERM drains it; SIGKILL follows when `at_once` is set, or after `_END_S`.
@@ -169,8 +169,8 @@ class LocalCluster:
             Whether all ended by themselves.
         """
         for node in self.nodes:
-            _send(node, signal.SIGTERM)
-            _send(node, signal.SIGCONT)  # one that is stopped would never hear of it
+            send_signal(node.process, signal.SIGTERM)
+            send_signal(node.process, signal.SIGCONT)  # one that is stopped would never hear of it
         ends: asyncio.Future[Any] = asyncio.gather(*(node.ended() for node in self.nodes))
         hurry = start_task(at_once.wait())
         try:
@@ -246,11 +246,11 @@ def start_error(name: str, status: int, written: str, log: Path, plan: ClusterPl
     return Error(f"node {name} {describe_end(status)} before it was ready: {last}", hint=f"its log is {log}")
 
 
-def _send(node: LocalNode, number: signal.Signals) -> None:
-    if node.runs:
-        assert node.process is not None
+def send_signal(process: ChildProcess | None, number: signal.Signals) -> None:
+    """Signal a node's process, unless it has not started or has ended."""
+    if process is not None and process.returncode is None:
         with contextlib.suppress(ProcessLookupError):  # it ended, and the loop has not heard yet
-            os.kill(node.process.pid, number)  # send_signal may reap the child, and asyncio then reports 255
+            os.kill(process.pid, number)  # `Process.send_signal` may reap the child, and asyncio then reports 255
 
 
 def _environment(env: Mapping[str, str]) -> dict[str, str]:

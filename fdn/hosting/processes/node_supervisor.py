@@ -18,7 +18,7 @@ from typing import Any, Final
 from fdn._dataclass import dataclass
 from fdn.background import cancel, run_all, start_task
 from fdn.errors import DeadlineExceeded, Error, from_wire
-from fdn.hosting.processes.cluster import describe_end
+from fdn.hosting.processes.cluster import describe_end, send_signal
 from fdn.hosting.processes.interrupt import Interrupt
 from fdn.hosting.processes.leash import LENT_INPUT
 from fdn.hosting.processes.spares import ChildProcess, NodeSpawner
@@ -118,10 +118,7 @@ class Worker:
         return self.error or Error(f"worker {self.name} {describe_end(status)} before it was ready")
 
     def send(self, number: signal.Signals) -> None:
-        if self.runs:
-            assert self.process is not None
-            with contextlib.suppress(ProcessLookupError):  # it ended, and the loop has not heard yet
-                os.kill(self.process.pid, number)  # send_signal may reap the child, and asyncio then reports 255
+        send_signal(self.process, number)
 
 
 class WorkerProcesses:

@@ -56,10 +56,7 @@ async def run_there(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T
         if not task.cancelled():
             task.exception()  # the caller may have stopped waiting
         with contextlib.suppress(RuntimeError):  # the caller's loop has ended
-            here.call_soon_threadsafe(finish, task)
-
-    def finish(task: "asyncio.Task[T]") -> None:
-        settle(ended, task)
+            here.call_soon_threadsafe(settle, ended, task)
 
     try:
         loop.call_soon_threadsafe(start)

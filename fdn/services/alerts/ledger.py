@@ -7,7 +7,7 @@ the members that showed the condition do not answer, it is `unknown`.
 import fnmatch
 import hashlib
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
@@ -17,7 +17,7 @@ from fdn.errors import NotFound, Overloaded
 from fdn.problems import Problem
 from fdn.services.alerts.settings import BUILTIN, AlertSettings
 
-__all__ = ("Alert", "AlertEvent", "AlertFinding", "AlertLedger", "AlertSilence", "finding", "finding_of")
+__all__ = ("Alert", "AlertEvent", "AlertFinding", "AlertLedger", "AlertSilence", "finding", "finding_of", "root_of")
 
 _Time = Annotated[float, msgspec.Meta(ge=0, le=1e11)]
 _TEXT_BYTES_MAX: Final = 300
@@ -284,11 +284,6 @@ class AlertLedger(msgspec.Struct):
     def _group(self, found: dict[str, AlertFinding], now: float) -> None:
         parents: dict[str, str] = {}
 
-        def root_of(key: str) -> str:
-            while key in parents:
-                key = parents[key]
-            return key
-
         def explains(cause: Alert, alert: Alert) -> bool:
             """A cause holds back a notification only while it is present, and reaches an operator itself."""
             is_known = alert.under in (cause.id, cause.under or None)
@@ -303,11 +298,11 @@ class AlertLedger(msgspec.Struct):
         for alert in sorted(self.alerts.values(), key=lambda it: (it.since, it.id), reverse=True):
             ended = [alert.under] * (alert.under not in found)  # a finding names no node that has recovered
             for key in (*found[alert.id].causes, *ended) if alert.id in found else ():
-                if key in self.alerts and explains(self.alerts[key], alert) and root_of(key) != alert.id:
+                if key in self.alerts and explains(self.alerts[key], alert) and root_of(parents, key) != alert.id:
                     parents[alert.id] = key
                     break
         self.alerts = {
-            key: replace(it, under=root_of(key) if key in parents else "") for key, it in self.alerts.items()
+            key: replace(it, under=root_of(parents, key) if key in parents else "") for key, it in self.alerts.items()
         }
 
     def _fire(self, alert: Alert, now: float) -> None:
@@ -382,3 +377,10 @@ def _plain(text: str) -> str:
     if not text.isprintable():
         text = "".join(character if character.isprintable() else " " for character in text[:_TEXT_BYTES_MAX])
     return text.encode()[:_TEXT_BYTES_MAX].decode(errors="ignore")
+
+
+def root_of(parents: Mapping[str, str], key: str) -> str:
+    """Follow the causes of an alert or a problem to the first one. `parents` has no cycle."""
+    while key in parents:
+        key = parents[key]
+    return key

@@ -7,7 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from fdn.problems import Problem
-from fdn.services.alerts.ledger import Alert, AlertSilence
+from fdn.services.alerts.ledger import Alert, AlertSilence, root_of
 
 __all__ = ("AlertStanding", "listed", "merged", "under_hot_keys")
 
@@ -96,21 +96,16 @@ def listed(problems: Iterable[Problem], standing: AlertStanding, now: float = 0.
 def _roots(found: dict[str, Problem]) -> dict[str, str]:
     parents: dict[str, str] = {}
 
-    def root_of(key: str) -> str:
-        while key in parents:
-            key = parents[key]
-        return key
-
     # In a circle of dependencies, the oldest problem is visited last and stays on top.
     for problem in sorted(found.values(), key=lambda it: (it.since, it.id), reverse=True):
         for cause in filter(None, map(found.get, problem.causes)):
             hides = (cause.silenced and not problem.silenced) or _LEVELS.index(cause.level) > _LEVELS.index(
                 problem.level
             )
-            if not hides and root_of(cause.id) != problem.id:
+            if not hides and root_of(parents, cause.id) != problem.id:
                 parents[problem.id] = cause.id
                 break
-    return {key: root_of(key) for key in found}
+    return {key: root_of(parents, key) for key in found}
 
 
 def _is_shown(alert: Alert) -> bool:
