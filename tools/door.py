@@ -101,7 +101,6 @@ def docs(root: Path, arguments: Sequence[str]) -> int:
     )
 
     changed = [*reference.write(root), *performance.write(root), *overlays.write(root)]
-    changed += performance.write(root, performance.README, performance.HEADLINE)
     print("\n".join(changed) or "the pages are up to date")
     return 0
 

@@ -71,9 +71,11 @@ COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
     "version": ("fdn.cli.version", "Show the versions of fdn and of what it runs on."),
 }
 
+_EVERYDAY: Final = "Everyday commands"  # `fdn --help` describes these commands, and only names the others
+
 # The order of `fdn --help`. A command that no heading names comes last.
 HEADINGS: Final = {
-    "Everyday commands": "new run up members top problems logs task service doctor cheat",
+    _EVERYDAY: "new run up members top problems logs task service doctor cheat",
     "Calls and events": "request reply pub sub stream events bridge",
     "Actors, models and code": "actor model code schema partition",
     "Shared state": "kv config lock semaphore election barrier queue quorum",
@@ -130,12 +132,18 @@ class _LazyGroup(click.Group):
             raise click.UsageError(f"{error.format_message().rstrip('.')}; {advice}", error.ctx) from None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        unlisted = dict(COMMANDS)
-        width = max(map(len, COMMANDS))
-        for heading, names in (*HEADINGS.items(), ("Other commands", " ".join(COMMANDS))):
-            if rows := [(name.ljust(width), unlisted.pop(name)[1]) for name in names.split() if name in unlisted]:
-                with formatter.section(heading):
-                    formatter.write_dl(rows)
+        groups = {heading: names.split() for heading, names in HEADINGS.items()}
+        listed = {name for names in groups.values() for name in names}
+        groups["Other commands"] = [name for name in COMMANDS if name not in listed]
+        with formatter.section(_EVERYDAY):
+            formatter.write_dl([(name, COMMANDS[name][1]) for name in groups.pop(_EVERYDAY) if name in COMMANDS])
+        rows = [
+            (f"{heading}:", " ".join(present))
+            for heading, names in groups.items()
+            if (present := [name for name in names if name in COMMANDS])  # a removed part takes its commands along
+        ]
+        with formatter.section("More commands (see `fdn COMMAND --help`)"):
+            formatter.write_dl(rows)
 
 
 @examples("fdn up 3", "fdn members", "fdn service call math.add '[2, 3]'", "fdn cheat")

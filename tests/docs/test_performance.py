@@ -16,12 +16,6 @@ def test_the_page_is_made_from_the_results() -> None:
     assert not differences, f"python3 -m tools docs --write\n{differences}"
 
 
-def test_the_readme_is_made_from_the_same_results() -> None:
-    assert performance._BLOCK.findall((ROOT / performance.README).read_text(encoding="utf-8")) == ["headline"]
-    differences = performance.differences(ROOT, performance.README, performance.HEADLINE)
-    assert not differences, f"python3 -m tools docs --write\n{differences}"
-
-
 def test_every_table_is_on_the_page() -> None:
     text = (ROOT / performance.PAGE).read_text(encoding="utf-8")
     assert performance._BLOCK.findall(text) == list(dict.fromkeys(performance._BLOCK.findall(text)))

@@ -1,4 +1,4 @@
-"""The figures in docs/explanation/performance.md and the README, made from the results of the runs that measured them.
+"""The figures in docs/explanation/performance.md, made from the results of the runs that measured them.
 
 The page is written by hand around its tables: what stands between `<!-- figures: NAME -->` and `<!-- end -->` is made
 here, from the JSON files beside it, and a test holds both together. No figure is typed.
@@ -15,9 +15,7 @@ from tools.benches.peers import grid
 
 __all__ = (
     "FIGURES",
-    "HEADLINE",
     "PAGE",
-    "README",
     "RESULTS",
     "Makers",
     "Results",
@@ -28,7 +26,6 @@ __all__ = (
 )
 
 PAGE: Final = Path("docs", "explanation", "performance.md")
-README: Final = Path("README.md")
 RESULTS: Final = Path("docs", "explanation", "results")
 _BLOCK: Final = re.compile(r"<!-- figures: ([a-z-]+) -->\n.*?<!-- end -->", re.DOTALL)
 _KIB: Final = 1024
@@ -306,30 +303,6 @@ def _work(results: Results) -> list[str]:
     return _table(("", *_SYSTEMS.values()), rows)
 
 
-def _headline(results: Results) -> list[str]:
-    messages = results["messages"]
-    mixed = messages["mixed"]
-    columns = {"fdn def": "fdn", "pyzmq": "bare pyzmq", "nats": "nats-py", "zenoh": "Zenoh", "erlang": "Erlang"}
-
-    def medians(figure: str, size: int) -> dict[str, float]:
-        return {row["who"]: row["median"] for row in messages["rows"] if (row["figure"], row["size"]) == (figure, size)}
-
-    runs = {"fdn def": mixed, "erlang": mixed.get("erlang")}
-    saturated = {name: run["saturated"]["p99_us"] for name, run in runs.items() if run}
-    figures = {
-        "one-way messages a second, 100 B": medians("cast", 100),
-        "calls a second, 256 in flight": medians("calls", 64),
-        "single call, p50 in µs": medians("latency", 64),
-        "control round trip under bulk traffic, p99 in µs": saturated,
-    }
-    rows = (
-        [title, *(f"{values[name]:,.0f}" if name in values else "-" for name in columns)]
-        for title, values in figures.items()
-    )
-    return [*_work(results), "", *_table(("", *columns.values()), rows)]
-
-
-HEADLINE: Final[Makers] = {"headline": _headline}
 FIGURES: Final[Mapping[str, Callable[[Results], list[str]]]] = {
     "machine": _machine,
     "budgets": _budgets,

@@ -107,7 +107,7 @@ def test_help_lists_the_commands_without_importing_them(capsys: pytest.CaptureFi
     out, err = capsys.readouterr()
     assert err == ""
     shown = " ".join(out.split())  # long lines are wrapped
-    assert all(f" {name} {line}" in shown for name, (_, line) in COMMANDS.items())
+    assert all(f" {name} {COMMANDS[name][1]}" in shown for name in HEADINGS["Everyday commands"].split())
     heavy = ("fdn.node", "fdn.services.doctor.commands.doctor", "zmq", "numpy", "structlog", "asyncio", "msgspec")
     script = (
         "import sys, fdn.cli.root\n"
@@ -124,6 +124,13 @@ def test_without_a_command_the_help_is_no_data(capsys: pytest.CaptureFixture[str
     assert out == ""
     assert err.index("Everyday commands:") < err.index("  run ") < err.index("Security:") < err.index("  keys ")
     assert sorted(" ".join(HEADINGS.values()).split()) == sorted(COMMANDS)
+
+
+def test_the_help_names_every_command_within_two_screens(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["--help"]) == 0
+    out = capsys.readouterr().out
+    assert set(COMMANDS) <= set(out.split())
+    assert len(out.splitlines()) <= 60
 
 
 def test_of_a_group_without_a_command_too(capsys: pytest.CaptureFixture[str]) -> None:
