@@ -95,12 +95,11 @@ def docs(root: Path, arguments: Sequence[str]) -> int:
     if [*arguments] != ["--write"]:
         return checks.become_pytest(root, ["tests/docs", *arguments])
     from tools.docs import (
-        overlays,  # here, because it imports fdn, which is only in .venv
-        performance,
+        performance,  # here, because these modules import fdn, which is only in .venv
         reference,
     )
 
-    changed = [*reference.write(root), *performance.write(root), *overlays.write(root)]
+    changed = [*reference.write(root), *performance.write(root)]
     print("\n".join(changed) or "the pages are up to date")
     return 0
 

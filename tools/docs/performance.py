@@ -1,7 +1,7 @@
 """The figures in docs/explanation/performance.md, made from the results of the runs that measured them.
 
 The page is written by hand around its tables: what stands between `<!-- figures: NAME -->` and `<!-- end -->` is made
-here, from the JSON files beside it, and a test holds both together. No figure is typed.
+here, from the JSON files beside it, and a test holds both together.
 """
 
 import difflib
@@ -11,13 +11,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from tools.benches.peers import grid
-
 __all__ = (
     "FIGURES",
     "PAGE",
     "RESULTS",
-    "Makers",
     "Results",
     "differences",
     "filled",
@@ -30,24 +27,7 @@ RESULTS: Final = Path("docs", "explanation", "results")
 _BLOCK: Final = re.compile(r"<!-- figures: ([a-z-]+) -->\n.*?<!-- end -->", re.DOTALL)
 _KIB: Final = 1024
 _MIB: Final = 1024 * _KIB
-_SYSTEMS: Final = {
-    "fdn": "fdn, 3 copies",
-    "fdn_keys": "with keys",
-    "fdn_1": "fdn, 1 copy",
-    "taskiq": "taskiq on Redis",
-    "restate": "Restate",
-}
-_WORK: Final = {
-    "tasks a second": ("loaded", "per_s"),
-    "lone task, ms": ("lone", "p50_ms"),
-    "workflows of three steps a second": ("workflow", "loaded", "per_s"),
-    "lone workflow, ms": ("workflow", "lone", "p50_ms"),
-    "saved calls a second, over 256 actors": ("actor", "loaded", "per_s"),
-    "lone actor call, ms": ("actor", "lone", "p50_ms"),
-}
-
 Results = Mapping[str, Any]  # by the name of the file: what it holds
-Makers = Mapping[str, Callable[[Results], list[str]]]  # by the name of a block: the lines in it
 
 
 def load(root: Path) -> dict[str, Any]:
@@ -55,36 +35,35 @@ def load(root: Path) -> dict[str, Any]:
     return {path.stem: json.loads(path.read_text(encoding="utf-8")) for path in sorted((root / RESULTS).glob("*.json"))}
 
 
-def filled(text: str, results: Results, figures: Makers | None = None) -> str:
+def filled(text: str, results: Results) -> str:
     """A page with its figures made anew.
 
     Raises:
         KeyError: It asks for figures that there are not.
     """
-    makers = FIGURES if figures is None else figures
 
     def block(found: re.Match[str]) -> str:
         name = found.group(1)
-        return "\n".join((f"<!-- figures: {name} -->", *makers[name](results), "<!-- end -->"))
+        return "\n".join((f"<!-- figures: {name} -->", *FIGURES[name](results), "<!-- end -->"))
 
     return _BLOCK.sub(block, text)
 
 
-def write(root: Path, page: Path = PAGE, figures: Makers | None = None) -> list[str]:
-    """Bring a page up to date. Returns its path if it has changed."""
-    held = (root / page).read_text(encoding="utf-8")
-    made = filled(held, load(root), figures)
+def write(root: Path) -> list[str]:
+    """Bring the page up to date. Returns its path if it has changed."""
+    held = (root / PAGE).read_text(encoding="utf-8")
+    made = filled(held, load(root))
     if made == held:
         return []
-    (root / page).write_text(made, encoding="utf-8")
-    return [str(page)]
+    (root / PAGE).write_text(made, encoding="utf-8")
+    return [str(PAGE)]
 
 
-def differences(root: Path, page: Path = PAGE, figures: Makers | None = None) -> str:
+def differences(root: Path) -> str:
     """What `write` would change, as a diff; empty when the page is up to date."""
-    held = (root / page).read_text(encoding="utf-8")
-    made = filled(held, load(root), figures)
-    return "\n".join(difflib.unified_diff(held.splitlines(), made.splitlines(), str(page), "made", lineterm=""))
+    held = (root / PAGE).read_text(encoding="utf-8")
+    made = filled(held, load(root))
+    return "\n".join(difflib.unified_diff(held.splitlines(), made.splitlines(), str(PAGE), "made", lineterm=""))
 
 
 # -- the tables
@@ -95,34 +74,14 @@ def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
 
 
 def _machine(results: Results) -> list[str]:
-    return [_conditions(results["messages"])]
-
-
-def _conditions(result: Mapping[str, Any]) -> str:
+    result = results["messages"]
     machine = result["machine"]
     versions = ", ".join(f"{name} {version}" for name, version in result.get("versions", {}).items())
-    return (
+    return [
         f"Measured at {result['measured_at']}: {machine['system']}, {machine['cores']} cores, of which "
         f"{machine['others_cores']:.2f} were busy with other work, in {machine['elapsed_s'] / 60:.0f} minutes"
         + (f"; {versions}." if versions else ".")
-    )
-
-
-def _budgets(results: Results) -> list[str]:
-    rows = results["messages"]["budgets"]
-    verdicts = [row["verdict"] for row in rows]
-    counts = ", ".join(f"{verdicts.count(verdict)} {verdict}" for verdict in ("pass", "fail", "not shown"))
-    table = _table(
-        ("work", "promised", "measured", "verdict"),
-        ([row["work"], row["budget"], row["measured"], f"**{row['verdict']}**"] for row in rows),
-    )
-    return [*table, "", f"{counts}."]
-
-
-def _who(results: Results) -> list[str]:
-    who = results["messages"]["contestants"]
-    rows = ([name, of["awaits"], of["reads"]] for name, of in who.items())
-    return _table(("", "the sender waits for", "the receiver is handed"), rows)
+    ]
 
 
 def _side_by_side(figure: str, title: str, digits: int = 0) -> Callable[[Results], list[str]]:
@@ -239,51 +198,6 @@ def _load(results: Results) -> list[str]:
     return [*_table(head, rows), "", told]
 
 
-def _grid(results: Results) -> list[str]:
-    result = results["grid"]
-    cells = {(cell["round_trip_ms"], cell["size"], cell["senders"], cell["who"]): cell for cell in result["cells"]}
-    names = list(dict.fromkeys(cell["who"] for cell in result["cells"]))
-    others = [name for name in names if not name.startswith("fdn")]
-    rows = []
-    for at in dict.fromkeys(key[:3] for key in cells):
-        of = {name: cells[*at, name]["per_s"] for name in names}
-        rows.append(
-            [
-                f"{at[0]:g} ms",
-                _size(at[1]),
-                f"{at[2]}",
-                *(f"{rate:,.0f}" if rate >= 100 else f"{rate:,.1f}" for rate in of.values()),
-                *(f"{of['fdn'] / of[name]:.2f}x" for name in others),
-            ]
-        )
-    head = ("round trip", "payload", "senders", *names, *(f"to {name}" for name in others))
-    told = (
-        f"Beside {other}, fdn's defaults are at {of['lowest']:g}x to {of['highest']:g}x, {of['mean']:g}x in the "
-        f"(geometric) mean, and behind in {of['below']} of {of['cells']} cells."
-        for other in others
-        for of in (grid.summary(result, other),)
-    )
-    return [*_table(head, rows), "", *told, "", _conditions(result)]
-
-
-def _events(results: Results) -> list[str]:
-    result = results["events"]
-    found = {(row["library"], row["subscribers"], row["form"]): row for row in result["rows"]}
-    names = list(dict.fromkeys(row["library"] for row in result["rows"]))
-    forms = {"iterator": "`async for`", "callback": "callback"}
-
-    def cell(row: Mapping[str, Any]) -> str:
-        return f"{row['events_per_s']:,.0f} ({row['lowest']:,.0f} to {row['highest']:,.0f})"
-
-    rows = []
-    for n, form in dict.fromkeys((row["subscribers"], row["form"]) for row in result["rows"]):
-        beside = [found[name, n, form] for name in names]
-        ratio = beside[0]["events_per_s"] / beside[1]["events_per_s"]
-        rows.append([f"{n}", forms[form], *map(cell, beside), f"{ratio:.1f}"])
-    lost = ", ".join(f"{name} {sum(row['lost'] for row in result['rows'] if row['library'] == name)}" for name in names)
-    return [*_table(("subscriptions", "read by", *names, "ratio"), rows), "", f"Lost: {lost}."]
-
-
 def _size(size: int) -> str:
     for unit, name in ((1024 * _MIB, "GiB"), (_MIB, "MiB"), (_KIB, "KiB")):
         if size >= unit:
@@ -291,22 +205,8 @@ def _size(size: int) -> str:
     return f"{size} B"
 
 
-def _work(results: Results) -> list[str]:
-    def cell(system: str, path: Sequence[str]) -> str:
-        figure = results["work"][system]
-        for key in path:
-            if (figure := figure.get(key)) is None:
-                return "-"
-        return f"{figure:,.0f}" if path[-1] == "per_s" else f"{figure:.1f}"
-
-    rows = ([title, *(cell(system, path) for system in _SYSTEMS)] for title, path in _WORK.items())
-    return _table(("", *_SYSTEMS.values()), rows)
-
-
 FIGURES: Final[Mapping[str, Callable[[Results], list[str]]]] = {
     "machine": _machine,
-    "budgets": _budgets,
-    "who": _who,
     "cast": _side_by_side("cast", "messages a second"),
     "latency": _side_by_side("latency", "p50, us", 0),
     "calls": _side_by_side("calls", "calls a second"),
@@ -316,7 +216,4 @@ FIGURES: Final[Mapping[str, Callable[[Results], list[str]]]] = {
     "mixed": _mixed,
     "overload": _overload,
     "load": _load,
-    "grid": _grid,
-    "events": _events,
-    "work": lambda results: [_conditions(results["work"]), "", *_work(results)],
 }
