@@ -27,6 +27,7 @@ RESULTS: Final = Path("docs", "explanation", "results")
 _BLOCK: Final = re.compile(r"<!-- figures: ([a-z-]+) -->\n.*?<!-- end -->", re.DOTALL)
 _KIB: Final = 1024
 _MIB: Final = 1024 * _KIB
+
 Results = Mapping[str, Any]  # by the name of the file: what it holds
 
 
