@@ -351,7 +351,8 @@ class Pass:
         if not (self._scheduler.tasks and self.history.unmatched) or self._is_undoing or self._has_ended():
             return False
         later = (it.sequence for it in self.history.unmatched.values() if it.sequence > self._highest_turn)
-        return next(later, math.inf) < upcoming and self._outside_await() is not None
+        found = self._outside_await() if next(later, math.inf) < upcoming else None
+        return found is not None and found.until > asyncio.get_running_loop().time()
 
     def _outside_await(self) -> OutsideAwait | None:
         """Return what a branch awaits beside the operations of the others."""
