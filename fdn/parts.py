@@ -210,6 +210,8 @@ PARTS: Final = [
             "fdn.coordination.backup",
             "fdn.coordination.key_value.counter",
             "fdn.coordination.locks.claim_ages",
+            "fdn.coordination.locks.claims",
+            "fdn.coordination.locks.ticket",
             "fdn.coordination.locks.decider",
             "fdn.coordination.key_value.desired",
             "fdn.coordination.key_value.paging",
