@@ -112,8 +112,6 @@ def test_cells_below_one_are_told_too() -> None:
     assert first.split()[-2:] == ["0.50x", "0.12x"]
     assert second.split()[-2:] == ["4.50x", "9.00x"]
     assert last == "erlang was not measured: not installed"
-    told = {"cells": 2, "below": 1, "lowest": 0.12, "mean": 1.06, "highest": 9.0}
-    assert grid.summary(result, "erlang") == told
 
 
 def test_the_command(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

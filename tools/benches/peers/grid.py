@@ -8,7 +8,6 @@ between two processes on one machine; every cell is published, those where fdn i
 import contextlib
 import dataclasses
 import json
-import math
 import statistics
 import sys
 import time
@@ -24,7 +23,7 @@ from tools.benches.peers import environment, machine
 from tools.progress import StepFailedError
 from tools.runs import SOME, Targets, exit_status
 
-__all__ = ("GridPlan", "measure", "run", "summary", "table", "verdict")
+__all__ = ("GridPlan", "measure", "run", "table", "verdict")
 
 _KIB: Final = 1024
 _MIB: Final = 1024 * _KIB
@@ -150,25 +149,6 @@ def table(result: Mapping[str, Any]) -> list[str]:
         )
     lines += [f"{name} was not measured: {reason}" for name, reason in result["skipped"].items()]
     return lines
-
-
-def summary(result: Mapping[str, Any], other: str) -> dict[str, float]:
-    """Compare fdn's defaults with another system over the whole grid.
-
-    Returns:
-        The `lowest`, geometric `mean` and `highest` ratio, and `below`: how many of the `cells` have fdn behind.
-    """
-    rates: dict[tuple[Any, ...], dict[str, float]] = {}
-    for cell in result["cells"]:
-        rates.setdefault((cell["round_trip_ms"], cell["size"], cell["senders"]), {})[cell["who"]] = cell["per_s"]
-    ratios = [of["fdn"] / of[other] for of in rates.values() if other in of]
-    return {
-        "cells": len(ratios),
-        "below": sum(ratio < 1 for ratio in ratios),
-        "lowest": round(min(ratios), 2),
-        "mean": round(math.exp(statistics.mean(map(math.log, ratios))), 2),
-        "highest": round(max(ratios), 2),
-    }
 
 
 # -- the contestants, each with the proxy between its two processes
