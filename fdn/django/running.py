@@ -69,17 +69,18 @@ class _PlainSignature(TaskSignature):
         self._outer = inspect.signature(task.func, follow_wrapped=False)  # a decorator may supply arguments itself
         self._context = [None] * task.takes_context
 
-    def read(self, packed: bytes, *, checks: bool = False) -> dict[str, Any]:
+    def read(self, packed: bytes, *, checks: bool = False, warn: object = None) -> dict[str, Any]:
         args, kwargs = PLAIN.decode(packed)
         self.bind(args, kwargs)
         return {"args": args, "kwargs": kwargs}
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         try:
-            return self._outer.bind(*self._context, *args, **kwargs).arguments
+            self._outer.bind(*self._context, *args, **kwargs)
         except TypeError as error:
             hint = f"it takes {self.stored}"
             raise BadRequest(f"the arguments do not fit {self._title}: {error}", hint=hint) from None
+        return {}  # Django has made the arguments plain, so the submitter has no conversion to check
 
     def call_with(self, values: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         return tuple(values["args"]), values["kwargs"] | {key: values[key] for key in _SUPPLIED}
