@@ -75,20 +75,21 @@ def _changes(value: Any, kind: Any, is_reply: bool) -> Iterator[tuple[WarningKin
             yield MODEL_CHANGES, detail
         parts = [(dump_model(value), None)]
     elif isinstance(value, dict):
-        yield from _changes([*value], kinds.ListType(kind if is_untyped else getattr(kind, "key_type", None)), is_reply)
+        key_kind: Any = kind if is_untyped else getattr(kind, "key_type", None)
+        yield from _changes([*value], kinds.ListType(key_kind), is_reply)
         parts = ((it, kind if is_untyped else type_at(kind, key)) for key, it in value.items())
     elif isinstance(value, list | tuple | set | frozenset):
         if not SCALARS.issuperset(map(type, value)):
             parts = ((it, kind if is_untyped else type_at(kind, at)) for at, it in enumerate(value))
     else:
-        parts = ((getattr(value, it, None), type_at(kind, it)) for it in fields)
+        parts = ((getattr(value, it, None), type_at(kind, it)) for it in fields or ())
     for item, inner in itertools.islice((it for it in parts if type(it[0]) not in SCALARS), _ITEMS_MAX):
         yield from _changes(item, inner, is_reply)
 
 
 def _model_change(model: Any) -> str:
     """Describe the fields that a model's own class does not read back. Return an empty text if there is none."""
-    cls = type(model)
+    cls: Any = type(model)
     try:
         copy = decoder_for(cls).decode(encode_inline(model))
     except ValueError:

@@ -49,7 +49,7 @@ class OutsideSockets:
             self._answered.add(descriptor)
             self._waits_until[descriptor] = time.monotonic() + _REST_S
 
-    def wait_s(self, watched: Container[int]) -> float:
+    def wait_s(self, watched: Container[object]) -> float:
         """Return the real seconds for which a watched socket may still get its answer."""
         if not self._waits_until:
             return 0.0

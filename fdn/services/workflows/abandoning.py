@@ -41,9 +41,10 @@ def abandon(tasks: Iterable[Any]) -> None:
     """Mark suspended tasks as cancelled, and close their coroutines. Call it outside any task."""
     tasks = [it for it in tasks if not it.done() and it._fut_waiter is not None and not it._fut_waiter.done()]
     for task in tasks:
-        for callback, _ in task._fut_waiter._callbacks or ():
+        waiter = task._fut_waiter
+        for callback, _ in waiter._callbacks or ():
             if getattr(callback, "__self__", None) is task:
-                task._fut_waiter.remove_done_callback(callback)
+                waiter.remove_done_callback(callback)
     # The code swallows `GeneratorExit` too, which Python would print at each unloading.
     hook, sys.unraisablehook = sys.unraisablehook, lambda _: None
     try:
