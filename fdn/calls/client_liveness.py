@@ -1,13 +1,14 @@
 """Tells whether the thread that runs a client's handlers is free. libzmq's heartbeats pass a blocked event loop.
 
 The node asks with a CALL that this thread must answer: after a second of silence, and when it has a doubt.
+Among many clients, the silence may last longer, so that their pings do not fill the node.
 Wire format: spec 0001, section 4.7.
 """
 
 import asyncio
 import contextlib
 import contextvars
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sized
 from typing import Any, Final
 
 from fdn.background import start_task
@@ -20,12 +21,16 @@ __all__ = ("BEGUN", "ClientLiveness")
 BEGUN: Final = "begun"  # the feature in a client's HELLO, and the `to` of the ACK that announces a run
 _PING: Final = "fdn.client.ping"
 _SILENCE_S: Final = 1.0
+_PINGS_PER_S: Final = 32  # that follow silences, for all clients of a node
 _PATIENCE_S: Final = 0.5  # for the ping that follows a silence
 _LATE_S: Final = 0.1  # a timer that fires this late shows that the node itself was held up
 
 
 class ClientLiveness:
     """The working thread of one connection. A client without the feature `begun` always counts as free.
+
+    Args:
+        clients: All serving clients of the node.
 
     Attributes:
         is_told: Whether the client has the feature.
@@ -35,7 +40,7 @@ class ClientLiveness:
         unannounced: What to call when the client announces a run, by the id of its CALL.
     """
 
-    def __init__(self, session: Session, streams: StreamCaller) -> None:
+    def __init__(self, session: Session, streams: StreamCaller, clients: Sized = ()) -> None:
         self.is_told = BEGUN in session.hello.features
         self.is_blocked = False
         self.heard_at = 0.0
@@ -43,6 +48,7 @@ class ClientLiveness:
         self.unannounced: dict[int, Callable[[], None]] = {}
         self._session = session
         self._streams = streams
+        self._clients = clients
         self._loop = asyncio.get_running_loop()
         self._ping: asyncio.Task[None] | None = None
         self._watching = self._start(self._watch()) if self.is_told else None
@@ -69,7 +75,7 @@ class ClientLiveness:
 
     async def _watch(self) -> None:
         while True:
-            await asyncio.sleep(_SILENCE_S)
+            await asyncio.sleep(max(_SILENCE_S, len(self._clients) / _PINGS_PER_S))
             if self._loop.time() - self.heard_at >= _SILENCE_S / 2:
                 await self.answers(_PATIENCE_S)
 

@@ -160,7 +160,7 @@ class ClientServices:
 
     def _liveness_of(self, session: Session) -> ClientLiveness:
         if session not in self._liveness:
-            self._liveness[session] = ClientLiveness(session, self._streams)
+            self._liveness[session] = ClientLiveness(session, self._streams, self._liveness)
             self._liveness[session].watchers.add(self._on_liveness)
         return self._liveness[session]
 
