@@ -8,7 +8,9 @@ A call that this node's own gateway has switched needs no job of the dispatcher:
 its way back. It gets its job when either side promotes it, so the general path never meets a call without one.
 
 Casts need no answer, so nothing slows them to a client's pace, and a client's queue holds 1,024. A client with the
-feature `event_runs` pauses its reading. For any other client, the node spreads a burst out while its mailbox has room.
+feature `event_runs` pauses its reading. For any other client, the node keeps the burst, and sends it in shares. Pings
+follow each share, because shares that pile up in the connection would reach the queue together. The kept jobs hold no
+credit, so a slow client blocks no sender. What the node cannot keep leaves at once.
 
 Interceptors and observers need a context for each job. A node that has any gives the name ordinary workers.
 """
@@ -36,8 +38,12 @@ from fdn.transports.wire.runs import EVENT_RUNS
 __all__ = ("ClientJobs",)
 
 _CAST_S: Final = 50e-6  # between two casts of a burst that is spread out
-_AHEAD_S: Final = 512 * _CAST_S  # a shorter burst leaves at once
-_PAUSE_S: Final = 64 * _CAST_S
+_SHARE_MAX: Final = 256  # casts for each client between two pauses
+_SHARE_MIN: Final = 64
+_PINGS: Final = 2  # behind a share: a client needs two passes of its event loop to begin and end the handlers
+_PATIENCE_S: Final = 0.5  # for one ping
+_KEPT_FACTOR: Final = 16  # times `concurrency`: the jobs of a burst that the node keeps
+_KEPT_BYTES_MAX: Final = 4096  # of each such job beyond `concurrency`
 # Plain numbers: looking up an enum member costs as much as making an envelope.
 _ORIGIN: Final = int(MetaKey.ORIGIN)
 _PARENT_SPAN: Final = int(MetaKey.PARENT_SPAN)
@@ -99,8 +105,10 @@ class ClientJobs(Workers):
         self._now = dispatcher.recorder.now
         self._unsent: collections.OrderedDict[_Passage, None] = collections.OrderedDict()
         self._is_held = False
-        self._casts_end_at = 0.0  # when the sent casts would have left, one in each `_CAST_S`
-        self._pause: asyncio.TimerHandle | None = None
+        self._pause: asyncio.Task[None] | None = None
+        self._share: float = _SHARE_MAX  # it shrinks to the casts of the shortest round trip
+        self._share_left: float = _SHARE_MAX
+        self._share_ends_at = 0.0
         clients.on_room = self._wake_one
 
     async def close(self) -> None:
@@ -200,7 +208,7 @@ class ClientJobs(Workers):
         """Begin the jobs that `concurrency` allows, and send those for which a client has room."""
         jobs, running, unsent = self._jobs, self._running, self._unsent
         while True:
-            if jobs and len(running) < self._concurrency:
+            if jobs and (len(running) < self._concurrency or self._may_keep(jobs[0])):
                 job: Any = jobs.popleft()
                 if self._dispatcher.begin_switched(job):
                     passage = running[job] = _Passage(
@@ -210,7 +218,7 @@ class ClientJobs(Workers):
                     unsent[passage] = None
                     if job.deadline_at:
                         passage.bucket = self._switch.deadlines.add(passage, job.deadline_at + GRACE_S)
-            elif self._pause is not None and self._room() > 1:
+            elif self._pause is not None and len(jobs) < self._queue_max:
                 return
             elif unsent and not self._is_held and (provider := self._clients.take_turn()) is not None:
                 passage, _ = unsent.popitem(last=False)
@@ -261,17 +269,33 @@ class ClientJobs(Workers):
             provider.running -= 1
             self._finish(passage, None, None)
             if self._pause is None and EVENT_RUNS not in session.hello.features:
-                self._pace(now)
+                self._pace()
         return True
 
-    def _pace(self, now: float) -> None:
-        def resume() -> None:
-            self._pause = None
-            self._wake_one()
+    def _may_keep(self, job: Any) -> bool:
+        if self._pause is None or len(self._running) >= _KEPT_FACTOR * self._concurrency:
+            return False
+        return len(job.envelope.body) <= _KEPT_BYTES_MAX
 
-        self._casts_end_at = max(self._casts_end_at, now) + _CAST_S / max(1, len(self._clients.providers))
-        if self._casts_end_at > now + _AHEAD_S:
-            self._pause = self._loop.call_later(_PAUSE_S, resume)
+    def _pace(self) -> None:
+        self._share_left -= 1 / max(1, len(self._clients.providers))
+        if self._share_left <= 0:
+            self._pause = start_task(self._send_share(), self._loop, name="fdn-casts", context=self._context.copy())
+            self._pause.add_done_callback(self._tasks.discard)
+            self._tasks.add(self._pause)
+
+    async def _send_share(self) -> None:
+        """End a pause when the clients have read what was sent."""
+        for _ in range(_PINGS):
+            began = self._now()
+            clients = [it.liveness for it in self._clients.providers]
+            await asyncio.gather(*(it.answers(_PATIENCE_S) for it in clients if it.is_told and not it.is_blocked))
+            self._share = min(self._share, max((self._now() - began) / _CAST_S, _SHARE_MIN))
+        await asyncio.sleep(self._share_ends_at - self._now())
+        self._share_left = self._share if self._unsent else _SHARE_MAX
+        self._share_ends_at = self._now() + self._share * _CAST_S
+        self._pause = None
+        self._wake_one()
 
     def _finish(self, passage: _Passage, result: object, error: BaseException | None) -> None:
         job = passage.need_job()

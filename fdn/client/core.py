@@ -654,8 +654,8 @@ class Core(Owner):
                 self._jobs[job.number] = job
             if begins:
                 self._effects.append(StartJob(job))
-            elif service.is_crowded:
-                self._on_crowded(1, now)
+            elif crowding := service.crowding:
+                self._on_crowded(crowding, now)
         elif job.number:
             self._refuse(
                 job.number, misfit or Overloaded(f"{service.name} has too many requests waiting", hint="call it less")

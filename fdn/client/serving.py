@@ -175,9 +175,10 @@ class ServedName:
         return BadRequest(f"{self.name} {wants}", hint="see the handler's signature")
 
     @property
-    def is_crowded(self) -> bool:
-        """Whether half of the queue is taken."""
-        return 2 * len(self._waiting) >= WAITING_MAX
+    def crowding(self) -> int:
+        """0 until half of the queue is taken. Each further eighth doubles it, from 1 to 4."""
+        eighths = 8 * len(self._waiting) // WAITING_MAX
+        return 0 if eighths < 4 else 1 << min(eighths - 4, 2)
 
     def begin(self) -> bool:
         """Count a new job as running, unless it has to wait."""

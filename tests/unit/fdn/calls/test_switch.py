@@ -165,9 +165,12 @@ async def test_events_keep_their_order_and_headers_with_and_without_runs(place, 
             assert {it.node_name for it in received} == {"n1"}
 
 
-@pytest.mark.parametrize("has_runs", [True, False])
+@pytest.mark.parametrize(
+    ("has_runs", "count", "handler_s", "stall_s"),
+    [(True, 2500, 0.002, 0), (True, 2000, 0.008, 0), (False, 5000, 0.002, 0), (False, 2000, 0.002, 0.2)],
+)
 @virtual
-async def test_a_burst_of_casts_waits_for_a_handler_that_suspends(has_runs, monkeypatch):
+async def test_a_burst_of_casts_waits_for_a_handler_that_suspends(has_runs, count, handler_s, stall_s, monkeypatch):
     if not has_runs:  # as a released client, which never pauses its reading
         monkeypatch.setattr(connection, "_RUNS", {"data": "unknown", "events": "unknown"})
         monkeypatch.setattr("fdn.client.core._CROWDING_MAX", 10**9)
@@ -175,12 +178,15 @@ async def test_a_burst_of_casts_waits_for_a_handler_that_suspends(has_runs, monk
 
     async def job(number: Any = None) -> None:
         seen.append(number)
-        await asyncio.sleep(0.002)
+        await asyncio.sleep(handler_s)
 
-    async with scene(PLACES[2], job) as (client, _, _):
-        await client.cast_many("job", range(2500))
+    async with scene(PLACES[2], job) as (client, side, _):
+        side._now(setattr, side._core, "reads_at", side._clock() + stall_s)
+        for first in range(0, count, 100):
+            await client.cast_many("job", range(first, first + 100))
+            await asyncio.sleep(stall_s / 25)  # even a slow sender's casts pile up for a stalled client
         await asyncio.sleep(1)
-        assert seen == [None, *range(2500)]
+        assert seen == [None, *range(count)]
 
 
 @virtual
