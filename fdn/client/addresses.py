@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from fdn.values.backoff import Backoff
 
-__all__ = ("SeedAddresses", "host_name")
+__all__ = ("SeedAddresses", "host_name", "usable_endpoint")
 
 _REMEMBERED_MAX: Final = 16
 _BACKOFF: Final = Backoff(0.05, 2.0, jitter=1.0)
@@ -56,7 +56,7 @@ class SeedAddresses:
 
     def on_members(self, rows: Any) -> None:
         """The answer to `fdn.node.members`: remember those that can be talked to."""
-        found = [_endpoint(row) for row in rows] if isinstance(rows, list) else []
+        found = [usable_endpoint(row) for row in rows] if isinstance(rows, list) else []
         usable = sorted((endpoint for endpoint in found if endpoint), key=lambda _: self._chance())
         if usable:
             self._remembered = tuple(usable[:_REMEMBERED_MAX])
@@ -94,7 +94,7 @@ def host_name(endpoint: str) -> str:
     return host if endpoint.startswith("tcp://") and port.isdigit() and is_name else ""
 
 
-def _endpoint(row: Any) -> str:
+def usable_endpoint(row: Any) -> str:
     """The coordination endpoint of a member that can be used, or nothing."""
     match row:
         case {"endpoints": {"coordination": str(endpoint)}, "reachable": True, "state": state} if state != "draining":

@@ -87,6 +87,8 @@ class Client(ClientVerbs):
         strict: Refuse a request that would cause a warning, where the client can do so before any effect. None reads
             `FDN_STRICT`.
         warnings_off: The ids of warnings that the client neither logs nor refuses. None reads `FDN_WARNINGS_OFF`.
+        direct: Call the only member that serves a name directly, where it is reachable. That saves a hop. See
+            docs/explanation/switching.md.
 
     Attributes:
         id: This client's id.
@@ -99,6 +101,7 @@ class Client(ClientVerbs):
     _BLOCKS = False
 
     def _set_up(self) -> None:
+        self._direct = self._direct_calls(Client)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._alarms: Alarms  # of the loop
         self._jobs: JobTasks | None = None
@@ -147,7 +150,11 @@ class Client(ClientVerbs):
                 await self._durables.pop()._abort()
             await self._do(self._verbs.drain())
         finally:  # also when it is cancelled
-            await self._end()
+            try:
+                await self._end()
+            finally:
+                if self._direct is not None:
+                    await self._direct.close()
 
     async def aclose(self) -> None:
         """Alias of `close`, for `contextlib.aclosing`."""
@@ -218,11 +225,13 @@ class Client(ClientVerbs):
         wishes = meta_of(self, target, headers, key, priority, match)
         if channel == "data":
             timeout = within_deadline(target, timeout, self._verbs.timeout_s)
+            if (direct := self._direct) and items is None and key is None and not (retry or priority or match):
+                result: Decoded = await direct.call(target, payload, timeout, headers, wishes)
+                return result if convert is None else convert(result)
         if items is None:
             if self._checked_on != get_ident():
                 self._bind()
             begun = None if retry else self._verbs.begin_call(target, payload, timeout, headers, channel, wishes)
-            result: Decoded
             if begun is not None and await self._succeeds(begun):
                 result = begun.result()
                 return result if convert is None else convert(result)

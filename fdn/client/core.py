@@ -81,6 +81,7 @@ class Core(Owner):
         node: Our id.
         connection: To the node.
         failover: Moves the client away from a node that is cut off.
+        casts: The number of casts that were ever queued.
         events_unconfirmed: Events, or runs of them, sent on this connection since the last flush.
         lost_events: Whether events may have been lost since `flush` last looked.
         node_drains: Whether a node has said that it will stop, since this client was made.
@@ -128,6 +129,7 @@ class Core(Owner):
         self.members_asked: Pending | None = None
         self._rests_until = 0.0  # while our node drains, and may be left as soon as nothing is under way
         self._serves_again_at = 0.0  # after a node has refused a service or a worker
+        self.casts = 0
         self.events_unconfirmed = 0
         self.lost_events = False
         self.node_drains = False
@@ -295,6 +297,7 @@ class Core(Owner):
         wishes: Mapping[int, Any] | None = None,
     ) -> None:
         """Send a CAST."""
+        self.casts += 1
         if headers or wishes:
             self._put("data", QueuedEnvelope(Kind.CAST, target, 0, body, meta=meta_of(headers, wishes)))
         else:

@@ -25,6 +25,7 @@ from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bits, random_bytes
 
 if TYPE_CHECKING:
+    from fdn.client.direct import DirectCalls
     from fdn.client.keys import ClientKeys
     from fdn.warnings.log import WarningLog
 
@@ -58,6 +59,7 @@ class Driver:
         key_file: str | None = NO_KEY,
         strict: bool | None = None,
         warnings_off: Iterable[str] | None = None,
+        direct: bool = False,
     ) -> None:
         may_be_default = bool(seeds) and cluster is DEFAULT_CLUSTER
         has_seeds, seeds = bool(seeds), seeds_of(seeds, os.environ)
@@ -90,10 +92,18 @@ class Driver:
         if may_be_default and cluster != DEFAULT_CLUSTER:  # a program's own `fdn.Node()` reads no variable
             self._core.connection.other_cluster = str(DEFAULT_CLUSTER)
         self._verbs = Verbs(self._core, self._clock, chance, timeout, self._is_strict, self._warnings_off)
+        self._is_direct = direct
         self._set_up()
 
     def _set_up(self) -> None:
         """Make the wires, and the state with which this client waits."""
+
+    def _direct_calls(self, make: "type[Driver]") -> "DirectCalls | None":
+        if not self._is_direct:
+            return None
+        from fdn.client.direct import DirectCalls
+
+        return DirectCalls(self, make)
 
     @property
     def _warnings(self) -> "WarningLog":

@@ -83,6 +83,8 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         strict: Refuse a request that would cause a warning, where the client can do so before any effect. None reads
             `FDN_STRICT`.
         warnings_off: The ids of warnings that the client neither logs nor refuses. None reads `FDN_WARNINGS_OFF`.
+        direct: Call the only member that serves a name directly, where it is reachable. That saves a hop. See
+            docs/explanation/switching.md.
 
     Attributes:
         id: This client's id.
@@ -95,6 +97,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
     _SUBSCRIPTION = ClientSubscription
 
     def _set_up(self) -> None:
+        self._direct = self._direct_calls(Client)
         self._lock = threading.Lock()  # around everything below, and the core
         self._watched: set[int] = set()
         self._streak = 0  # casts and events that have followed one another closely
@@ -127,7 +130,11 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
 
     def close(self) -> None:
         """Send the queued messages, and disconnect. Repeated calls are harmless. A later request reconnects."""
-        if self._pid != os.getpid() or self._waiter is None:
+        if self._pid != os.getpid():
+            return
+        if self._direct is not None:
+            run_at_once(self._direct.close)
+        if self._waiter is None:
             return
         try:
             for subscription in list(self._durables):
@@ -164,8 +171,11 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         wishes = meta_of(self, target, headers, key, priority, match)
         if channel == "data":
             timeout = within_deadline(target, timeout, self._verbs.timeout_s)
+            if (direct := self._direct) and items is None and key is None and not (retry or priority or match):
+                result: Decoded = run_at_once(lambda: direct.call(target, payload, timeout, headers, wishes))
+                return result if convert is None else convert(result)
         if items is None:
-            result: Decoded = self._do(
+            result = self._do(
                 self._verbs.call(
                     target, payload, timeout=timeout, headers=headers, retry=retry, channel=channel, wishes=wishes
                 )
