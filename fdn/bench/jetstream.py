@@ -17,9 +17,6 @@ from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from fdn.hosting.processes.launcher import launch
-from fdn.hosting.processes.ports import free_port
-
 __all__ = ("MISSING", "find", "servers", "timed_publishing")
 
 MISSING: Final = "put nats-server 2.10 or newer on PATH, and install nats-py"
@@ -40,6 +37,10 @@ def find() -> tuple[str, str] | None:
 @contextlib.contextmanager
 def servers(program: str, folder: Path) -> Iterator[dict[str, str]]:
     """Run a cluster of three servers, and yield their URLs by name."""
+    # Imported here, because the peers' environment lacks fdn.
+    from fdn.hosting.processes.launcher import launch
+    from fdn.hosting.processes.ports import free_port
+
     ports = [free_port() for _ in range(6)]
     routes = [f"nats://127.0.0.1:{port}" for port in ports[3:]]
     with contextlib.ExitStack() as stack:

@@ -94,7 +94,14 @@ _handler_option = click.option("--handler", type=click.Choice(list(_HANDLERS)), 
 @click.group("bench")
 def command() -> None:
     """Run benchmarks of casts, calls, events, streams and mixed load."""
-    name_ignored_settings()
+
+
+@command.result_callback()
+def _name_ignored(status: int | None) -> int | None:
+    """Add the note below the figures, so that an error stays the first text on standard error."""
+    if click.get_current_context().invoked_subcommand != "switch":  # which measures the user's cluster
+        name_ignored_settings()
+    return status
 
 
 for _command in (

@@ -48,9 +48,16 @@ def size(text: str) -> int:
         raise click.BadParameter(str(error)) from None
 
 
+class _RefusedOption(click.Option):
+    """A released option that the help omits. Unlike a hidden option, it stays in the lists of released flags."""
+
+    def get_help_record(self, ctx: click.Context) -> None:
+        return None
+
+
 def refused_target_options(command: _Command) -> _Command:
     """Parse `--join`, `--context` and `--timeout` without offering them, so that `own_processes_only` can explain."""
-    return target_options(command, hidden=True)
+    return target_options(command, _RefusedOption)
 
 
 def bench_options(command: Callable[..., int]) -> Callable[..., int]:
@@ -89,7 +96,7 @@ def name_ignored_settings() -> None:
     variables = sorted(name for name, value in os.environ.items() if name.startswith("FDN_") and value)
     if sources := [*variables, *(str(file) for file in DEFAULT_FILES if os.path.exists(file))]:
         note(
-            f"note: this run starts nodes with settings of its own, and ignores {', '.join(sources)}; "
+            f"note: this run has nodes and settings of its own, and ignores {', '.join(sources)}; "
             "`fdn soak` tests your cluster or your settings"
         )
 

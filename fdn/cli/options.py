@@ -255,7 +255,7 @@ def split_addresses(typed: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(address for text in typed for address in text.replace(",", " ").split() or [text])
 
 
-def target_options(command: _Command, *, hidden: bool = False) -> _Command:
+def target_options(command: _Command, kind: type[click.Option] = click.Option) -> _Command:
     """Add `--join`, `--context` and `--timeout`; for every command that talks to a running node."""
     return stacked(
         command,
@@ -265,7 +265,7 @@ def target_options(command: _Command, *, hidden: bool = False) -> _Command:
             multiple=True,
             metavar="HOST:PORT",
             help="A node to talk to; may be repeated.",
-            hidden=hidden,
+            cls=kind,
             expose_value=False,
             callback=_store(lambda invocation, value: setattr(invocation, "join", split_addresses(value))),
         ),
@@ -273,7 +273,7 @@ def target_options(command: _Command, *, hidden: bool = False) -> _Command:
             "--context",
             metavar="NAME",
             help="The context that says which cluster to talk to.",
-            hidden=hidden,
+            cls=kind,
             expose_value=False,
             callback=_store(lambda invocation, value: setattr(invocation, "context", value)),
         ),
@@ -281,7 +281,7 @@ def target_options(command: _Command, *, hidden: bool = False) -> _Command:
             "--timeout",
             type=duration,
             help="How long to wait for the cluster (default 5s).",
-            hidden=hidden,
+            cls=kind,
             expose_value=False,
             callback=_store(_set_timeout),
         ),

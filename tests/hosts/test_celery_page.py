@@ -43,7 +43,8 @@ def test_tasks_a_chain_and_a_chord_run_on_three_hosts_and_after_the_loss_of_one(
         nodes = {}
         for host, (command, _) in zip(HOSTS, starts, strict=True):
             log = running.enter_context((tmp_path / host / "log").open("w"))
-            nodes[host] = running.enter_context(launch(**terminal(host, command), stdout=log, stderr=log))
+            options = terminal(host, command)
+            nodes[host] = running.enter_context(launch(options.pop("args"), **options, stdout=log, stderr=log))
         logs = [tmp_path / host / "log" for host in HOSTS]
         eventually("the nodes run", lambda: all(" runs at " in log.read_text() for log in logs), 100)
         submit_on("n3")

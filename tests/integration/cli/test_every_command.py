@@ -160,6 +160,7 @@ PLANS = {
     "election depose": Plan(("old", "--yes"), before=(("election", "run", "old", *DIES),), missing=("nobody", "--yes")),
     "barrier wait": Plan(("deployed", "-n", "1")),
     "barrier ls": Plan(),
+    "soak": Plan(("--duration", "1s", "--skip", "event,task,workflow")),
     "bridge": Plan(("--req", "bind=0"), interrupted=0),
     "quorum put": Plan(("carts", "7", "pears", "--replicas", "n1,n2")),
     "quorum get": Plan(

@@ -9,6 +9,7 @@ import types
 import pytest
 
 import fdn
+from fdn.cli import bench
 from fdn.cli.root import run as run_command
 from fdn.config_file import load
 from fdn.soak.app import SoakHandlers
@@ -241,5 +242,6 @@ def test_a_wrong_option_is_named_before_any_traffic(words, capsys):
 
 def test_a_benchmark_names_the_settings_that_it_ignores(monkeypatch, capsys):
     monkeypatch.setenv("FDN_PRESET", "wan")
-    run_command(["bench", "call", "--help"])
+    monkeypatch.setattr(bench.command.commands["call"], "callback", lambda **_: 10)
+    assert run_command(["bench", "call"]) == 10
     assert "FDN_PRESET" in capsys.readouterr().err

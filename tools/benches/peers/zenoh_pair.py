@@ -5,10 +5,10 @@ counts and does not look at the payload. There and back: a message one way and o
 """
 
 import importlib
+import socket
 import time
 from typing import Any
 
-from fdn.hosting.processes.ports import free_port
 from tools.benches.peers.lines import Answer, Count, arguments, serve
 
 __all__ = ("main",)
@@ -17,7 +17,9 @@ _TAKE, _ECHO, _BACK = "bench/take", "bench/echo", "bench/back"
 
 
 def _receive(zenoh: Any) -> None:
-    endpoint = f"tcp/127.0.0.1:{free_port()}"
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        endpoint = f"tcp/127.0.0.1:{free.getsockname()[1]}"
     count = Count()
     with zenoh.open(_config(zenoh, listen=endpoint)) as session:
         back = _publisher(zenoh, session, _BACK)

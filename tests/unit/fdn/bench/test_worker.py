@@ -74,7 +74,7 @@ def test_every_role_is_there() -> None:
         "service": ("caller", "instance"),
         "soak": ("host",),
     }
-    assert set(ROLES) == {f"{kind}-{side}" for kind, sides in kinds.items() for side in sides}
+    assert set(ROLES) == {f"{kind}-{side}" for kind, sides in kinds.items() for side in sides} | {"node-hub"}
     for place in ROLES.values():
         module, _, function = place.partition(":")
         assert callable(getattr(importlib.import_module(module), function))

@@ -9,7 +9,8 @@ import fdn
 from fdn.runner.threads import WorkerThreads
 from fdn.services.config.clients import _PatientPort
 from fdn.services.streams.consumers.blocking import _ThreadedPort
-from fdn.testing import Cluster, eventually, virtual
+from fdn.sync.blocking import run_at_once
+from fdn.testing import Cluster, virtual
 
 pytestmark = pytest.mark.timeout(60)
 app = fdn.App("closing")
@@ -23,21 +24,20 @@ async def busy() -> None:
 def test_a_late_renewal_of_a_released_lock_does_not_reconnect(agreeing, monkeypatch):
     renewals = []
     with contextlib.closing(fdn.sync.Client(agreeing.endpoint)) as client:
-        monkeypatch.setattr(client, "_spawn", renewals.append)
+        monkeypatch.setattr(client, "_in_background", renewals.append)
         with client, client.lock("closing"):
-            client._now(next, renewals[0])
-            eventually("the renewal is answered", lambda: all(it.over for it in list(client._core._calls.values())))
-        client._do(renewals[0])  # the thread of the renewals gets its turn only after the close
+            assert renewals
+        run_at_once(renewals[0])  # the thread of the renewals gets its turn only after the close
         assert client.connections == 1
 
 
 def test_a_release_in_the_background_does_not_reconnect(agreeing, monkeypatch):
     spawned = []
     with contextlib.closing(fdn.sync.Client(agreeing.endpoint)) as client:
-        monkeypatch.setattr(client, "_spawn", spawned.append)
+        monkeypatch.setattr(client, "_in_background", spawned.append)
         with pytest.raises(fdn.NoQuorum), client, client.semaphore("closing", 1):
             raise fdn.NoQuorum("planted")
-        client._do(spawned[1])
+        run_at_once(spawned[1])
         assert client.connections == 1
 
 
