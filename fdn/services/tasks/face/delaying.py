@@ -28,6 +28,7 @@ from fdn.services.tasks.face.task_function import ApplyOptions
 from fdn.services.tasks.face.task_run import TaskRun
 from fdn.services.tasks.requests import NewTask
 from fdn.sync.blocking import run_at_once
+from fdn.transports.offload import OnDemandExecutor
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.entropy import random_bytes, wall_ms
 
@@ -38,6 +39,8 @@ __all__ = ("AsyncResult", "apply_async")
 
 _log = logging.getLogger(__name__)
 _R = TypeVar("_R")
+# A wait for a result may be long. It must neither fill the program's default executor, nor delay the process's exit.
+_WAITERS: Final = OnDemandExecutor("fdn-result", 256, daemon=True)
 _STATES: Final = {"running": "STARTED", "succeeded": "SUCCESS", "failed": "FAILURE", "cancelled": "REVOKED"}
 
 
@@ -77,7 +80,7 @@ class AsyncResult(Generic[_R]):
     async def aget(self, timeout: Duration | None = None) -> _R:
         """Await the result, without blocking the event loop."""
         if self._eager_run is not None or (node := _node_of_loop()) is None:
-            return await asyncio.to_thread(lambda: self.get(timeout))
+            return await asyncio.get_running_loop().run_in_executor(_WAITERS, lambda: self.get(timeout))
         if self._storing is not None:
             await asyncio.shield(self._storing)
         return await TaskRun[_R](node._port, self._function, self.id).result(timeout)
