@@ -46,11 +46,16 @@ async def forward(socket: BridgeSocket, client: Client) -> None:
         try:
             name = options.name
             headers = None
-            if not name:
+            if not name and len(frames) == 2 and options.body == "raw":  # the usual message of a PUB
+                name = subject_of(frames[0])
+                payload = frames[1]
+            elif not name:
                 topic, body = split_head(frames)
                 name = subject_of(topic)
                 headers = {_ONE_FRAME: name} if len(frames) == 1 else None
-            payload = socket.body.read(frames if options.name else body)
+                payload = socket.body.read(body)
+            else:
+                payload = socket.body.read(frames)
             if is_stored:
                 await slots.acquire()
                 socket.spawn(_store(socket, client, name, payload, headers)).add_done_callback(
