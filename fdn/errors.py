@@ -35,7 +35,6 @@ imported it, and else the nearest base class that it has. A name from a peer nev
 import contextlib
 import functools
 import sys
-import traceback
 import weakref
 from collections.abc import Mapping
 from typing import Any, ClassVar, Final, TypeVar
@@ -317,6 +316,8 @@ def raised_by_handler(error: E) -> E:
     if not isinstance(error, Error) or not error.retryable:
         return error
     _complete(error)
+    import traceback  # here, because it would add 3 ms to the import of a client
+
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     if error.node or (frames and frames[-1].f_globals.get("__name__", "").startswith("fdn.")):
         return may_have_run(error)
@@ -369,6 +370,8 @@ def _own_to_wire(error: Error, node: str) -> dict[str, Any]:
     details = _plain(error.facts)
     if isinstance(error, RemoteError):
         details["type"] = error.remote_type
+        import traceback
+
         # Formatting shows the note, and so the traceback of the node before, under our own frames.
         body["traceback"] = _tail("".join(traceback.format_exception(error)), TRACEBACK_BYTES_MAX)
     if details:

@@ -15,7 +15,7 @@ __all__ = ("Patterns", "is_pattern", "valid_event_id", "valid_pattern", "valid_q
 T = TypeVar("T")
 
 _CHARACTERS_MAX: Final = 256
-_TOKEN: Final = r"[^\s.*>\x00-\x1f\x7f-\x9f\ud800-\udfff]+"  # lone surrogates have no UTF-8
+_TOKEN: Final = r"[^\s.*>\x00-\x1f\x7f-\x9f]+"
 _SUBJECT: Final = re.compile(rf"{_TOKEN}(\.{_TOKEN})*")
 _PATTERN: Final = re.compile(rf"((\*|{_TOKEN})\.)*(\*|>|{_TOKEN})")
 _QUEUE: Final = re.compile(r"[A-Za-z0-9._-]{1,100}")
@@ -28,7 +28,7 @@ def valid_subject(subject: str) -> str:
     Raises:
         BadRequest: It is not a subject, or it is the system's.
     """
-    if len(subject) > _CHARACTERS_MAX or not _SUBJECT.fullmatch(subject):
+    if len(subject) > _CHARACTERS_MAX or not _SUBJECT.fullmatch(subject) or not _has_utf8(subject):
         raise BadRequest(
             f"{subject[: 2 * _CHARACTERS_MAX]!r} is not a subject",
             hint=f"use tokens joined by dots, without spaces, * and >, at most {_CHARACTERS_MAX} characters",
@@ -81,7 +81,12 @@ def valid_queue(queue: str) -> str:
 
 def is_pattern(pattern: str) -> bool:
     """Whether this is a subject or pattern, be it a user's or the system's."""
-    return len(pattern) <= _CHARACTERS_MAX and _PATTERN.fullmatch(pattern) is not None
+    return len(pattern) <= _CHARACTERS_MAX and _PATTERN.fullmatch(pattern) is not None and _has_utf8(pattern)
+
+
+def _has_utf8(text: str) -> bool:
+    """Return whether a text has no lone surrogate. Compiling their range would add 2 ms to each import."""
+    return text.isascii() or re.search(r"[\ud800-\udfff]", text) is None
 
 
 def _is_system(name: str) -> bool:
