@@ -19,13 +19,13 @@ __all__ = ("process_port",)
 _clients: dict[int, "fdn.sync.Client"] = {}
 
 
-def process_port() -> Port:
-    """Return a port whose requests block the calling thread.
+def process_port(node_id: str = "") -> Port:
+    """Return a port whose requests block the calling thread. Among several nodes, prefer `node_id`.
 
     Raises:
         Unreachable: The process has no node, and no node answers its client.
     """
-    if (node := current_node()) is not None:
+    if (node := current_node(node_id)) is not None:
         return cast("fdn.sync.Node", node._injected[fdn.sync.Node])._port
     if (worker := sys.modules.get("fdn.workers.child")) and (parent := worker.parent_node()) is not None:
         return cast("fdn.sync.Node", parent)._port

@@ -26,14 +26,14 @@ class CurrentRun(NamedTuple):
 current_run_var = contextvars.ContextVar[CurrentRun | None]("fdn_current_run", default=None)
 
 
-def current_node() -> "Node | None":
-    """Return the node of the running task, or else a running node of this process, preferably one on this loop."""
+def current_node(node_id: str = "") -> "Node | None":
+    """Return the node of the running task, or else a running node of this process: `node_id`, or one on this loop."""
     if (run := current_run_var.get()) is not None and run.node is not None and not run.node._guard.forked:
         return run.node  # even a stopped one, so that a left-over thread reaches no other cluster
     loop = asyncio._get_running_loop()
 
-    def distance(node: "Node") -> tuple[bool, bool, str]:
-        return node._loop is not loop, node._draining, node.name
+    def distance(node: "Node") -> tuple[bool, bool, bool, str]:
+        return node.node_id != node_id, node._loop is not loop, node._draining, node.name
 
     nodes: list[Node] = list(getattr(sys.modules.get("fdn.node"), "_running", ()))
     return min((it for it in nodes if not it._guard.forked and it._loop.is_running()), key=distance, default=None)

@@ -54,6 +54,7 @@ class AsyncResult(Generic[_R]):
     def __init__(self, function: Callable[..., Any], id: str) -> None:
         self.id = id
         self._function = function
+        self._node_id = ""  # of the submitting node, because a process may run nodes of several clusters
         self._eager_run: TaskRun[_R] | None = None
         self._storing: asyncio.Task[None] | None = None
 
@@ -79,7 +80,7 @@ class AsyncResult(Generic[_R]):
 
     async def aget(self, timeout: Duration | None = None) -> _R:
         """Await the result, without blocking the event loop."""
-        if self._eager_run is not None or (node := _node_of_loop()) is None:
+        if self._eager_run is not None or (node := _node_of_loop(self._node_id)) is None:
             return await asyncio.get_running_loop().run_in_executor(_WAITERS, lambda: self.get(timeout))
         if self._storing is not None:
             await asyncio.shield(self._storing)
@@ -110,13 +111,13 @@ class AsyncResult(Generic[_R]):
     def _run(self) -> TaskRun[_R]:
         if self._eager_run is not None:
             return self._eager_run
-        if _node_of_loop() is not None:
+        if _node_of_loop(self._node_id) is not None:
             raise Error("a task's handle cannot block the loop of its own node", hint="write `await handle.aget()`")
         if self._storing is not None:
             if not self._storing.done():
                 asyncio.run_coroutine_threadsafe(_wait_for(self._storing), self._storing.get_loop()).result()
             self._storing.result()
-        return TaskRun(_blocking_port(), self._function, self.id)
+        return TaskRun(_blocking_port(self._node_id), self._function, self.id)
 
     async def _store(self, port: Port, name: str, new: NewTask) -> None:
         run = await store_task(port, self._function, name, new, has_id=True)
@@ -147,6 +148,8 @@ def apply_async(
     warn = port.warnings.warn_or_refuse
     new = new_task(name, definition, valid_arguments(args), kwargs, port.wall, True, warn, **chosen)
     handle = AsyncResult[Any](function, new.id)
+    if (submitter := current_node()) is not None:
+        handle._node_id = submitter.node_id
     if node is None:
         run_at_once(lambda: handle._store(port, name, new))
     else:
@@ -201,11 +204,11 @@ async def _wait_for(storing: asyncio.Task[None]) -> None:
         await asyncio.wait([storing])
 
 
-def _node_of_loop() -> "Node | None":
-    node = current_node()
+def _node_of_loop(node_id: str = "") -> "Node | None":
+    node = current_node(node_id)
     return node if node is not None and node._loop is asyncio._get_running_loop() else None
 
 
-def _blocking_port() -> Port:
-    port: Port = resolve("fdn.cli.process_port:process_port")()
+def _blocking_port(node_id: str = "") -> Port:
+    port: Port = resolve("fdn.cli.process_port:process_port")(node_id)
     return port

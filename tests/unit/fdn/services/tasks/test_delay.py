@@ -71,6 +71,7 @@ def test_a_wrapper_gets_its_own_delay_and_a_programs_attribute_stays(eager_tasks
     assert (wrapper.delay(1).get(), wrapper.delay_on_commit) == (-1, 5)
 
 
+@pytest.mark.usefixtures("agreeing")  # a node of another cluster in this process
 @virtual
 async def test_delay_uses_the_running_node_from_every_place(caplog):
     async with Cluster(1, app=app) as cluster:
