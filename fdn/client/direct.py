@@ -106,7 +106,7 @@ class DirectCalls:
         self._looks_up_at = 0.0
 
     async def call(
-        self, target: str, payload: Any, timeout: Duration | None, headers: Any, wishes: Mapping[int, Any]
+        self, target: Any, payload: Any, timeout: Duration | None, headers: Any, wishes: Mapping[int, Any]
     ) -> Any:
         """Make a call without retries on the shortest way that is open."""
         home = self._home
