@@ -1,13 +1,32 @@
-"""The tests of releases that hold a wrong result. `python3 -m tools test --released COMMIT` loads this plugin.
+"""The tests of releases that must fail today. `python3 -m tools test --released COMMIT` loads this plugin.
 
-Each listed test must fail on today's product. A change that corrects no wrong result is a break: mend the product.
+A listed test expects a wrong result, forbids an addition, or pins something that is not public API.
+Any other failure is a break: mend the product.
 """
 
 import pytest
 
-# By the first eight digits of a release's commit: each wrong result, and the tests that expect it.
+# By the first eight digits of a release's commit: each reason, and its tests.
 # A name without `[CASE]` stands for all cases.
 DIFFERENCES = {
+    "ac953b2b": {
+        "The test lists all commands, or all that one class lacks. So each addition fails it.": [
+            "test_every_command.py::test_every_command_has_a_plan",
+            *(
+                f"test_parity.py::test_verbs_and_arguments_differ_only_as_listed[{case}]"
+                for case in ("clients", "blocking nodes", "blocking clients", "kv")
+            ),
+        ],
+        "The test pins the layout of `fdn --help`, which names all commands and describes the everyday ones.": [
+            "test_root.py::test_help_lists_the_commands_without_importing_them",
+        ],
+        "The test calls the inner constructor of `ClientKv`, whose arguments only fdn can supply.": [
+            "test_kv.py::test_errors_reach_the_caller",
+        ],
+        "The test's program imports the inner function `fdn.client.scopes.meta_of`.": [
+            "test_otel.py::test_a_client_sends_the_current_span",
+        ],
+    },
     "7d94a01a": {
         "The healer judged a release without a control group, and so took coincidence for cause.": [
             "test_healer.py::test_a_release_stays_back_only_if_the_failing_code_reads_it_and_recovers",
@@ -31,6 +50,6 @@ def pytest_addoption(parser):
 
 def pytest_itemcollected(item):
     names = {f"{item.path.name}::{name}" for name in (item.name, item.originalname)}
-    for wrong_result, tests in DIFFERENCES.get(item.config.getoption("--release")[:8], {}).items():
+    for reason, tests in DIFFERENCES.get(item.config.getoption("--release")[:8], {}).items():
         if names.intersection(tests):
-            item.add_marker(pytest.mark.xfail(reason=wrong_result, strict=True))
+            item.add_marker(pytest.mark.xfail(reason=reason, strict=True))

@@ -44,7 +44,7 @@ def run(root: Path, commit: str, pytest: Sequence[str]) -> int:
         if not files:
             raise StepFailedError(f"{commit} has no test that uses only public names")
         print(f"{commit}: {sum(counts[it] for it in files)} test functions in {len(files)} files use only public names")
-        print(f"{_DIFFERENCES} lists the tests that must fail, because they hold a wrong result", flush=True)
+        print(f"{_DIFFERENCES} lists the tests that must fail, each with its reason", flush=True)
         _put_in_product(root, tree)
         others = {file.relative_to(tree).as_posix() for file in tree.glob("tests/**/test_*.py")} - set(files)
         release = subprocess.check_output(["git", "rev-parse", f"{commit}^{{commit}}"], cwd=root, text=True).strip()
