@@ -2,6 +2,7 @@ import subprocess
 import sys
 import textwrap
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator
+from io import TextIOWrapper
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
@@ -187,15 +188,15 @@ class Rest(Protocol):
 
 
 class File(Protocol):
-    async def read(self, path: Path) -> bytes: ...
+    async def read(self, path: TextIOWrapper) -> bytes: ...
 
 
 class Nested(Protocol):
-    async def read(self) -> dict[str, list[Path | None]]: ...
+    async def read(self) -> dict[str, list[TextIOWrapper | None]]: ...
 
 
 class NestedItems(Protocol):
-    def read(self) -> AsyncIterator[Path]: ...
+    def read(self) -> AsyncIterator[TextIOWrapper]: ...
 
 
 class TwoStreams(Protocol):
@@ -214,9 +215,9 @@ class Unknown(Protocol):
         (Attribute, "Attribute.version cannot .* it is no method"),
         (Property, "Property.version .* it is a property"),
         (Rest, r"it takes \*rest"),
-        (File, "its parameter path is of type Path"),
-        (Nested, "its result is of type Path"),
-        (NestedItems, "its result is of type Path"),
+        (File, "its parameter path is of type TextIOWrapper"),
+        (Nested, "its result is of type TextIOWrapper"),
+        (NestedItems, "its result is of type TextIOWrapper"),
         (TwoStreams, "two request streams"),
         (Unknown, "its annotations cannot be read"),
         (print, "is not a class"),
