@@ -61,6 +61,8 @@ def test_command_exists(document: Path, line: str):
         command.make_context(command.name, rest, parent=parent).close()
     elif (program, *arguments[:2]) == ("python3", "-m", "tools"):
         assert arguments[2] in door.VERBS
+    elif (program, *arguments[:1]) == ("python", "-c"):
+        assert any(line in block.text for block in blocks(document) if block.mark == "run")  # by test_snippets.py
     elif program == "python":
         name = arguments[-1 if arguments[:2] == ["-m", "pytest"] else 0]
         assert name in {block.name for block in blocks(document)} or (ROOT / name).is_file()

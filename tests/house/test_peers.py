@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -145,7 +146,9 @@ def test_whoever_cannot_be_had_is_left_out_by_name(tmp_path: Path, installer: In
 
 def test_none_of_them_is_a_dependency_of_fdn() -> None:
     packages = (ROOT / "setup.cfg").read_text(encoding="utf-8")
-    assert not [name for name in environment.REQUIREMENTS if name in packages]
+    # Only the tests need Celery: they run the guide for its users on the real library.
+    assert [name for name in environment.REQUIREMENTS if name in packages] == ["celery"]
+    assert "celery" not in re.sub(r"\ndev =(\n +.*)+", "", packages)
 
 
 # -- their worker
