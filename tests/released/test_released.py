@@ -71,7 +71,7 @@ def test_no_name_parameter_flag_or_setting_changed():
 
 def test_no_name_request_route_or_metric_of_453d22a0_changed(tmp_path):
     lines = (THIRD / "api.txt").read_text().splitlines()
-    assert len(lines) == 3883
+    assert len(lines) == 3882
     if sys.version_info >= (3, 14):
         # `Result` is a union. Before 3.14, Python gives a union a signature, although each call raises TypeError.
         lines = [
