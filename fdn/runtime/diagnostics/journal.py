@@ -1,9 +1,22 @@
-"""One node's record of what changed. The part `journal` stores it, and merges the records of all members."""
+"""One node's record of what changed. The part `journal` stores it, and merges the records of all members.
+
+An entry's `text` is for people. Code reads `event`, `paths` and `versions`, so a sentence can change, and a value that
+it quotes cannot mislead a reader. An entry of an earlier release has no event: it is listed, and explains nothing.
+
+    kind        event            meaning
+    config      set              An operator's values at `paths` take effect: a release, a trial or an override.
+    config      undone           The values at `paths` are taken back for good. An experiment of the healer is no event.
+    deployment  started          A node starts. `versions` has `fdn`, and the checksums `code` and `settings`.
+    member      left, restarts   A member stops in order.
+    member      restart_ordered  The healer orders a restart, which explains the member's return.
+    service     up, replaced     An instance starts, or changes its version. `versions` has `service`.
+    service     gone, lost       An instance ends in order, or with the death of its node.
+"""
 
 import collections
 import itertools
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Annotated, Final
 
 import msgspec
@@ -19,6 +32,7 @@ AFTER_SILENCE: Final = "it had been declared dead"
 ORDERED_TO_RESTART: Final = "is ordered to restart"  # ends the text of the healer's entry, which explains a return
 
 _TEXT_MAX: Final = 300
+_PATHS_MAX: Final = 32
 
 
 class JournalEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -33,6 +47,9 @@ class JournalEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     actor: str = ""
     level: str = "info"
     key: str = ""
+    event: str = ""
+    paths: tuple[str, ...] = ()
+    versions: dict[str, str] = {}
 
 
 class Journal:
@@ -63,6 +80,9 @@ class Journal:
         key: str = "",
         level: str = "info",
         age_s: float = 0.0,
+        event: str = "",
+        paths: Iterable[str] = (),
+        versions: Mapping[str, str] | None = None,
     ) -> None:
         """Record a change without waiting.
 
@@ -75,13 +95,26 @@ class Journal:
             key: Equal on all nodes that record this change. A repeat of the subject's last key is ignored.
             level: `info`, `warning` or `error`.
             age_s: How long ago the change happened.
+            event: One constant word for code that reads the entry.
+            paths: The changed keys of the configuration. The entry keeps the first 32.
+            versions: What the subject runs from this change on.
         """
-        at, texts = (
-            self._wall() - age_s,
-            map(_fitted, (subject, *map(redacted, (text, cause)), actor, level, redacted(key))),
+        entry = JournalEntry(
+            at=self._wall() - age_s,
+            hlc=0,
+            kind=kind,
+            subject=_fitted(subject),
+            text=_fitted(redacted(text)),
+            cause=_fitted(redacted(cause)),
+            actor=_fitted(actor),
+            level=level,
+            key=_fitted(redacted(key)),
+            event=event,
+            paths=tuple(map(_fitted, itertools.islice(paths, _PATHS_MAX))),
+            versions={name: _fitted(version) for name, version in (versions or {}).items()},
         )
         with self._lock:
-            entry = JournalEntry(at, self._clock.tick(int(at * 1000)), kind, *texts)
+            entry = msgspec.structs.replace(entry, hlc=self._clock.tick(int(entry.at * 1000)))
             last = self._last.get((kind, entry.subject))
             if key and last is not None and last.key == entry.key:
                 return
