@@ -14,6 +14,8 @@ from fdn.keys.sealed import is_sealed, seal
 
 __all__ = (
     "HEALER",
+    "ROLLBACK_TO",
+    "ROLLED_BACK_BY",
     "TAKE_BACK",
     "AssignedValue",
     "Authorship",
@@ -36,6 +38,9 @@ __all__ = (
 )
 
 HEALER: Final = "healer"  # the author of the healer's releases
+# These two prefixes are part of the stored format. Every version writes them, and would drop a field that it lacks.
+ROLLBACK_TO: Final = "rollback to release "  # begins the reason of a rollback
+ROLLED_BACK_BY: Final = "rolled back by "  # begins the evidence of a trial that a rollback has ended
 
 
 class Authorship(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -99,6 +104,16 @@ class StoredRelease(msgspec.Struct, frozen=True):
     conflicts: tuple[MergeConflict, ...] = ()
     state: Literal["stable", "trial", "reverted"] = "stable"
     evidence: str = ""
+
+    @property
+    def is_rollback(self) -> bool:
+        """Whether a rollback has made this release."""
+        return self.by.why.startswith(ROLLBACK_TO)
+
+    @property
+    def is_rolled_back(self) -> bool:
+        """Whether a rollback has ended this release's trial."""
+        return self.evidence.startswith(ROLLED_BACK_BY)
 
 
 class Experiment(msgspec.Struct, frozen=True):

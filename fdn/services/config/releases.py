@@ -25,6 +25,8 @@ from fdn.services.config.layers import nearest
 from fdn.services.config.merge import merge_edits
 from fdn.services.config.model import (
     HEALER,
+    ROLLBACK_TO,
+    ROLLED_BACK_BY,
     Authorship,
     ConfigHead,
     ConfigOverride,
@@ -131,13 +133,14 @@ class Releaser:
         """Release the values of an earlier release. Without a number, end the trial or undo the last release."""
         checked = _Checked()
         first_seen: list[tuple[int, int]] = []
+        evidence = f"{ROLLED_BACK_BY}{asked.author}: {asked.why}".removesuffix(": ")
 
         async def step(head: ConfigHead) -> Step:
             ended: list[StoredRelease] = []
             if head.trial is not None and head.trial.is_healers:
-                head, ended = end_trial(head, False, _DISPLACED)
                 if asked.release == head.stable.number:
-                    return head, ended
+                    return end_trial(head, False, evidence)
+                head, ended = end_trial(head, False, _DISPLACED)
             newest = (head.trial.release if head.trial else head.stable).number
             first_seen.append((head.stable.number, newest))
             is_overtaken = asked.release is None and first_seen[0] != first_seen[-1]
@@ -149,7 +152,7 @@ class Releaser:
                 raise NotFound("there is no release to undo")
             head = replace(head, learning=None)
             if head.trial is not None:
-                head, ended = end_trial(head, False, f"rolled back by {asked.author}: {asked.why}".removesuffix(": "))
+                head, ended = end_trial(head, False, evidence)
                 if asked.release in (None, head.stable.number):
                     return head, ended
             target = await self.stored(head.stable.parent if asked.release is None else asked.release, asked.timeout_s)
@@ -157,7 +160,7 @@ class Releaser:
                 raise Conflict(f"release {target.number} has not passed its trial", hint="name a stable release")
             changes = {it.path: it.after for it in changes_between(head.stable.values, target.values)}
             await self._check(head, changes, checked, is_stored=True)
-            why = f"rollback to release {target.number}: {asked.why}".removesuffix(": ")
+            why = f"{ROLLBACK_TO}{target.number}: {asked.why}".removesuffix(": ")
             changes |= checked.changes(checked.known)
             release = next_release(head, changes, replace(self._by(asked, checked), why=why))
             return replace(head, last=release.number, stable=release), [*ended, release]
@@ -361,7 +364,8 @@ class Releaser:
         self._limit((state.overrides, state.edits), (), "the list of overrides and unmerged edits")
         self._replica.take(more)
         for key, value in changes.items():
-            self._port.journal(key, f"{what}: {key} = {shown(value)}", cause=by.why, actor=by.author, level="warning")
+            text = f"{what}: {key} = {shown(value)}"
+            self._port.journal(key, text, cause=by.why, actor=by.author, level="warning", event="set", paths=[key])
 
     async def _spread(
         self, release: StoredRelease, checked: _Checked, nodes: Collection[str] | None = None
@@ -391,9 +395,11 @@ class Releaser:
     async def _drop(self, chosen: Mapping[str, ConfigOverride], asked: ConfigWrite) -> dict[str, Any]:
         dropped = {name: replace(it, dropped=True, value=None) for name, it in chosen.items()}
         self._replica.take(ConfigState(overrides=dropped))
-        self._port.journal(asked.path, f"the override of {asked.path} is removed", cause=asked.why, actor=asked.author)
+        paths = sorted({it.path for it in chosen.values()})
+        text = f"the override of {asked.path} is removed"
+        self._port.journal(asked.path, text, cause=asked.why, actor=asked.author, event="undone", paths=paths)
         silent = (await self._spread(StoredRelease(), _Checked()))["silent"]
-        return {"dropped": sorted({it.path for it in chosen.values()}), "silent": silent}
+        return {"dropped": paths, "silent": silent}
 
     def _local_head(self) -> ConfigHead:
         state = self._replica.state

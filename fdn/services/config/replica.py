@@ -14,7 +14,7 @@ from fdn.coordination.key_value.desired import DesiredRow, DesiredRows
 from fdn.errors import ConfigError
 from fdn.keys.sealed import ROWS, masked
 from fdn.services.config.comparison import Samples, since
-from fdn.services.config.model import ConfigHead, ConfigState, StoredRelease
+from fdn.services.config.model import HEALER, ConfigHead, ConfigState, StoredRelease
 from fdn.services.config.port import ConfigPort
 from fdn.services.config.requests import MemberQuestion
 from fdn.services.config.settings import ConfigSettings
@@ -156,7 +156,12 @@ class ConfigReplica:
         changes += f" and {len(release.changes) - 5} more" if release.changes[5:] else ""
         verb = {"trial": "is on trial", "reverted": "is reverted", "stable": "is in force"}[state]
         level = "warning" if state == "reverted" or release.evidence.startswith("not measured") else "info"
-        details = {"cause": release.evidence or by.why, "actor": by.author}
+        if by.author == HEALER:
+            event = "undone" if state == "stable" else ""
+        else:
+            event = "undone" if state == "reverted" or release.is_rollback else "set"
+        paths = [it.path for it in release.changes]
+        details = {"cause": release.evidence or by.why, "actor": by.author, "event": event, "paths": paths}
         self.port.journal(subject, f"{subject} {verb}: {changes}", key=f"{state} {by.at}", level=level, **details)
         for it in release.conflicts:
             text = f"{it.path}: {shown(it.ours)} met the cut-off edit {shown(it.theirs)}; kept {shown(it.kept)}"
@@ -207,7 +212,8 @@ class ConfigReplica:
             for it in active:
                 if it.ends_at <= port.wall() and self.name in it.nodes:
                     hint = f"`fdn config keep {it.path}` releases its value"
-                    port.journal(it.path, f"the override of {it.path} has ended", cause=hint, key=f"end {it.by.at}")
+                    text = f"the override of {it.path} has ended"
+                    port.journal(it.path, text, cause=hint, key=f"end {it.by.at}", event="undone", paths=[it.path])
             if port.now() - collected_at >= _READS_S / 2:
                 collected_at = port.now()
                 self.tree.collect_reads()

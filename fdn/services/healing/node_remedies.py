@@ -11,7 +11,7 @@ from typing import Final
 from fdn.errors import Conflict, Error
 from fdn.hosting.restarts import RESTARTERS
 from fdn.problems import Problem
-from fdn.runtime.diagnostics.journal import ORDERED_TO_RESTART, Journal
+from fdn.runtime.diagnostics.journal import Journal
 from fdn.runtime.membership.view import NodeState
 from fdn.services.healing.evidence import (
     BlockedNode,
@@ -272,8 +272,10 @@ class RepairRemedy(RestartRemedy):
 
 def note_restart(journal: Journal, action: HealingAction, age_s: float = 0.0) -> None:
     """Record the order on this member. A hung node cannot leave, so its restart would otherwise count as a crash."""
-    text, key = f"{action.node} {ORDERED_TO_RESTART}", f"action {action.number}"
-    journal.write("member", action.node, text, cause=action.why, actor=AUTHOR, key=key, age_s=age_s)
+    text, key = f"{action.node} is ordered to restart", f"action {action.number}"
+    journal.write(
+        "member", action.node, text, cause=action.why, actor=AUTHOR, key=key, age_s=age_s, event="restart_ordered"
+    )
 
 
 def _unreadable_store(damage: Problem, situation: Situation) -> Explanation:
