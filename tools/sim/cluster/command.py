@@ -23,13 +23,15 @@ from typing import Any, Final
 import fdn
 from fdn.testing.nemesis import KINDS, PlannedFault
 from fdn.testing.trials import shrink
+from tools.sim.cluster.restores.plan import RESTORE
+from tools.sim.cluster.restores.story import RARE_RESTORES
 from tools.sim.cluster.run import RARE, WORKLOADS, Played, Recipe, play
 from tools.sim.cluster.shapes import SHAPE_KINDS
 
 __all__ = ("SUMMARY", "main", "summarize")
 
 SUMMARY: Final = "real nodes with drawn features, shapes and faults, judged by the manual"
-_ALL_KINDS: Final = (*KINDS, *SHAPE_KINDS)
+_ALL_KINDS: Final = (*KINDS, *SHAPE_KINDS, RESTORE)
 _SHRINK_RUNS_MAX: Final = 25
 _LINES_SHOWN: Final = 30
 _RARE_FROM_SEEDS: Final = 500  # a shorter run may miss a rare state by chance
@@ -83,7 +85,10 @@ def summarize(runs: Sequence[Played]) -> dict[str, Any]:
     reached = sum((collections.Counter(it.reached) for it in runs), collections.Counter[str]())
     wanted = [state for name in recipe.features for state in WORKLOADS[name].RARE]
     wanted += RARE if {*_ALL_KINDS} <= {*recipe.kinds} else ()
-    unreached = [it for it in wanted if not reached[it]] + [f"fault: {it}" for it in recipe.kinds if not faults[it]]
+    if {*recipe.kinds} == {RESTORE}:
+        wanted = [*RARE_RESTORES]
+    kinds = [it for it in recipe.kinds if it != RESTORE]  # the seed's number decides on a restore, and not chance
+    unreached = [it for it in wanted if not reached[it]] + [f"fault: {it}" for it in kinds if not faults[it]]
     virtual_s, processor_s = sum(it.virtual_s for it in runs), sum(it.processor_s for it in runs)
     return {
         "scenario": "cluster",

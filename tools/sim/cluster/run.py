@@ -25,7 +25,9 @@ from fdn.testing.nemesis import PlannedFault, draw_faults
 from fdn.testing.trials import repeatable
 from tools.sim.cluster import workloads
 from tools.sim.cluster.log_watch import watching_logs
-from tools.sim.cluster.shapes import MESSAGE_KINDS, ShapeNemesis, SimCluster, draw_shape
+from tools.sim.cluster.restores.plan import NEEDED, RESTORE, draw_restore_shape, draw_steps
+from tools.sim.cluster.restores.story import RestoreStory
+from tools.sim.cluster.shapes import MESSAGE_KINDS, Shape, ShapeNemesis, SimCluster, draw_shape
 from tools.sim.cluster.workloads._drills import Drills
 from tools.sim.cluster.world import FINISH_S, PASSING, Process, Workload, World
 
@@ -34,6 +36,8 @@ __all__ = ("RARE", "WORKLOADS", "Played", "Recipe", "play")
 _FAULTS_S: Final = (6.0, 6.0, 12.0, 12.0, 12.0, 20.0, 35.0)
 _FAULTLESS_ONE_IN: Final = 4
 _FAULTLESS_S: Final = 12.0
+_RESTORE_ONE_IN: Final = 20
+_RESTORE_REMAINDER: Final = 13  # which no faultless and no patient seed has
 _MESSAGES: Final = ("calls", "events")  # each seed without faults runs these workloads
 _WARNING: Final = "code_warning"
 _POLL_S: Final = 0.5
@@ -85,19 +89,39 @@ class Recipe:
     is_plain: bool = False
 
     @property
+    def is_restore(self) -> bool:
+        """Whether the seed plays a restore. That brings its own workload, so a choice of features leaves it out."""
+        may_be_drawn = RESTORE in self.kinds and not self.is_plain and {*self.features} == {*WORKLOADS}
+        return {*self.kinds} == {RESTORE} or (may_be_drawn and self.seed % _RESTORE_ONE_IN == _RESTORE_REMAINDER)
+
+    @property
     def is_faultless(self) -> bool:
-        return not self.is_plain and self.seed % _FAULTLESS_ONE_IN == _FAULTLESS_ONE_IN // 2
+        return not (self.is_plain or self.is_restore) and self.seed % _FAULTLESS_ONE_IN == _FAULTLESS_ONE_IN // 2
 
     @property
     def duration_s(self) -> float:
         return _FAULTLESS_S if self.is_faultless else random.Random(f"{self.seed} duration").choice(_FAULTS_S)
 
+    def shape(self) -> Shape:
+        if self.is_restore:
+            return draw_restore_shape(self.seed, self.nodes)
+        return draw_shape(self.seed, self.nodes, is_plain=self.is_plain)
+
+    def steps(self) -> list[PlannedFault]:
+        """Return the steps of a restore."""
+        drawn = draw_steps(self.seed, self.shape().state_nodes)
+        return [it for it in drawn if self.only is None or it.number in self.only or it.kind in NEEDED]
+
     def faults(self) -> list[PlannedFault]:
-        kinds = [it for it in self.kinds if it not in MESSAGE_KINDS or not self.is_plain]
+        if self.is_restore:
+            return [it for it in self.steps() if it.kind not in NEEDED]
+        kinds = [it for it in self.kinds if it != RESTORE and (it not in MESSAGE_KINDS or not self.is_plain)]
         drawn = () if self.is_faultless else draw_faults(self.seed, kinds, self.duration_s)
         return [it for it in drawn if self.only is None or it.number in self.only]
 
     def workloads(self) -> list[str]:
+        if self.is_restore:
+            return [RESTORE]
         rng = random.Random(f"{self.seed} features")
         features = [it for it in self.features if not (self.is_plain and issubclass(WORKLOADS[it], Drills))]
         drawn = rng.sample(features, min(len(features), rng.choice((2, 2, 3, 3, 4))))
@@ -175,7 +199,7 @@ class _Run:
     def __init__(self, recipe: Recipe, folder: Path, loop: VirtualLoop) -> None:
         self._recipe = recipe
         self._loop = loop
-        self._shape = draw_shape(recipe.seed, recipe.nodes, is_plain=recipe.is_plain)
+        self._shape = recipe.shape()
         self._cluster = cluster = SimCluster(recipe.seed, self._shape)
         self._messages: list[tuple[float, str, str]] = []
         counts = self._shape.state_nodes, self._shape.workers
@@ -187,8 +211,15 @@ class _Run:
         self._logged_as = self._logger.level, self._logger.propagate
 
     async def play(self) -> None:
-        cluster, world, shape = self._cluster, self.world, self._shape
         self._watch()
+        if self._recipe.is_restore:
+            await RestoreStory(self._cluster).play(self._recipe.steps())
+        else:
+            await self._play_faults()
+        await self._cluster.close()
+
+    async def _play_faults(self) -> None:
+        cluster, world, shape = self._cluster, self.world, self._shape
         cluster.workloads = [WORKLOADS[name](world) for name in self._recipe.workloads()]
         nemesis = ShapeNemesis(cluster, self._recipe.faults())
         world.faults = nemesis.injected
@@ -205,7 +236,6 @@ class _Run:
         world.note("all faults have ended")
         await asyncio.sleep(_POLL_S)  # a process that has just started makes its first requests
         await self._judge(nemesis)
-        await cluster.close()
 
     async def _judge(self, nemesis: ShapeNemesis) -> None:
         cluster, world = self._cluster, self.world
