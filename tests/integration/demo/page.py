@@ -1,4 +1,4 @@
-"""What the page of the demonstration shows, to be held against what it prints."""
+"""The sample output to which the demo's page links. The tests compare it with a real run."""
 
 import re
 from pathlib import Path
@@ -6,8 +6,7 @@ from typing import Final
 
 __all__ = ("SHOWN", "TABLE", "facts")
 
-_PAGE: Final = Path(__file__).parents[3] / "docs" / "explanation" / "demo.md"
-_OUTPUT: Final = _PAGE.read_text(encoding="utf-8").partition("```text\n")[2].partition("```")[0]
+_OUTPUT: Final = Path(__file__).with_name("output.txt").read_text(encoding="utf-8")
 _AT: Final = _OUTPUT.index("dashboard: ")
 TABLE: Final = _OUTPUT[:_AT]  # and what else only people are shown: a program gets JSON
 SHOWN: Final = _OUTPUT[_AT:]  # to both
