@@ -12,8 +12,8 @@ __all__ = ("NEEDED", "RESTORE", "draw_restore_shape", "draw_steps")
 RESTORE: Final = "restore"
 NEEDED: Final = ("copy", RESTORE, "start", "repair", "judge")  # shrinking leaves only the other steps out
 _STATE_NODES: Final = {2: 1, 3: 16, 4: 1, 5: 2}  # with the weight of each
-_CHANGES: Final = {"write": 4, "election": 3, "failover": 2, "compaction": 1, "wait": 1}
-_WAITS_S: Final = {0.02: 3, 0.3: 4, 1.5: 4, 5.0: 3, 18.0: 1, 40.0: 0.2}  # around the waits for silent and lost copies
+_CHANGES: Final = {"write": 2, "election": 4, "failover": 2, "compaction": 1, "wait": 1}
+_WAITS_S: Final = {0.02: 3, 0.3: 4, 1.5: 4, 5.0: 3, 18.0: 0.7, 40.0: 0.2}  # around the waits for silent and lost copies
 
 
 def draw_restore_shape(seed: int, state_nodes: int | None) -> Shape:
@@ -33,7 +33,7 @@ def draw_restore_shape(seed: int, state_nodes: int | None) -> Shape:
 def draw_steps(seed: int, state_nodes: int) -> list[PlannedFault]:
     """Return a seed's steps. Each step begins when the one before has ended."""
     rng = random.Random(f"{seed} restore")
-    kinds = [*_one_restore(rng, state_nodes, is_last=False)] if rng.random() < 0.2 else []
+    kinds = [*_one_restore(rng, state_nodes, is_last=False)] if rng.random() < 0.15 else []
     kinds += _one_restore(rng, state_nodes, is_last=True)
     waits_s = rng.choices([*_WAITS_S], [*_WAITS_S.values()], k=len(kinds))
     return [
@@ -49,7 +49,7 @@ def _one_restore(rng: random.Random, nodes: int, *, is_last: bool) -> Iterator[s
     majority = nodes // 2 + 1
     restored = nodes if rng.random() < 0.7 else rng.randint(majority, nodes)
     # The nodes notice copies of different ages at once. Only a majority of equal copies begins a second history.
-    equal = majority if rng.random() < 0.6 else 1
+    equal = majority if rng.random() < 0.7 else 1
     yield from changes(0, 0, 1)
     for copied in range(1, restored + 1):
         yield "copy"

@@ -27,7 +27,8 @@ RARE_RESTORES: Final = (
     *(f"restore: writes of a {noun} log were discarded" for noun in ("consensus", "stream", "partition")),
 )
 _CLIENT: Final = "c1"
-_WRITE_S: Final = (3.0, 10.0, 25.0)  # a copied store waits 15 s for the other copies, and then a seal waits 6 s
+_ELECTION_S: Final = 5.0
+_SEAL_S: Final = (0.0, 8.0, 20.0, 20.0)  # a copied store waits 15 s for the other copies, and then a seal waits 6 s
 _REPAIR_S: Final = 25.0  # for which the operator watches the cluster before each action
 _REPAIRS_MAX: Final = 3
 _DOWN_S_MAX: Final = 6.0
@@ -157,13 +158,13 @@ class RestoreStory:
         self._note(*stores, kind="write")
         writers = [*self._machines.powered(), _CLIENT]
         demands = [(rng.choice(writers), store) for store in stores for _ in range(rng.randint(1, 3))]
-        await self._tokens.demand(demands, rng.choice(_WRITE_S))
+        left = await self._tokens.demand(demands, _ELECTION_S)
+        if left and await self._with_role("leader"):
+            await self._tokens.demand(left, rng.choice(_SEAL_S))
 
     async def election(self) -> None:
         """Begin a new term of consensus."""
-        running = self._machines.running()
-        followers = [it for it in running if (await self._ask(it, "fdn.raft.status") or {}).get("role") == "follower"]
-        if followers:
+        if followers := await self._with_role("follower"):
             await self._make_leader(self._rng.choice(followers))
 
     async def every_leader(self) -> None:
@@ -210,6 +211,10 @@ class RestoreStory:
                 self._machines.copy(name)
             await asyncio.sleep(1.01 * SETTLED_S)
             self._is_settled = True
+
+    async def _with_role(self, role: str) -> list[str]:
+        running = self._machines.running()
+        return [it for it in running if (await self._ask(it, "fdn.raft.status") or {}).get("role") == role]
 
     async def _make_leader(self, name: str) -> None:
         self._note(name, kind="election")

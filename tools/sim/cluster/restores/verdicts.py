@@ -15,7 +15,7 @@ from tools.sim.cluster.world import PASSING, Process
 
 __all__ = ("RestoreVerdicts",)
 
-_PATIENCE_S: Final = 60.0
+_PATIENCE_S: Final = 45.0
 _OF_DATA: Final = ("consensus", "store_", "stream_", "partition_", "node_gone")  # the starts of problems' ids
 _OF_A_LOST_MACHINE: Final = ("consensus:margin", "stream_copies", "partition_copies")
 
@@ -54,7 +54,10 @@ class RestoreVerdicts:
         self._world.require(stores == {*STORES}, "restore: a store has acknowledged nothing since", sorted(stores))
         await self._until_none("restore: work does not end", lambda: self._tokens.unfinished(reader))
         await self._until_none("restore: the replicas of a log differ", self._differences)
-        await self._until_none("restore: no problem tells of a discarded write", self._untold_losses)
+        discarded = self._discarded()
+        for noun in {log.split()[0] for log in discarded}:
+            self._world.reach(f"restore: writes of a {noun} log were discarded")
+        await self._until_none("restore: no problem tells of a discarded write", lambda: self._untold(discarded))
         await self._until_none("restore: a problem does not end", self._lasting_problems)
 
     async def _read_back(self, reader: Process, store: str) -> None:
@@ -104,15 +107,17 @@ class RestoreVerdicts:
                 return f"{log} has these bytes and tokens of its own: {own}"
         return ""
 
-    async def _untold_losses(self) -> str:
+    def _discarded(self) -> Mapping[str, list[str]]:
+        """Return the acknowledged writes that a returned copy held and the cluster lacks, by log."""
         present = {token for tokens in self._seen.values() for token in tokens}
         discarded = collections.defaultdict(list)
         for name, copy in self._returned().items():
             for token in sorted(copy.settled - present):
                 if self._tokens.writes[token].acknowledged_at + SETTLED_S <= copy.made_at:
                     discarded[copy.held[token][0]].append(f"{token} of {name}")
-        for log in discarded:
-            self._world.reach(f"restore: writes of a {log.split()[0]} log were discarded")
+        return discarded
+
+    async def _untold(self, discarded: Mapping[str, list[str]]) -> str:
         told = {_log_of(it) for it in await self._operator.problems() if record_of(it)}
         return "; ".join(f"{log}: {tokens}" for log, tokens in discarded.items() if log not in told)
 
