@@ -1,19 +1,23 @@
 """The rows of all streams, as one node knows them, and their changes through consensus.
 
-A row only gives way to a higher version, and a deleted stream leaves a row. A missing key therefore deletes nothing.
+A row gives way to a later row of its own history. Between two histories, only a linearizable read of consensus decides:
+see `fdn.services.log.history`. Each change begins with such a read, so no node writes on top of a discarded row.
+A deleted stream leaves a row. A missing key therefore deletes nothing.
 """
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Final
 
 import msgspec
 
 from fdn.coordination.key_value.desired import DesiredRows, StoredRow
-from fdn.errors import Error
+from fdn.errors import Denied, Error
 from fdn.messages.subjects import Patterns
+from fdn.services.log.history import descends, recorded, reinstated
 from fdn.services.log.records import StreamRow
+from fdn.values.entropy import wall_ms
 
 __all__ = ("PREFIX", "StreamCatalog")
 
@@ -38,6 +42,7 @@ class StreamCatalog:
     Attributes:
         rows: The rows by name, including those of deleted streams.
         serial: The number of declarations (create, update, delete) up to which `rows` is complete.
+        held: The names of the logs of which this node has a copy.
     """
 
     def __init__(
@@ -53,10 +58,12 @@ class StreamCatalog:
         self._on_serial = on_serial
         self.rows: dict[str, StreamRow] = {}
         self.serial = 0
+        self.held: Container[str] = ()
         self._patterns: Patterns[str] = Patterns()
         self._subjects: dict[str, tuple[str, ...]] = {}  # by stream
         self._by_subject: dict[str, str] = {}
-        self._proposals: dict[str, StreamRow] = {}
+        self._proposals: dict[str, tuple[StreamRow, StreamRow]] = {}  # the present row, and the next one
+        self._doubted: set[str] = set()  # the names whose rows must be compared with consensus
         self._proposed = asyncio.Event()
 
     def __len__(self) -> int:
@@ -75,8 +82,9 @@ class StreamCatalog:
         if name is None:
             if len(self._by_subject) >= _SUBJECTS_MAX:
                 self._by_subject.clear()
-            names = self._patterns.matching(subject)
-            name = self._by_subject[subject] = max(names, key=lambda it: bool(self.row(it).uid), default="")
+            rows = map(self.row, self._patterns.matching(subject))  # a restore can bring back an overlapping stream
+            newest = max(rows, key=lambda it: (bool(it.uid), it.history.declared_ms), default=StreamRow(""))
+            name = self._by_subject[subject] = newest.name
         return name
 
     def subjects(self) -> list[str]:
@@ -99,20 +107,36 @@ class StreamCatalog:
         self._by_subject.clear()
         return True
 
-    def learn(self, rows: Iterable[StreamRow], serial: int = 0) -> None:
-        """Take the rows that are newer than the known ones. `serial` says up to where they complete the catalog."""
+    def learn(self, rows: Iterable[StreamRow], serial: int = 0, *, is_stored: bool = False) -> None:
+        """Take the rows that continue the known ones, and ask consensus about those that contradict them.
+
+        Args:
+            rows: Rows of any age.
+            serial: Up to where the rows complete the catalog.
+            is_stored: Whether the rows come from consensus, and not from a member.
+        """
         for row in rows:
             former = self.row(row.name)
-            if row.version > former.version:
-                self.rows[row.name] = row
-                self._on_row(former, row)
+            is_later = row.history.written_ms > former.history.written_ms
+            if row.version <= former.version and not is_later:
+                if descends(former, row) is False:
+                    self._doubt(row.name)
+                continue
+            # A wrong row costs a node without a copy no data, and such a node may have no right to read consensus.
+            is_harmless = row.name not in self.held and (is_later or not row.history.written_ms)
+            is_credible = is_stored or is_later or is_harmless or not former.history.written_ms
+            is_next = row.version > former.version and descends(row, former) is not False and is_credible
+            if is_next or (is_harmless and is_later and descends(former, row) is not True):
+                self._adopt(row)
+            if not is_next:
+                self._doubt(row.name)
         if serial > self.serial:
             self.serial = serial
             self._on_serial()
 
-    async def follow(self) -> None:
-        """Read all rows, then take their changes until consensus raises an error or has discarded a change."""
-        await self._stored.watch(self._prefix, await self.read_all(), self._take, prefix=True)
+    async def follow(self, revision: int) -> None:
+        """Take the changes after a revision, until consensus raises an error or has discarded a change."""
+        await self._stored.watch(self._prefix, revision, self._take, prefix=True)
 
     async def declare(self, name: str, decide: Callable[[StreamRow], StreamRow]) -> None:
         """Replace a row with `decide(row)`. `decide` sees every earlier declaration, and may run several times."""
@@ -121,25 +145,28 @@ class StreamCatalog:
     async def declare_each(self, names: Sequence[str], decide: Callable[[StreamRow], StreamRow]) -> None:
         """Replace several rows in one declaration."""
         while True:
-            counter, *stored = await self._stored.read_each(
-                [self._serial_key, *(self._prefix + name for name in names)]
-            )
+            counter, *stored = await self._read_agreed(names, self._serial_key)
+            formers = [self.row(name) for name in names]
             if self._serial_of(counter) > self.serial:
                 await self.read_all()
-            self.learn(self._rows_of(stored))
-            rows, serial = [new for row in map(self.row, names) if (new := decide(row)) != row], self.serial + 1
+                continue
+            changed = [(row, new) for row in formers if (new := decide(row)) != row]
+            rows = [recorded(row, new, wall_ms(), is_declaration=True) for row, new in changed]
+            serial = self.serial + 1
             if not rows:
                 return
             if await self._stored.replace(
                 [counter, *stored], {**self._encoded(rows), self._serial_key: b"%d" % serial}
             ):
-                self.learn(rows, serial)
+                self.learn(rows, serial, is_stored=True)
                 return
 
     def propose(self, row: StreamRow) -> None:
         """Try once to store a copy's next version of a row."""
-        self._proposals[row.name] = row
-        self._proposed.set()
+        former = self.row(row.name)
+        if row.version == former.version + 1:
+            self._proposals[row.name] = former, row
+            self._proposed.set()
 
     async def propose_forever(self) -> None:
         """Store the proposals, several in one transaction: a dead node may have led thousands of streams."""
@@ -149,22 +176,68 @@ class StreamCatalog:
             try:
                 for start in range(0, len(waiting), _PROPOSALS_MAX):
                     await self._store(waiting[start : start + _PROPOSALS_MAX])
+                if names := sorted(self._doubted)[:_PROPOSALS_MAX]:
+                    await self._read_agreed(names, timeout_s=_TIMEOUT_S)
             except Error as error:  # the copies propose again
                 _log.debug("consensus did not take a stream's row: %s", error)
+                if isinstance(error, Denied):
+                    self._doubted.clear()
                 await asyncio.sleep(_RETRY_S)
+            if self._doubted:
+                self._proposed.set()
 
-    async def _store(self, rows: list[StreamRow]) -> None:
-        while rows := [row for row in rows if self._is_next(row)]:
-            stored = await self._stored.read_each([self._prefix + row.name for row in rows], _TIMEOUT_S)
-            self.learn(self._rows_of(stored))
-            if all(map(self._is_next, rows)) and await self._stored.replace(stored, self._encoded(rows), _TIMEOUT_S):
-                self.learn(rows)
+    async def _store(self, proposals: list[tuple[StreamRow, StreamRow]]) -> None:
+        while proposals := [(former, row) for former, row in proposals if self._is_present(former)]:
+            stored = await self._read_agreed([row.name for _, row in proposals], timeout_s=_TIMEOUT_S)
+            if all(self._is_present(former) for former, _ in proposals):
+                await self._replace(stored, [recorded(*it, wall_ms()) for it in proposals])
 
-    def _is_next(self, row: StreamRow) -> bool:
-        return row.version == self.row(row.name).version + 1
+    async def _replace(self, stored: list[StoredRow], rows: list[StreamRow]) -> None:
+        if await self._stored.replace(stored, self._encoded(rows), _TIMEOUT_S):
+            self.learn(rows, is_stored=True)
+
+    async def _read_agreed(self, names: Sequence[str], *keys: str, timeout_s: float | None = None) -> list[StoredRow]:
+        """Make consensus and this node agree on the rows of `names`. Returns the stored `keys`, and then those rows."""
+        while True:
+            known = {name: self.row(name) for name in names}
+            stored = await self._stored.read_each([*keys, *(self._prefix + name for name in names)], timeout_s)
+            if missing := self._compare(known, stored):
+                await self._replace(stored, missing)
+            elif self._doubted.isdisjoint(names):
+                return stored
+
+    def _compare(self, known: Mapping[str, StreamRow], stored: list[StoredRow]) -> list[StreamRow]:
+        """Take the result of a read that began at the rows `known`. Returns the rows that consensus has to take."""
+        found = {name: StreamRow(name) for name in known} | {row.name: row for row in self._rows_of(stored)}
+        missing = []
+        for name, row in found.items():
+            self._doubted.discard(name)
+            if self._is_present(row):
+                continue
+            if not self._is_present(known.get(name) or StreamRow(name)):  # the read may be the older one
+                self.learn([row], is_stored=True)
+                self._doubt(name)
+            elif ahead := reinstated(row, self.row(name), wall_ms()):
+                missing.append(ahead)
+                self._doubt(name)
+            else:
+                self._adopt(row)
+        return missing
+
+    def _is_present(self, row: StreamRow) -> bool:
+        return row == self.row(row.name)
+
+    def _adopt(self, row: StreamRow) -> None:
+        former = self.row(row.name)
+        self.rows[row.name] = row
+        self._on_row(former, row)
+
+    def _doubt(self, name: str) -> None:
+        self._doubted.add(name)
+        self._proposed.set()
 
     def _take(self, stored: StoredRow) -> None:
-        self.learn(self._rows_of([stored]), self._serial_of(stored))
+        self.learn(self._rows_of([stored]), self._serial_of(stored), is_stored=True)
 
     async def read_declarations(self) -> None:
         """Learn every declaration. That takes one small read if none is new."""
@@ -173,9 +246,11 @@ class StreamCatalog:
 
     async def read_all(self) -> int:
         """Learn every row, and return a revision from before the reading."""
+        known = dict(self.rows)
         counters, revision = await self._stored.read_prefix(self._serial_key)
         stored, _ = await self._stored.read_prefix(self._prefix)
-        self.learn(self._rows_of(stored), max(map(self._serial_of, counters), default=0))
+        self._compare(known, stored)
+        self.learn((), max(map(self._serial_of, counters), default=0))
         return revision
 
     def _rows_of(self, stored: Iterable[StoredRow]) -> list[StreamRow]:

@@ -10,13 +10,12 @@ import math
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-import msgspec
-
 from fdn.background import cancel, done_within
 from fdn.consensus.storage.mark import Trust
 from fdn.errors import Error
 from fdn.repetition import any_error, repeat
 from fdn.services.log.disk import StreamDisk
+from fdn.services.log.history import is_fork, new_leaderships
 from fdn.services.log.messages import CopyMessage
 from fdn.services.log.placement import COPIES_DEFAULT, CopyHealth, is_majority
 from fdn.services.log.records import EventBatch, StreamRow, node_of
@@ -118,7 +117,7 @@ class CopyHolder(Generic[Led]):
             self.copies[name].has_current_row = True
             self.touch(self.copies[name])
         self._settle_trust()
-        if self.trust is Trust.COPIED:
+        if self.disk.store.trust is Trust.COPIED:
             self._spawn(self._end_patience())
 
     def close(self) -> None:
@@ -128,20 +127,19 @@ class CopyHolder(Generic[Led]):
         for name in list(self.copies):
             self._drop(name)
 
-    def on_row(self, row: StreamRow) -> None:
-        """Store a newer row, and add or remove this node's copy as the row says."""
-        copy = self.copies.get(row.name)
-        if copy is not None and (copy.row.uid != row.uid or self.me not in row.holders):
-            self._drop(row.name)
-        elif copy is not None and self.me in copy.row.copies and self.me not in row.copies:
-            # This node has missed its removal. After `recover`, even its committed batches may differ.
-            self._drop(row.name)
-            self.disk.write(msgspec.structs.replace(row, version=row.version - 1, moving_to=()))
+    def on_row(self, former: StreamRow, row: StreamRow) -> None:
+        """Store the row that replaces `former`, and add or remove this node's copy as the row says."""
+        if (copy := self.copies.get(row.name)) is not None:
+            copy.check_history(row)
+            if copy.row.uid != row.uid or self.me not in row.holders:
+                self._drop(row.name)
         if self.me in row.holders:
             if (copy := self.copies.get(row.name)) is None:
                 copy = self._add(row, {0: 0}, 0)
-                if self.trust and not self.has_current_rows:  # the store may have lost the whole log
-                    copy.on_restart(self.trust)
+                if not self.has_current_rows:  # the store may have lost the whole log
+                    copy.on_restart(self.disk.store.trust)
+                if is_fork(former, row) and (later := new_leaderships(former, row)):
+                    copy.on_emptied(later[0].epoch)
             copy.on_row(row)
             copy.tend(self._health, self._loop.time())
             self._review(copy)
@@ -181,9 +179,6 @@ class CopyHolder(Generic[Led]):
 
     def write(self, copy: StreamCopy, write: LogWrite | StreamRow) -> None:
         if isinstance(write, LogWrite) and write.incident is not None:
-            incident = self.disk.store.worded(write.incident)
-            write = msgspec.structs.replace(write, incident=incident)
-            _log.error("%s", incident.text, extra={"stream": copy.row.name})
             self._has_work.set()
         self.disk.write(write, copy.on_synced)
 
@@ -230,7 +225,7 @@ class CopyHolder(Generic[Led]):
                     copy.on_fetched(to, round, base, batches, self._loop.time())
 
     async def _audit(self, copy: StreamCopy, row: StreamRow, index: int) -> None:
-        """Compare one batch with the leader's. If consensus went back in time, two leaders may share an epoch."""
+        """Compare one batch with the leader's. It finds a fork of which the rows have no record."""
         with contextlib.suppress(Error):  # an earlier version has no fingerprints
             theirs = await self._ask(row.name, "fingerprint", index)
             mine = await self.disk.run(self.disk.store.fingerprint, row.uid, index)

@@ -85,7 +85,7 @@ class LogsPart(Part, Generic[Led]):
         NOUN: What messages call one log. It also names the protocol, the rows and the request for the catalog.
         MESSAGES: Decodes the protocol's messages.
         BACKUP_SERVER: The subclass of `LogBackupServer`, as `module:Class`.
-        is_behind: Whether a member knows a newer declaration.
+        is_behind: Whether a member or consensus may know a newer declaration.
         health: The state of the members' stores.
         faults: The `StoreFault` of each member that has one, by node id.
         is_slow: Whether this node's writes take far longer than those of the other copies.
@@ -129,6 +129,7 @@ class LogsPart(Part, Generic[Led]):
         self._unfit_since: dict[str, float] = {}
         self._repair_timer: asyncio.TimerHandle | None = None
         self._catch_up = CatalogCatchUp(self.catalog, kernel.rng, self._ask_for_rows, self.route)
+        self._has_unchecked_rows = False  # until the first read ends, the disk's rows may be of a discarded history
         self._planned = 0
         self._serial_changed = asyncio.Event()
         self._has_logs = asyncio.Event()
@@ -315,8 +316,10 @@ class LogsPart(Part, Generic[Led]):
         if rows and not (clock := self.kernel.clock).is_confirmed:
             clock.former_at = max(await disk.run(disk.store.last_time), clock.former_at)
         self.catalog.learn(rows, serial)
+        self._has_unchecked_rows = bool(rows)
         effects = self._send, self.catalog.propose, self._spawn, self.name_of, self.ask_leader
         holder = self._holder = CopyHolder(disk, self.kernel.wall, self._lead, *effects)
+        self.catalog.held = holder.copies
         holder.on_leading = self._on_leading
         holder.is_time_confirmed = lambda: self.kernel.clock.is_confirmed
         holder.on_verdict, holder.on_unanswered = self._gossip, self.watch.on_doubt
@@ -337,12 +340,21 @@ class LogsPart(Part, Generic[Led]):
         await self._has_logs.wait()  # a cluster without logs needs no consensus
         while True:
             with contextlib.suppress(Error):
-                if (holder := self._holder) is not None and not holder.has_current_rows:
-                    await self.catalog.read_all()
-                    holder.on_current_rows()
-                await self.catalog.follow()
+                await self.catalog.follow(await self._read_rows_anew())
             await self._catch_up.pull()  # consensus has no majority, or this member may not read its keys
             await asyncio.sleep(_RETRY_S)
+
+    async def _read_rows_anew(self) -> int:
+        """Compare all rows with consensus, and return its revision."""
+        try:
+            revision = await self.catalog.read_all()
+        finally:
+            if self._has_unchecked_rows:
+                self._has_unchecked_rows = False
+                self._review()
+        if self._holder is not None and not self._holder.has_current_rows:
+            self._holder.on_current_rows()
+        return revision
 
     async def _ask_store(self, request: str, payload: Any) -> Any:
         return await self.kernel.host.run(self.kernel.consensus.ask_store(request, payload))
@@ -357,7 +369,7 @@ class LogsPart(Part, Generic[Led]):
             if row.leader == self._holder.me:
                 self._note(former, row)
             row = renamed(row, [self._holder.me])
-            self._holder.on_row(row)
+            self._holder.on_row(former, row)
             if self._holder.me in row.holders and not self.health.fit.union(self._unfit_since).issuperset(row.copies):
                 self._review()
         if row.uid and (row.uid, row.epoch, row.leader) != (former.uid, former.epoch, former.leader):
@@ -458,10 +470,10 @@ class LogsPart(Part, Generic[Led]):
         )
         if self._catch_up.wanted:
             self._has_logs.set()
-        if self.is_behind != self._catch_up.is_behind:
+        if self.is_behind != (self._catch_up.is_behind or (self._has_unchecked_rows and view.has_leader)):
             self.is_behind = not self.is_behind
             self._on_behind()
-        if self.is_behind and (self._pulling is None or self._pulling.done()):
+        if self._catch_up.is_behind and (self._pulling is None or self._pulling.done()):
             self._pulling = self._spawn(self._catch_up.run())
             self._pulling.add_done_callback(lambda _: self._review())
         stores = {f"{node}/{record.store}": record for node, record in records.items() if record.store}

@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from fdn.services.log.records import EventBatch, LogBase, NewEvent, StreamRow
+from fdn.services.log.records import EventBatch, Leadership, LogBase, NewEvent, StreamRow
 
 __all__ = (
     "CopyMessage",
@@ -42,6 +42,8 @@ class SealedLog(_BetweenCopies, tag=2, frozen=True):
     boot: int
     trust: int = 0  # a `fdn.consensus.storage.mark.Trust`
     is_unchecked: bool = False  # whether the copy has restarted, and no leader has looked at it since
+    follows: Leadership | None = None  # the last one in the copy's row
+    forked_epoch: int = 0  # the copy has discarded its log, and had acknowledged nothing from this epoch on
 
 
 class Replicate(_BetweenCopies, tag=3, frozen=True):
@@ -53,6 +55,7 @@ class Replicate(_BetweenCopies, tag=3, frozen=True):
     batches: list[EventBatch]
     base: LogBase | None = None  # for a copy that needs removed batches or folded changes
     row: StreamRow | None = None  # until the copy has confirmed this version
+    boot: int = 0  # of the leader; an earlier release sends none
 
 
 class Replicated(_BetweenCopies, tag=4, frozen=True):

@@ -22,6 +22,7 @@ __all__ = (
     "store_fault",
     "store_problems",
     "stream_problems",
+    "working_copies",
 )
 
 _STREAMS_MAX: Final = 100  # with a problem of each level, in one node's report
@@ -62,11 +63,16 @@ def shortfall(part: "LogsPart[Any]", row: StreamRow) -> str:
     return ", ".join(texts)
 
 
+def working_copies(part: "LogsPart[Any]", row: StreamRow) -> list[str]:
+    """Return the copies that store the leader's batches. A copy with an incident file does."""
+    running = (it for it in row.copies if it in part.health.up and it not in part.health.full)
+    return [it for it in running if node_of(it) not in part.watch.silent]
+
+
 def outage(part: "LogsPart[Any]", row: StreamRow) -> str:
     """Describe why a stream's copies can commit nothing; an empty string if they can."""
     health = part.health
-    working = [it for it in row.copies if it in health.up and it not in health.full]
-    if not is_majority([it for it in working if node_of(it) not in part.watch.silent], row.copies):
+    if not is_majority(working_copies(part, row), row.copies):
         needed = f"a majority of its {len(row.copies)} copies" if len(row.copies) > 1 else "its only copy"
         return f"it needs {needed}, and {shortfall(part, row)}"
     absent = ", ".join(part.name_of(it) for it in row.copies if it not in health.up)
@@ -145,12 +151,14 @@ def stream_problems(part: "LogsPart[Any]") -> Iterator[Problem]:
         if not row.uid or not is_mine or not (reason := shortfall(part, row)):
             continue
         stopped = outage(part, row)
+        working = len(working_copies(part, row))
+        wanted = max(len(row.copies), row.policy.copies)
+        if working == wanted:  # the store reports its own condition
+            continue
         left[level := "critical" if stopped else "warning"] -= 1
         if left[level] < 0:
             continue
         names = [part.name_of(it) for it in row.copies]
-        working = sum(it in health.fit and node_of(it) not in part.watch.silent for it in row.copies)
-        wanted = max(len(row.copies), row.policy.copies)
         causes = absent_nodes(part, row.copies)
         causes += [f"resource_full:descriptors@{name}" for name in names]
         causes += [f"store_{kind}:streams@{name}" for name in names for kind in ("damaged", "hanging", "full")]

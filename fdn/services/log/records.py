@@ -11,8 +11,10 @@ __all__ = (
     "EventBatch",
     "EventPage",
     "Incident",
+    "Leadership",
     "LogBase",
     "NewEvent",
+    "RowHistory",
     "StoredEvent",
     "StreamPolicy",
     "StreamRow",
@@ -90,15 +92,16 @@ class Incident(msgspec.Struct, frozen=True):
     """A finding that a stream has lost acknowledged events, or may have.
 
     Attributes:
-        kind: `diverged` if a leader contradicts a committed batch; `rolled_back` if no majority of copies was intact.
+        kind: `diverged` if a copy has discarded another history; `rolled_back` if no majority of copies was intact.
         after: The index up to which the copy's batches are not in question.
+        text: What is known of the loss. The store words it.
     """
 
     stream: str
     kind: Literal["diverged", "rolled_back"]
     epoch: int
     after: int
-    text: str
+    text: str = ""
 
 
 class StreamPolicy(msgspec.Struct, frozen=True):
@@ -120,6 +123,31 @@ class AppDeclaration(msgspec.Struct, frozen=True):
     options: tuple[tuple[str, int | float], ...] = ()
 
 
+class Leadership(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The fields of a row that has named a leader. `boot` is random, so no other history has the same values."""
+
+    uid: str
+    epoch: int
+    boot: int
+    sealed: int
+
+
+class RowHistory(msgspec.Struct, array_like=True, frozen=True):
+    """Where a row comes from. The times are Unix milliseconds, and never fall within one history.
+
+    Attributes:
+        leaderships: The latest leaderships under the row's name, also of deleted logs, the oldest first.
+        written_ms: The time of the last change.
+        led_ms: The time of the last change that named a leader.
+        declared_ms: The time of the last change by an operator or an app.
+    """
+
+    leaderships: tuple[Leadership, ...] = ()
+    written_ms: int = 0
+    led_ms: int = 0
+    declared_ms: int = 0
+
+
 class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
     """All that consensus holds of a stream. A copy is named `NODE_ID/STORE_ID`, so an emptied disk is a new copy.
 
@@ -139,6 +167,7 @@ class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
         restoring: Whether `fdn restore` is filling the log, which serves nobody meanwhile.
         gaps: The sequence numbers that restores have skipped, in rising order. A pair `(a, b)` covers `a + 1` to `b`.
         apps: The last declaration of each app that declares the stream, the oldest first.
+        history: Tells this row from the rows of another history, whose version and epoch may be the same.
     """
 
     name: str
@@ -157,6 +186,7 @@ class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
     restoring: bool = False
     gaps: tuple[tuple[int, int], ...] = ()
     apps: tuple[AppDeclaration, ...] = ()
+    history: RowHistory = RowHistory()
 
     @property
     def holders(self) -> tuple[str, ...]:

@@ -5,14 +5,17 @@ Delos). A node and the simulator run this same code through `CopyHost`.
 
 A disk may go back in time. A copy that knows so counts for no seal until it has caught up. For a copy that cannot know,
 the leader notes in the row how far a bare majority has committed, and no shorter log may lead.
+If most disks go back, the log forks. `fdn.services.log.history` says which history holds, and the other is discarded.
 """
 
+import itertools
 from typing import Final, Protocol
 
 import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.consensus.storage.mark import Trust
+from fdn.services.log.history import is_fork, last_leadership, new_leaderships, shared_index
 from fdn.services.log.messages import CopyMessage, Replicate, Replicated, SealedLog, SealLog
 from fdn.services.log.placement import (
     COPIES_DEFAULT,
@@ -132,6 +135,7 @@ class StreamCopy:
         self._greets_at: float | None = None
         self._audited = (0, "")  # the epoch and the leader whose log was last compared with this one
         self._applied = 0
+        self._forked_epoch = 0  # as in `SealedLog`
         self._reported_epoch = 0
         self._lagged = 0  # the commit index at the previous look at the followers
         self._notes_at = 0.0
@@ -174,32 +178,40 @@ class StreamCopy:
     def set_trust(self, trust: Trust) -> None:
         """Change `trust`. A trusted copy needs no proof that its row is current."""
         self.has_current_row |= not trust
+        self._forked_epoch = 0
         if trust != self.trust:
             self.trust = trust
             self._host.on_trust(self)
 
     def on_contradiction(self, index: int) -> None:
         """Put this log aside and begin anew, because the leader has another committed batch at `index`."""
-        row, epoch = self.row, self._place(index)[0]
-        after = max((end for each, end in self._ends.items() if each < epoch), default=0)
-        text = (
-            f"the copies of stream {row.name} disagree on the committed batch {index}; "
-            "this copy has put its events aside, and takes those of the leader"
-        )
-        self._truncate(0)
-        self._ends, self.last, self.commit, self._applied, self._greets_at = {0: 0}, 0, 0, 0, 0.0
-        self._replies.clear()
+        epoch = self._place(index)[0]
+        self._discard(max((end for each, end in self._ends.items() if each < epoch), default=0))
+
+    def check_history(self, row: StreamRow) -> None:
+        """Put this log aside if the next row disowns its leaders, or has sealed the log before a committed batch."""
+        later = new_leaderships(self.row, row) if row.uid == self.row.uid else []
+        if is_fork(self.row, row):
+            shared, held = shared_index(self.row, row), self.last
+        else:
+            shared, held = min((it.sealed for it in later), default=self.last), self._proven_commit()
+        if shared < held:
+            self._discard(shared, later[0].epoch if later else 0)
+
+    def on_emptied(self, forked_epoch: int) -> None:
+        """Note that another history has cost this copy its batches. A log that reaches `forked_epoch` has them all."""
+        has_lost_more = self.trust is Trust.ROLLED_BACK
         self.set_trust(Trust.ROLLED_BACK)
-        incident = Incident(row.name, "diverged", row.epoch, after, text)
-        self._write(LogWrite(row.uid, [], base=LogBase(EventBatch(), 0, {}), incident=incident))
+        self._forked_epoch = 0 if has_lost_more else forked_epoch
+        self._greets_at = 0.0
 
     def on_row(self, row: StreamRow) -> None:
         """Take a newer row that lists this copy. Storing the row is the promise to refuse earlier epochs."""
-        if row != msgspec.structs.replace(self.row, version=row.version, committed=row.committed):
+        if row != msgspec.structs.replace(self.row, version=row.version, committed=row.committed, history=row.history):
             self._acts_at = None  # a leader's notes must not put off its replacement
         self.row, self._seals, self._is_joint, self.is_seal_blocked = row, {}, False, False
         self._write(row)
-        if self.leads and (row.leader != self.me or row.epoch != self._led_epoch):
+        if self.leads and (not self._is_named(row) or row.epoch != self._led_epoch):
             self.leads, self._followers, self._tail = False, {}, []
             self._awaits_copies = False
             self._host.on_role(self)
@@ -239,8 +251,7 @@ class StreamCopy:
             self._on_replicated(message, now)
         elif isinstance(message, SealLog):
             if message.weighs_trust or not self.trust:
-                end, is_unchecked = self._place(self.last), self._greets_at is not None
-                self._reply(message.sender, SealedLog(*self._header(), end, self._boot, self.trust, is_unchecked))
+                self._reply(message.sender, self._sealed_log())
         elif not self.row.leader and message.sender in self.row.copies:
             self._on_sealed(message, now)
 
@@ -302,7 +313,15 @@ class StreamCopy:
         return self.row.name, self.row.uid, self.row.epoch, self.me
 
     def _is_current(self, message: CopyMessage) -> bool:
-        return message.epoch == self.row.epoch and message.uid == self.row.uid
+        """Return whether a message belongs to this epoch, and not to its namesake in another history."""
+        row = self.row
+        if message.epoch != row.epoch or message.uid != row.uid:
+            return False
+        if isinstance(message, Replicate):
+            return message.sender == row.leader and message.boot in (row.boot, 0)
+        if isinstance(message, SealedLog) and message.follows is not None:
+            return last_leadership(row) in (message.follows, None)
+        return True
 
     def _is_named(self, row: StreamRow) -> bool:
         return row.leader == self.me and row.boot == self._boot
@@ -325,6 +344,22 @@ class StreamCopy:
             return False
         oldest, end = next(iter(self._ends.items()))  # retention may have removed earlier epochs
         return mine != oldest or epoch > mine or index == end
+
+    def _proven_commit(self) -> int:
+        """Return the highest index that is surely committed. Except in a restore, a leader appends after a commit."""
+        spans = () if self.row.restoring else itertools.pairwise([0, *self._ends.values()])
+        return max([self.commit, *(end - 1 for before, end in spans if end - 1 > before)])
+
+    def _discard(self, after: int, forked_epoch: int = 0) -> None:
+        """Record the batches after an index, and empty the log: its state may have folded them."""
+        self._truncate(0)
+        self._ends = {0: 0}
+        self.last = self.commit = self._applied = 0
+        self._boot += 1  # no answer for the former log may make this copy the leader
+        self._replies.clear()
+        self.on_emptied(forked_epoch)
+        incident = Incident(self.row.name, "diverged", self.row.epoch, after)
+        self._write(LogWrite(self.row.uid, [], base=LogBase(EventBatch(), 0, {}), incident=incident))
 
     def _write(self, write: LogWrite | StreamRow) -> None:
         self._unsynced.append(self.last)
@@ -351,9 +386,6 @@ class StreamCopy:
     def _on_replicate(self, message: Replicate, now: float) -> None:
         row = self.row
         if not self.has_current_row:  # this copy may have promised to refuse this leader
-            return
-        if row.leader and row.leader != message.sender:  # consensus has gone back in time, and named two leaders
-            self._host.propose(row.changed(epoch=row.epoch + 1, leader="", boot=0))
             return
         places = [message.after, *((batch.epoch, batch.index) for batch in message.batches)]
         if message.after[1] <= self.commit and (found := next((it for it in places if self._contradicts(*it)), None)):
@@ -429,6 +461,17 @@ class StreamCopy:
                     self._host.send(copy, SealLog(*self._header(), row, True))
         return True
 
+    def _sealed_log(self) -> SealedLog:
+        return SealedLog(
+            *self._header(),
+            end=self._place(self.last),
+            boot=self._boot,
+            trust=self.trust,
+            is_unchecked=self._greets_at is not None,
+            follows=last_leadership(self.row),
+            forked_epoch=self._forked_epoch,
+        )
+
     def _on_sealed(self, message: SealedLog, now: float) -> None:
         """Give each fit copy time to answer, because a sealed one may have gone back in time unknowingly."""
         if not self._seals:
@@ -445,7 +488,8 @@ class StreamCopy:
         if not is_majority(self._seals, self.row.copies):
             return None
         best = max(self._seals.values(), key=lambda it: (it.end, it.sender in self._health.fit, it.sender == self.me))
-        is_safe = is_majority([it.sender for it in self._seals.values() if not it.trust], self.row.copies)
+        intact = [it.sender for it in self._seals.values() if not it.trust or 0 < it.forked_epoch <= best.end[0]]
+        is_safe = is_majority(intact, self.row.copies)
         is_last_resort = len(self._seals) == len(self.row.copies)  # waiting cannot bring a longer log
         self.is_seal_blocked = not (is_last_resort or (is_safe and best.end >= self.row.committed))
         return None if self.is_seal_blocked else best
@@ -455,11 +499,7 @@ class StreamCopy:
         lost = sum(it.trust == Trust.ROLLED_BACK for it in self._seals.values())
         if (best.end < row.committed or 2 * lost > len(row.copies)) and self._reported_epoch != row.epoch:
             self._reported_epoch = row.epoch
-            text = (
-                f"most copies of stream {row.name} have gone back in time; it goes on from batch {best.end[1]}, "
-                "and later acknowledged events are lost"
-            )
-            self._write(LogWrite(row.uid, [], incident=Incident(row.name, "rolled_back", row.epoch, 0, text)))
+            self._write(LogWrite(row.uid, [], incident=Incident(row.name, "rolled_back", row.epoch, best.end[1])))
         committed = min(row.committed, best.end)
         named = row.changed(leader=best.sender, boot=best.boot, sealed=best.end[1], committed=committed, heir="")
         self._host.propose(named)
@@ -506,7 +546,8 @@ class StreamCopy:
         size += sum(map(len, base.state.values())) if base else 0
         follower.due_at, follower.told = now + follower.pause_s + size / _SLOW_BYTES_PER_S, self.commit
         row = self.row if follower.version < self.row.version else None
-        self._host.send(copy, Replicate(*self._header(), follower.round, after, self.commit, batches, base, row))
+        message = Replicate(*self._header(), follower.round, after, self.commit, batches, base, row, self._boot)
+        self._host.send(copy, message)
 
     def _on_replicated(self, message: Replicated, now: float) -> None:
         if not self.awaits(message.sender, message.round):
@@ -565,7 +606,8 @@ class StreamCopy:
             if target != row.moving_to:
                 self._host.propose(row.changed(moving_to=target))
             elif self._may_switch():
-                self._host.propose(switched(row))
+                # A new copy may go back to the time before it was filled.
+                self._host.propose(msgspec.structs.replace(switched(row), committed=self._place(self.commit)))
         return True
 
     def _pause_for_growth(self, is_growing: bool, now: float) -> None:

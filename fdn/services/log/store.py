@@ -4,9 +4,9 @@ import contextlib
 import itertools
 import math
 import sqlite3
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -19,8 +19,8 @@ from fdn.services.log import checksums
 from fdn.services.log.batch_table import ROW_BYTES, BatchTable
 from fdn.services.log.checksums import LogRecord, state_digest
 from fdn.services.log.future_batches import FutureBatches
-from fdn.services.log.incidents import write_incident
-from fdn.services.log.records import FOLDED, EventBatch, Incident, LogBase, StreamRow, apply_changes
+from fdn.services.log.incidents import counted, utc_text, write_incident
+from fdn.services.log.records import FOLDED, EventBatch, Incident, LogBase, StreamRow, apply_changes, events_of
 from fdn.services.log.replication import LogWrite
 
 __all__ = ("FILE", "FORMAT", "StoreWrite", "StreamStore")
@@ -59,7 +59,7 @@ StoreWrite = LogWrite | StreamRow | Trust | int  # a plain number is the catalog
 class _Facts(msgspec.Struct, frozen=True):
     id: str
     serial: int
-    rewinds: int  # transactions that shortened a log
+    rewinds: int  # transactions that shortened a log, and the versions by which rows have fallen
     versions: int = 0  # the sum of the rows' versions; not stored
 
 
@@ -136,10 +136,6 @@ class StreamStore:
             self._mark.close()
         if hasattr(self, "_db"):
             self._db.close()
-
-    def worded(self, incident: Incident) -> Incident:
-        """Return an incident in the terms of this store's logs."""
-        return incident
 
     def shapes(self) -> dict[str, tuple[dict[int, int], int]]:
         """Return the index of each epoch's last batch and a committed index, for each log by uid."""
@@ -353,6 +349,8 @@ class StreamStore:
         was = checksums.decode_row(*former)[0] if former else StreamRow(row.name)
         db.execute("REPLACE INTO streams VALUES (?, ?)", (row.name, checksums.encode_row(row)))
         self._facts = replace(self._facts, versions=self._facts.versions + row.version - was.version)
+        if row.version < was.version:
+            self._note_rewind(was.version - row.version)
         if was.uid != uid and was.uid in self._logs:
             db.execute("DELETE FROM logs WHERE slot = ?", (self._cleared(self._logs.pop(was.uid)).slot,))
             del self._tips[was.uid]
@@ -364,8 +362,7 @@ class StreamStore:
     def _write_log(self, write: LogWrite) -> None:
         log, last = self._find(write.uid)
         if write.incident is not None and self.path != IN_MEMORY:
-            after = max(write.incident.after, log.base.index) if write.base else last
-            write_incident(self.path, write.incident, self._batches.rows(log, after, last, events=True))
+            self._record(write.incident, log, last)
         if log is _NO_LOG:
             return
         before, batches = log, write.batches
@@ -390,8 +387,8 @@ class StreamStore:
         self._note_rewind()
         return LogRecord(log.slot, log.name, log.uid)
 
-    def _note_rewind(self) -> None:
-        self._set_facts(replace(self._facts, rewinds=self._facts.rewinds + 1))
+    def _note_rewind(self, count: int = 1) -> None:
+        self._set_facts(replace(self._facts, rewinds=self._facts.rewinds + count))
 
     def _fold(self, log: LogRecord, applied: int, changes: Mapping[str, bytes | None]) -> LogRecord:
         """Change the table `state`, and return the log with the new digest."""
@@ -446,6 +443,43 @@ class StreamStore:
         index, due_at = self._future.setdefault(log.uid, FutureBatches()).outlived(tip.index, wall, keep_s)
         is_future = log.base.index < index <= tip.index and self._batches.header(log, index).time > wall
         return index * is_future, due_at
+
+    # -- incidents
+
+    def _record(self, incident: Incident, log: LogRecord, last: int) -> None:
+        """Write an incident's file, before the log changes. Discarded batches without content need none."""
+        name = f"{self.NOUN} {incident.stream}"
+        if incident.kind == "rolled_back":
+            text = (
+                f"most copies of {name} have gone back in time; it goes on from batch {incident.after}, "
+                "and later acknowledged writes are lost"
+            )
+            write_incident(self.path, replace(incident, text=text))
+            return
+        summary, records = self._discarded(log, incident.after, last)
+        if summary:
+            since, until = (utc_text(self._batches.header(log, it).time) for it in (incident.after + 1, last))
+            span = f"from {since} to {until}" if incident.after >= log.base.index else f"up to {until}"
+            text = f"{name} has gone on with another history, and this copy has put aside its writes {span}: {summary}"
+            write_incident(self.path, replace(incident, text=text), records)
+
+    def _discarded(self, log: LogRecord, after: int, last: int) -> tuple[str, Iterable[Mapping[str, Any]]]:
+        """Describe the batches after the index `after`, and return the records for the incident's file."""
+        before, tip = self._batches.header(log, after), self._batches.header(log, last)
+        found = []
+        if tip.total_bytes > before.total_bytes:
+            found.append(f"{counted(tip.last - before.last, 'event')} (sequence {before.last + 1} to {tip.last})")
+        if after < log.base.index and log.base.total_bytes:
+            found.append("perhaps events that retention had removed")
+        keys = (key for it in self._batches.rows(log, after, last) for key in _decode_changes(it.changes or FOLDED))
+        if after < log.compacted or not all(key.startswith("fdn.") for key in keys):
+            found.append("the progress of consumer groups")
+        records = (
+            {"sequence": it.sequence, "time": it.time, "subject": it.subject, "id": it.id, "body": bytes(it.body)}
+            for batch in self._batches.rows(log, after, last, events=True)
+            for it in events_of(batch)
+        )
+        return ", ".join(found), records
 
     # -- reading
 

@@ -155,6 +155,8 @@ class TenantHost:
         if not 0 <= ask.partition < PARTITIONS:
             return
         hosted, early, key = self.hosted.get(ask.partition), self._early[ask.partition], (sender, ask.number)
+        if early:  # a repetition has a lower epoch if its sender has left another history
+            early.pop(key, None)
         if hosted is None or ask.epoch > hosted.led.epoch:
             if ask.epoch > self._others_lead[ask.partition] and len(early) < self._requests_max:
                 early[key] = ask

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from fdn.problems import Problem
-from fdn.services.log.problems import absent_nodes, is_joining, outage, shortfall
+from fdn.services.log.problems import absent_nodes, is_joining, outage, shortfall, working_copies
 from fdn.services.partitions.hosting import HostedPartition
 
 if TYPE_CHECKING:
@@ -20,19 +20,23 @@ def copy_problems(part: "PartitionsPart") -> Iterator[Problem]:
     """Yield at most one problem for the partitions that have stopped, and one for those that lack a copy."""
     if is_joining(part):
         return
-    rows = [row for row in part.rows() if row.uid and shortfall(part, row)]
+    counts = {row: (len(working_copies(part, row)), max(len(row.copies), row.policy.copies)) for row in part.rows()}
+    rows = [row for row, (working, wanted) in counts.items() if working < wanted]
     stopped = [row for row in rows if outage(part, row)]
     for some in filter(None, (stopped, [row for row in rows if row not in stopped])):
         copies = sorted({copy for row in some for copy in row.copies})
         causes = absent_nodes(part, copies)
         for kind in ("damaged", "hanging", "full"):
             causes += [f"store_{kind}:partitions@{part.name_of(it)}" for it in copies]
-        share = f"{len(some)} of the {len(part.rows())} partitions for tasks and actors"
+        share = f"{len(some)} of the {len(part.rows())} partitions for tasks and actors {'have' if some[1:] else 'has'}"
         if some is stopped:
-            sentence = f"{share} {'have' if some[1:] else 'has'} no working majority of copies"
+            sentence = f"{share} no working majority of copies"
             reason = f"{outage(part, some[0])}; if copies are gone for good, run `fdn partition recover`"
         else:
-            sentence, reason = f"{share} {'lack' if some[1:] else 'lacks'} a working copy", shortfall(part, some[0])
+            working, wanted = fewest = min(counts[row] for row in some)
+            bound = "" if all(counts[row] == fewest for row in some) else "as few as "
+            sentence = f"{share} {bound}{working} of {wanted} copies in working order"
+            reason = shortfall(part, some[0])
         yield Problem(
             kind="partition_majority" if some is stopped else "partition_copies",
             subject="partitions",

@@ -4,15 +4,16 @@ The store's thread folds committed batches into the tables. A leader reads them 
 connection that waits for no write.
 """
 
+import collections
 import contextlib
 import itertools
 import math
 import sqlite3
 import threading
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 import msgspec
 from msgspec.structs import replace
@@ -20,9 +21,11 @@ from msgspec.structs import replace
 from fdn.consensus.storage.database import IN_MEMORY, open_database, open_reader
 from fdn.errors import BadRequest, Corrupt, Unreachable
 from fdn.services.log.checksums import LogRecord
-from fdn.services.log.records import EventBatch, Incident, LogBase, StreamRow
+from fdn.services.log.incidents import counted
+from fdn.services.log.records import EventBatch, LogBase, StreamRow
 from fdn.services.log.replication import LogWrite
 from fdn.services.log.store import StreamStore
+from fdn.services.partitions.lost_work import lost_work
 
 __all__ = ("FILE", "CheckedRow", "PartitionStore", "RowReader", "is_volatile")
 
@@ -36,10 +39,6 @@ _FOLD_BYTES: Final = 256 * 1024  # of changes in memory; decoded, small rows tak
 _SCRUB_PAGES: Final = 2  # in one call
 _NEEDED_S: Final = 15.0  # for which a follower's last read keeps the batches that follow it
 _NEEDED_BYTES_MAX: Final = 1024 * 1024 * 1024
-_INCIDENTS: Final = {
-    "diverged": "the copies of partition {} disagree on a committed write; this copy takes the rows of the leader",
-    "rolled_back": "most copies of partition {} have gone back in time, and its newest acknowledged writes are lost",
-}
 _decode_changes = msgspec.msgpack.Decoder(dict[str, bytes | None]).decode
 
 CheckedRow = tuple[str, int, bytes]  # key, checksum and value
@@ -84,9 +83,6 @@ class PartitionStore(StreamStore):
         if self._reader is not None:
             self._reader.close()
         super().close()
-
-    def worded(self, incident: Incident) -> Incident:
-        return replace(incident, text=_INCIDENTS[incident.kind].format(incident.stream))
 
     def reader(self, uid: str, fail: Callable[[Exception], NoReturn]) -> "RowReader":
         """Return the reader of a log's rows, for the user's loop. `fail` gets the errors of the disk."""
@@ -173,6 +169,26 @@ class PartitionStore(StreamStore):
         if write.base is not None and write.base.header.index and (log := self._logs.get(write.uid)):
             self._db.execute(f"DROP TABLE rows_{log.slot}")
             self._db.execute(f"ALTER TABLE incoming_{log.slot} RENAME TO rows_{log.slot}")
+
+    def _discarded(self, log: LogRecord, after: int, last: int) -> tuple[str, Iterable[Mapping[str, Any]]]:
+        is_trimmed = after < log.base.index  # any row of the table may then have changed
+        changes = self._changes(replace(log, applied=log.applied if is_trimmed else after), last)[0]
+
+        def rows() -> Iterator[tuple[str, bytes | None]]:
+            yield from changes.items()
+            if is_trimmed:
+                table = self._db.execute(f"SELECT key, value FROM rows_{log.slot} ORDER BY rowid DESC")
+                with contextlib.closing(table):
+                    yield from (row for row in table if row[0] not in changes)
+
+        work = lost_work(key for key, _ in rows())
+        counts = collections.Counter(it["lost"] for it in work)
+        summary = ", ".join(counted(count, kind) for kind, count in counts.items())
+        if not summary and changes:
+            summary = counted(len(changes), "row")
+        if summary and is_trimmed:
+            summary += ", of which some may be unchanged"
+        return summary, itertools.chain(work, ({"key": key, "value": value} for key, value in rows()))
 
     def _renew(self, table: str) -> None:
         self._db.execute(f"DROP TABLE IF EXISTS {table}")

@@ -12,10 +12,10 @@ NIL = msgspec.Raw(b"\xc0")
     ("message", "wire"),
     [
         (messages.SealLog(*HEAD, StreamRow("s", epoch=2)), [1, *HEAD, {"name": "s", "epoch": 2}, False]),
-        (messages.SealedLog(*HEAD, end=(1, 9), boot=7), [2, *HEAD, [1, 9], 7, 0, False]),
+        (messages.SealedLog(*HEAD, end=(1, 9), boot=7), [2, *HEAD, [1, 9], 7, 0, False, None, 0]),
         (
             messages.Replicate(*HEAD, round=5, after=(1, 9), commit=8, batches=[EventBatch(index=10, epoch=2, last=4)]),
-            [3, *HEAD, 5, [1, 9], 8, [[10, 2, 4, 0.0, 0, b"", b""]], None, None],
+            [3, *HEAD, 5, [1, 9], 8, [[10, 2, 4, 0.0, 0, b"", b""]], None, None, 0],
         ),
         (messages.Replicated(*HEAD, round=5, version=3, ends={2: 10}), [4, *HEAD, 5, 3, {2: 10}, 0]),
         (messages.LeaderRequest(stream="s", number=1, request="info", body=NIL), [5, "s", 1, "info", None, False]),

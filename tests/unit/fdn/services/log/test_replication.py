@@ -68,7 +68,7 @@ def test_batches_of_an_earlier_epoch_commit_only_with_one_of_this_epoch():
 
 
 def test_a_follower_forgets_the_epochs_that_retention_has_removed():
-    copy = StreamCopy(host := Mock(), "a", 7, ROW, {0: 0, 1: 5, 2: 9}, 9)
+    copy = StreamCopy(host := Mock(), "a", 7, ROW.changed(leader="c"), {0: 0, 1: 5, 2: 9}, 9)
     for base, ends in ((5, {1: 5, 2: 9}), (6, {2: 9}), (10, {2: 9})):
         copy.on_trimmed(base)
         copy.on_message(Replicate("s", "u", 3, "c", 1, (1, 4), 9, []), 0.0)

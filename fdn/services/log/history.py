@@ -1,0 +1,116 @@
+"""Tells two histories of one log apart, by their rows. Pure.
+
+After a restore from disk snapshots, consensus hands out versions and epochs a second time. A `Leadership` cannot
+repeat, because it holds the random `boot` of its leader. Each row therefore lists the latest leaderships of its name.
+
+- A copy stores a row before any batch of that row's leader. So the row says which history the copy's log belongs to.
+- Only a leader that consensus has named acknowledges a write. So consensus wins once it has named a leader of its own.
+- Until then, a node's later row goes back into consensus, and the newest data stays.
+
+An earlier release drops the list when it changes a row, and the list has a limit. Two rows may thus prove nothing
+about each other. Versions and times then order them, and `StreamCopy` compares the batches themselves.
+"""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from fdn.services.log.records import Leadership, RowHistory, StreamRow
+
+__all__ = ("descends", "is_fork", "last_leadership", "new_leaderships", "recorded", "reinstated", "shared_index")
+
+_LEADERSHIPS_MAX: Final = 16
+_ROOT: Final = Leadership("", 0, 0, 0)  # begins a list that lacks no leadership
+
+
+def recorded(former: StreamRow, row: StreamRow, now_ms: int, *, is_declaration: bool = False) -> StreamRow:
+    """Return `row` with the history that it has as the successor of `former`."""
+    before = former.history
+    now_ms = max(now_ms, before.written_ms + 1)
+    leaderships = _leaderships(former)
+    named = [it for it in _current(row) if it not in leaderships]
+    history = RowHistory(
+        leaderships=(*leaderships, *named)[-_LEADERSHIPS_MAX:],
+        written_ms=now_ms,
+        led_ms=now_ms if named else before.led_ms,
+        declared_ms=now_ms if is_declaration else before.declared_ms,
+    )
+    return replace(row, history=history)
+
+
+def last_leadership(row: StreamRow) -> Leadership | None:
+    """Return the identity of a row's history, or None if an earlier release has dropped it."""
+    return next(reversed(_leaderships(row)), None)
+
+
+def descends(row: StreamRow, former: StreamRow) -> bool | None:
+    """Return whether the history of `row` has every leadership of `former`, or None if the rows do not tell."""
+    listed, last = _leaderships(row), last_leadership(former)
+    if last is None:
+        return None
+    if last == _ROOT or last in listed:
+        return True
+    earlier = {_ROOT, *_leaderships(former)}
+    reaches_back = any(it in earlier or (it.uid == last.uid and it.epoch <= last.epoch) for it in listed)
+    return False if reaches_back else None
+
+
+def is_fork(former: StreamRow, row: StreamRow) -> bool:
+    """Return whether the row that replaces `former` belongs to another history."""
+    if (is_descendant := descends(row, former)) is not None:
+        return not is_descendant
+    return row.version < former.version or (row.uid == former.uid and row.epoch < former.epoch)
+
+
+def new_leaderships(former: StreamRow, row: StreamRow) -> list[Leadership]:
+    """Return the leaderships of the log of `row` that have followed the rows' common history, the oldest first."""
+    listed, known = _leaderships(row), _leaderships(former)
+    if common := [place for place, it in enumerate(listed) if it in known]:
+        listed = listed[common[-1] + 1 :]
+    elif row.uid == former.uid and not is_fork(former, row):
+        listed = tuple(it for it in listed if it.epoch >= former.epoch)
+    return [it for it in listed if it.uid == row.uid and it != _ROOT]
+
+
+def shared_index(former: StreamRow, row: StreamRow) -> int:
+    """Return the index up to which the logs of two histories are known to be equal."""
+    if row.uid != former.uid or set(_leaderships(row)).isdisjoint(_leaderships(former)):
+        return 0
+    return min((it.sealed for it in new_leaderships(former, row) + new_leaderships(row, former)), default=0)
+
+
+def reinstated(stored: StreamRow, known: StreamRow, now_ms: int) -> StreamRow | None:
+    """Return the row that brings consensus from `stored` up to a node's row `known`, or None if `stored` holds.
+
+    The node must have had `known` before the read of `stored` began. The result ends the epochs of both rows.
+    """
+    if not _is_ahead(known, stored):
+        return None
+    if stored.history.declared_ms > known.history.declared_ms:  # an operator has changed it after the restore
+        if stored.uid != known.uid:
+            return None
+        history = replace(known.history, declared_ms=stored.history.declared_ms)
+        known = replace(known, policy=stored.policy, apps=stored.apps, history=history)
+    version = max(known.version, stored.version) + 1
+    epoch = max(known.epoch, stored.epoch) + 1
+    row = replace(known, version=version, epoch=epoch, leader="", boot=0)
+    return recorded(known, row, max(now_ms, stored.history.written_ms + 1))
+
+
+def _is_ahead(known: StreamRow, stored: StreamRow) -> bool:
+    """Return whether consensus has gone back in time, and no leader has gone on from there."""
+    is_descendant = descends(known, stored)
+    if is_descendant is None:
+        return known.version > stored.version and known.history.led_ms >= stored.history.led_ms
+    if not is_descendant or not (known.version > stored.version or descends(stored, known) is False):
+        return False
+    # A leader that has outlived the restore may never have heard of its successors.
+    return known.uid != stored.uid or all(stored.committed[1] <= it.sealed for it in new_leaderships(stored, known))
+
+
+def _leaderships(row: StreamRow) -> tuple[Leadership, ...]:
+    return (row.history.leaderships or _current(row)) if row.version else (_ROOT,)
+
+
+def _current(row: StreamRow) -> tuple[Leadership, ...]:
+    return (Leadership(row.uid, row.epoch, row.boot, row.sealed),) if row.leader else ()
