@@ -319,11 +319,11 @@ class LogsPart(Part, Generic[Led]):
         self._has_unchecked_rows = bool(rows)
         effects = self._send, self.catalog.propose, self._spawn, self.name_of, self.ask_leader
         holder = self._holder = CopyHolder(disk, self.kernel.wall, self._lead, *effects)
-        self.catalog.held = holder.copies
         holder.on_leading = self._on_leading
         holder.is_time_confirmed = lambda: self.kernel.clock.is_confirmed
         holder.on_verdict, holder.on_unanswered = self._gossip, self.watch.on_doubt
         holder.is_upgraded = lambda: self.kernel.identity.may_write("0.2.0")
+        self.catalog.held = holder.copies
         for row in (renamed(row, [holder.me]) for row in rows):
             if holder.me in row.holders:
                 holder.restore(row, *shapes[row.uid])

@@ -154,6 +154,7 @@ async def test_a_partition_names_the_work_that_it_discards(lost, log_bytes):
 
     async with Cluster(3, expect=3, app=app, parts={"partitions": {"log_bytes": log_bytes}}) as cluster:
         await work(cluster[0], "first")
+        await cluster.advance(12)  # the first actor changes its record once more
         early = await snapshots(cluster, "n1", "n2")
         await fail_over(cluster, "partitions", lost)
         await work(cluster[0], "late")

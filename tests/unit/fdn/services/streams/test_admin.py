@@ -48,7 +48,7 @@ async def test_events_after_the_recovery_of_a_lagging_copy_are_readable_on_every
             await node.streams.purge("s")
         await cluster.advance(1)
         for part in lost:  # these copies miss the rows that omit them
-            part._holder.on_row = part._holder.on_message = lambda _: None
+            part._holder.on_row = part._holder.on_message = lambda *_: None
         del survivor._holder.on_message
         alone = {"leader": "", "boot": 0, "copies": (survivor._holder.me,)}
         await survivor.catalog.declare("s", lambda row: row.changed(epoch=row.epoch + 1, **alone))
@@ -57,7 +57,7 @@ async def test_events_after_the_recovery_of_a_lagging_copy_are_readable_on_every
         await cluster.advance(1)
         for part in lost:
             del part._holder.on_row, part._holder.on_message
-            part._holder.on_row(part.catalog.row("s"))
+            part._holder.on_row(part._holder.copies["s"].row, part.catalog.row("s"))
         await cluster.advance(4)
         assert [event.payload async for event in node.replay("s")] == list(range(5))
         await node.stop()
