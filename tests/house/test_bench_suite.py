@@ -160,7 +160,7 @@ def result() -> dict[str, Any]:
             "cut": {"received": [100], "whole": True, "extra_mib": {"holder": 9.0, "taker": 8.0}},
         },
         "shared": {
-            "rows": [{"size": mib, "kind": kind, "to_raw": 3.5} for kind in ("again", "fresh")],
+            "rows": [{"size": mib, "kind": kind, "mb_s": 9.0, "to_raw": 3.5} for kind in ("again", "fresh")],
             "handles": [{"size": n * mib, "p50_us": 300.0 + n} for n in (1, 32)],
         },
         "skipped": {"redis": "not installed"},
@@ -344,3 +344,8 @@ def test_the_whole_run(tmp_path: Path) -> None:
     assert result["machine"]["others_cores"] >= 0
     assert result["versions"]["pyzmq"]
     assert set(result["imports"]) == {"asyncio_ms", "node_ms", "help_ms"}
+
+
+def test_the_recorded_run_of_all_parts_passes_the_verdict():
+    recorded = json.loads((ROOT / "docs/explanation/results/messages.json").read_text())
+    assert suite.verdict(recorded) == {}

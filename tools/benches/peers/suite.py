@@ -76,7 +76,7 @@ def verdict(result: Mapping[str, Any]) -> Misses:
     """Demand a figure from each part that ran, and at least one part. The budgets are reported, and fail no run."""
     figures = (
         "rows.*.median",
-        "shared.rows.*.to_raw",
+        "shared.rows.*.mb_s",
         "blob.frames.received.*",
         "mixed.saturated.count",
         "overload.goodput_to_capacity",
