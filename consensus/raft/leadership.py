@@ -84,7 +84,7 @@ class Leadership:
         if state.settings.logs_first_voters and not state.log.configuration_index and state.configuration.voters[1:]:
             self._append(EntryKind.CONFIGURATION, configuration.encode(state.configuration))
         else:
-            self._append(EntryKind.EMPTY)
+            self._append(EntryKind.EMPTY, state.stamp)
         self._beat()
 
     # -- the log

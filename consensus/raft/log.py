@@ -11,6 +11,7 @@ from typing import Final
 from fdn.consensus.identity import LogIndex, Term
 from fdn.consensus.raft import configuration
 from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.lineage import TENURES_MAX, UNKNOWN, Tenure, identity_of, read_stamp
 from fdn.consensus.raft.messages import Entry, EntryKind, Snapshot
 
 __all__ = ("ENTRY_OVERHEAD_BYTES", "Log")
@@ -28,6 +29,7 @@ class Log:
         last_index: The index of the last entry, or of the base.
         configuration: The newest configuration, committed or not. It is the one in force.
         configuration_index: The index of that configuration.
+        identity: Names the last leadership. Of two logs with the same identity, one is a prefix of the other.
     """
 
     def __init__(self, snapshot: Snapshot, entries: Sequence[Entry] = ()) -> None:
@@ -43,6 +45,27 @@ class Log:
         self._configurations = [(snapshot.index, snapshot.configuration)]
         self.last_index = snapshot.index
         self.configuration_index, self.configuration = self._configurations[-1]
+        unknown = [Tenure(snapshot.term, snapshot.index, UNKNOWN)] if snapshot.index else []
+        self._set_tenures(list(snapshot.lineage) or unknown)
+
+    def _set_tenures(self, tenures: list[Tenure]) -> None:
+        self._tenures = tenures
+        self.identity = identity_of(tenures)
+
+    def lineage(self, last: LogIndex) -> tuple[Tenure, ...]:
+        """Return the newest leaderships up to an index."""
+        return tuple(it for it in self._tenures if it.index <= last)[-TENURES_MAX:]
+
+    def snapshot_at(self, index: LogIndex, size: int, digest: bytes) -> Snapshot:
+        """Describe a snapshot at an index that is not compacted away."""
+        term, lineage = self.term_at(index), self.lineage(index)
+        assert term is not None, (index, self.base_index)
+        is_stamped = any(it.nonce > 0 for it in lineage)
+        return Snapshot(index, term, self.configuration_at(index), size, digest, lineage if is_stamped else ())
+
+    def holds(self, term: int, index: int) -> bool:
+        """Whether the log or its snapshot includes this committed entry."""
+        return index <= self.last_index and term <= self.last_term and self.term_at(LogIndex(index)) in (None, term)
 
     @property
     def last_term(self) -> Term:
@@ -98,7 +121,11 @@ class Log:
             return
         assert entries[0].index == self.last_index + 1, (entries[0].index, self.last_index)
         end = self._ends[-1]
+        term = self.last_term
         for entry in entries:
+            if entry.term != term:
+                term = entry.term
+                self._set_tenures([*self._tenures, self._tenure_from(entry)])
             end += len(entry.data) + ENTRY_OVERHEAD_BYTES
             self._ends.append(end)
             if entry.kind is EntryKind.CONFIGURATION:
@@ -107,12 +134,18 @@ class Log:
         self._entries.extend(entries)
         self.last_index = entries[-1].index
 
+    def _tenure_from(self, first: Entry) -> Tenure:
+        nonce, began_ms = read_stamp(first.data if first.kind is EntryKind.EMPTY else b"")
+        is_alone = len(self.configuration.voters) == 1
+        return Tenure(term=first.term, index=first.index, nonce=nonce, began_ms=began_ms, is_alone=is_alone)
+
     def truncate(self, first: LogIndex) -> None:
         """Remove everything from `first` on, configurations included: the one before is in force again."""
         place = first - self.base_index - 1
         assert place >= 0, (first, self.base_index)
         del self._entries[place:], self._ends[place + 1 :]
         self.last_index = LogIndex(self.base_index + len(self._entries))
+        self._set_tenures([it for it in self._tenures if it.index < first])
         while self._configurations[-1][0] >= first:
             self._configurations.pop()
         self.configuration_index, self.configuration = self._configurations[-1]
@@ -129,6 +162,7 @@ class Log:
         self._configurations = [(upto, in_force), *((at, it) for at, it in self._configurations if at > upto)]
         self.configuration_index, self.configuration = self._configurations[-1]
         self.base_index, self.base_term = upto, term
+        self._set_tenures([*self.lineage(upto), *(it for it in self._tenures if it.index > upto)])
 
     def restore(self, snapshot: Snapshot) -> None:
         """Begin anew after a snapshot from the leader."""

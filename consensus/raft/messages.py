@@ -14,6 +14,7 @@ from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex, Term
 from fdn.consensus.raft import configuration
 from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.lineage import Lineage
 
 __all__ = (
     "CHUNK_BYTES_MAX",
@@ -56,7 +57,7 @@ class EntryKind(enum.IntEnum):
     """What an entry is for."""
 
     COMMAND = 0  # of the state machine
-    EMPTY = 1  # a leader's first: it commits what earlier terms left behind
+    EMPTY = 1  # a leader's first: it commits what earlier terms left behind, and its data names the leadership
     CONFIGURATION = 2  # `data` is an encoded Configuration
 
 
@@ -77,13 +78,20 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True):
     configuration: Configuration = Configuration()  # in force there
     size: int = 0  # bytes
     digest: bytes = b""  # BLAKE3 of all of them
+    lineage: Lineage = ()  # of the entries that it replaces
 
 
 def _name(name: str) -> str:
     return f"{name}/1"
 
 
-class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class _RaftMessage(msgspec.Struct, frozen=True, array_like=True, tag=_name, kw_only=True):
+    """The field that follows each message's own fields. To come after it, a new field must be keyword-only too."""
+
+    history: int = 0  # `Log.identity` of the sender, which the driver sets and checks; 0 from an older release
+
+
+class RequestVote(_RaftMessage, frozen=True):
     """A candidate's request for a vote. Dissertation section 3.4."""
 
     term: Term
@@ -92,14 +100,14 @@ class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     transfer: bool = False  # the leader asked me to: do not refuse because you heard it a moment ago. Section 4.2.3.
 
 
-class RequestVoteReply(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class RequestVoteReply(_RaftMessage, frozen=True):
     """Whether the voter voted for us, in that term and for good."""
 
     term: Term
     granted: bool
 
 
-class PreVote(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class PreVote(_RaftMessage, frozen=True):
     """Asks whether the receiver would vote for the sender. It changes no term. Dissertation section 9.6."""
 
     term: Term  # that I would begin: one above mine
@@ -107,14 +115,14 @@ class PreVote(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     last_term: Term
 
 
-class PreVoteReply(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class PreVoteReply(_RaftMessage, frozen=True):
     """Whether the voter would; a majority of such voters is worth a campaign."""
 
     term: Term  # granted: the one asked for; refused: the voter's own
     granted: bool
 
 
-class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class AppendEntries(_RaftMessage, frozen=True):
     """Entries that follow `prev_index`. Dissertation section 3.5."""
 
     term: Term
@@ -124,7 +132,7 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     entries: tuple[Entry, ...] = ()
 
 
-class AppendEntriesReply(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class AppendEntriesReply(_RaftMessage, frozen=True):
     """How far the follower's log, as it is on its disk, agrees with the leader's; or where to look for that."""
 
     term: Term
@@ -136,7 +144,7 @@ class AppendEntriesReply(msgspec.Struct, frozen=True, array_like=True, tag=_name
     priority: int = 0
 
 
-class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class Heartbeat(_RaftMessage, frozen=True):
     """I lead. Its answers confirm reads and extend the lease. Dissertation section 6.4."""
 
     term: Term
@@ -146,7 +154,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     lease_s: float = 0.0  # elect no other leader for this long after hearing this
 
 
-class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class HeartbeatReply(_RaftMessage, frozen=True):
     """A follower's answer to a heartbeat: it is alive, and knows no later leader."""
 
     term: Term
@@ -154,7 +162,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     priority: int = 0
 
 
-class InstallSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class InstallSnapshot(_RaftMessage, frozen=True):
     """A piece of a snapshot; without data an offer, to learn where to begin. Dissertation section 5.3."""
 
     term: Term
@@ -170,7 +178,7 @@ class SnapshotState(enum.IntEnum):
     REFUSED = 1  # the bytes were not what their digest says, or we are no member in it
 
 
-class InstallSnapshotReply(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class InstallSnapshotReply(_RaftMessage, frozen=True):
     """Where to go on. A snapshot that is installed is answered with an `AppendEntriesReply`."""
 
     term: Term
@@ -179,13 +187,13 @@ class InstallSnapshotReply(msgspec.Struct, frozen=True, array_like=True, tag=_na
     state: SnapshotState = SnapshotState.WANTED
 
 
-class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class TimeoutNow(_RaftMessage, frozen=True):
     """Campaign at once: I hand over to you. Dissertation section 3.10."""
 
     term: Term
 
 
-class ReadIndex(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class ReadIndex(_RaftMessage, frozen=True):
     """A follower's request for the index from which it may read. Dissertation section 6.4.1."""
 
     term: Term
@@ -193,7 +201,7 @@ class ReadIndex(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     lease: bool = False  # a lease will do
 
 
-class ReadIndexReply(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class ReadIndexReply(_RaftMessage, frozen=True):
     """Everything answered before the question is applied once this index is."""
 
     term: Term

@@ -42,7 +42,7 @@ The driver's duties, in order:
 
 import math
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import assert_never
 
 from fdn.consensus.identity import LogIndex, NodeId, Term
@@ -113,6 +113,9 @@ class Raft:
         settings: Timers and limits.
         chance: Where election timeouts are drawn from.
         now: Monotonic seconds.
+
+    Attributes:
+        new_stamp: Returns the data of a leader's first entry; see `lineage`.
     """
 
     def __init__(self, me: NodeId, durable: Durable, settings: RaftSettings, chance: random.Random, now: float) -> None:
@@ -133,6 +136,7 @@ class Raft:
         self._acknowledged: dict[NodeId, tuple[Term, LogIndex]] = {}  # when our last leadership ended
         self._elections = 0
         self._ignored = 0
+        self.new_stamp: Callable[[], bytes] = bytes
 
     # -- what the driver calls
 
@@ -244,6 +248,11 @@ class Raft:
     @property
     def configuration(self) -> Configuration:
         return self._state.log.configuration
+
+    @property
+    def term(self) -> Term:
+        """The current term."""
+        return self._state.term
 
     @property
     def log(self) -> Log:
@@ -509,6 +518,7 @@ class Raft:
     def _campaign(self, cause: Cause, by: NodeId | None = None) -> None:
         state = self._state
         self._elections += 1
+        state.stamp = self.new_stamp()
         state.durability.drop_candidacy()  # of an earlier one that the disk kept back
         state.set_term(Term(state.term + 1), state.me)
         self._votes = {}  # our own counts when it is on the disk

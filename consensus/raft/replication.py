@@ -28,7 +28,6 @@ from fdn.consensus.raft.messages import (
     Heartbeat,
     InstallSnapshot,
     InstallSnapshotReply,
-    Snapshot,
     SnapshotState,
 )
 from fdn.consensus.raft.progress import Progress
@@ -177,9 +176,8 @@ class Replication:
         index = agreed(configuration, lambda it: last_index if it in configuration.witnesses else self.match_index(it))
         if index <= state.commit_index or state.log.term_at(index) != state.term:
             return
-        then = state.log.configuration_at(index)
-        if node in then.members:
-            state.send(node, InstallSnapshot(state.term, Snapshot(index, state.term, then, 0, _NO_DATA)))
+        if node in state.log.configuration_at(index).members:
+            state.send(node, InstallSnapshot(state.term, state.log.snapshot_at(index, 0, _NO_DATA)))
             progress.is_paused, progress.paused_in = True, self._round
 
     def _has_enough_data(self) -> bool:

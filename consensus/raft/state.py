@@ -54,6 +54,7 @@ class State:
         self.chance = chance
         self.now = now
         self.patience_s = 0.0
+        self.stamp = b""  # for our first entry, if the latest campaign wins
         self.log = Log(durable.snapshot, durable.entries)
         self.durability = Durability(self.log.last_index)
         self.term = durable.term
@@ -292,9 +293,7 @@ class State:
         if index != self._snapshot_asked:
             return None
         self._snapshot_asked, self._snapshot_from = LogIndex(0), index
-        term = self.log.term_at(index)
-        assert term is not None, (index, self.log.base_index)
-        snapshot = Snapshot(index, term, self.log.configuration_at(index), size, digest)
+        snapshot = self.log.snapshot_at(index, size, digest)
         self.log.compact(snapshot, self.settings.trailing_entries)
         return snapshot
 

@@ -23,11 +23,15 @@ class Opened:
         is_new: Nothing was there: this node has never been in the group.
         loss: In words, what had been written and is not there any more; empty if nothing is missing. `durable.floor`
             then keeps the node from voting before it has got it back.
+        applied: The term and index of an entry that is known to be committed.
+        written_ms: When the last entry was written, in Unix milliseconds; 0 if unknown.
     """
 
     durable: Durable
     is_new: bool
     loss: str = ""
+    applied: tuple[int, int] = (0, 0)
+    written_ms: int = 0
 
 
 class Storage(Protocol):

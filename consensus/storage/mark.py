@@ -40,12 +40,16 @@ class Mark(msgspec.Struct, frozen=True, array_like=True, order=True):
         term: The current term.
         last_index: The index of the last entry.
         link: The checksum of the last entry.
+        applied: The term and index of an entry that is known to be committed.
+        written_ms: When the last entry was written, in Unix milliseconds; 0 if unknown.
     """
 
     sequence: int = 0
     term: Term = Term(0)
     last_index: LogIndex = LogIndex(0)
     link: bytes = START
+    applied: tuple[int, int] = (0, 0)
+    written_ms: int = 0
 
 
 class _Progress(msgspec.Struct, frozen=True, array_like=True, order=True):

@@ -12,10 +12,11 @@ says how much must be there.
 import contextlib
 import errno
 import sqlite3
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+import blake3
 import msgspec
 
 from fdn.consensus.identity import LogIndex, NodeId, Term
@@ -86,9 +87,19 @@ class SqliteStorage:
         node: Whose it is.
         founding: What a new member begins with: for each member of a new group the same, at index 0; for one that
             will be added, an empty configuration.
+        progress: Returns the last applied entry and the Unix milliseconds, for the mark. They tell an acknowledged
+            write from an uncommitted one after a restore, and cost no sync of their own.
     """
 
-    def __init__(self, path: Path, node: NodeId, founding: Snapshot) -> None:
+    def __init__(
+        self,
+        path: Path,
+        node: NodeId,
+        founding: Snapshot,
+        progress: Callable[[], tuple[tuple[int, int], int]] = lambda: ((0, 0), 0),
+    ) -> None:
+        self._progress = progress
+        self._written_ms = 0
         self._path = path
         self._node = node
         self._founding = founding
@@ -271,6 +282,15 @@ class SqliteStorage:
         self.write([Persist(0, term, None, (alone,))])
         return before
 
+    def clear(self, term: Term, voted_for: NodeId) -> None:
+        """Make this the empty log of a member that will be added, in one transaction.
+
+        Raises:
+            StorageFailed: As `write`.
+        """
+        self._facts = msgspec.structs.replace(self._facts, floor=_NO_FLOOR)
+        self.write([Restore(0, Snapshot(LogIndex(0), Term(0), digest=blake3.blake3().digest()), term, voted_for)])
+
     def close(self) -> None:
         """See `Storage.close`."""
         if self._database is not None:
@@ -314,7 +334,8 @@ class SqliteStorage:
         with contextlib.suppress(sqlite3.OperationalError):  # a disk that is full: it can be read all the same
             self._checkpoint(database)  # else what a crash has left is followed by new frames, and the file grows
         durable = Durable(snapshot, tuple(entries), facts.term, facts.voted_for, floor=self._facts.floor)
-        return Opened(durable, is_new=False, loss=loss)
+        self._written_ms = mark.written_ms
+        return Opened(durable, is_new=False, loss=loss, applied=mark.applied, written_ms=mark.written_ms)
 
     def _found(self, database: sqlite3.Connection, directory: LockedDirectory) -> None:
         self._facts = self._written = facts = _Facts(_FORMAT, self._node, 1, Term(0), None, self._founding, START)
@@ -420,7 +441,10 @@ class SqliteStorage:
     def _note(self) -> None:
         assert self._mark is not None
         if self._marked != self._last:
-            self._mark.write(self._last)
+            applied, now_ms = self._progress()
+            if self._marked.link != self._last.link:
+                self._written_ms = now_ms
+            self._mark.write(msgspec.structs.replace(self._last, applied=applied, written_ms=self._written_ms))
             self._marked = self._last
 
     def _usable(self) -> sqlite3.Connection:

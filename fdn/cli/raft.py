@@ -35,7 +35,14 @@ _HISTORY: Final = (
     Column("by"),
     Column("detail", show=lambda detail: detail or "-"),
 )
-_SURVEY: Final = (Column("name"), Column("last_term"), Column("last_index"), Column("voters"), Column("chosen"))
+_SURVEY: Final = (
+    Column("name"),
+    Column("last_term"),
+    Column("last_index"),
+    Column("voters"),
+    Column("chosen"),
+    Column("written_at", "DATA UP TO"),
+)
 _TRIES: Final = 40  # to find all members at the same index while the cluster is written to
 _PAUSE_S: Final = 0.05
 _node = click.argument("node", shell_complete=complete_members)
@@ -188,6 +195,8 @@ def recover(invocation: Invocation, /, folders: tuple[Path, ...], dry_run: bool,
         return ExitCode.OK
     with Remains(folders) as remains:
         rows = remains.survey()
+        if rows and (reach := remains.reach()):
+            note(reach)
         if remains.best is None:
             note(remains.why_none)
         elif not dry_run:

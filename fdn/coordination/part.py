@@ -58,6 +58,11 @@ class ConsensusPart(Part):
             self._member.sweeper.skip(seconds)
 
     def problems(self) -> Iterable[Problem]:
+        consensus = self.kernel.consensus  # with permissions, a reader of problems may not be allowed to list keys
+        losses = self._member.incidents.problems(consensus.identity.name, shows_keys=consensus.restrict is None)
+        return [*losses, *self._claim_problems()]
+
+    def _claim_problems(self) -> Iterable[Problem]:
         group, kernel = self._member.group, self.kernel
         if group is None or group.status().leader != self._member.me or not len(group.machine.lines):
             self._claims = None

@@ -86,7 +86,7 @@ class Sweeper:
         self._leads = leads
         self._is_time_confirmed = is_time_confirmed
         self._has_guessed = False  # whether a row has got its whole `ttl` for want of a confirmed time
-        self._replayed = group.last_entry[1]  # the log up to here was written before this start
+        self._replayed = group.log.last_index  # the log up to here was written before this start
         self._seen = 0  # a revision
         self._due: dict[str, float] = {}  # by expiry row
         self._heap: list[tuple[float, str]] = []  # also holds outdated times

@@ -20,7 +20,7 @@ from fdn.coordination.key_value.results import RowTuple
 from fdn.coordination.key_value.rows import guard_of, ttl_seconds
 from fdn.coordination.key_value.verbs import Compacted, Consistency, Guarding, KvVerbs
 from fdn.coordination.requests.bridge import Bridge
-from fdn.coordination.requests.messages import Changes, QuestionKind, WatchFor
+from fdn.coordination.requests.messages import OTHER_HISTORY, Changes, QuestionKind, WatchFor
 from fdn.coordination.requests.time_limit import before_deadline
 from fdn.port import Port
 from fdn.values.durations import Duration, to_seconds
@@ -103,7 +103,9 @@ class Kv(KvVerbs[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
                         self._resting = RestingWatches(self._ask_changes, self._WAIT_S)
                     rest = self._resting.add(key, prefix, since)
                 elif rest.is_covered or rest.woken.done():
-                    since, rest = max(since, await rest.woken), None
+                    if not (unchanged_before := await rest.woken):
+                        return OTHER_HISTORY
+                    since, rest = max(since, unchanged_before), None
         finally:
             if rest is not None:
                 rest.woken.cancel()

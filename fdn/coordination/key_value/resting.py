@@ -9,7 +9,7 @@ from typing import Final
 
 from fdn.background import settle, start_task
 from fdn.coordination.key_value.watchers import KeyIndex
-from fdn.coordination.requests.messages import Changes, WatchFor, WatchSet
+from fdn.coordination.requests.messages import OTHER_HISTORY, Changes, WatchFor, WatchSet
 from fdn.errors import Error
 
 __all__ = ("Rest", "RestingWatches")
@@ -22,7 +22,7 @@ class Rest:
     """One idle watch. It asks for itself until `is_covered`.
 
     Attributes:
-        woken: Gets a revision before which the watch has missed nothing.
+        woken: Gets a revision before which the watch has missed nothing, or 0 if its history was discarded.
         is_covered: Whether a poll has named its key.
     """
 
@@ -80,7 +80,10 @@ class RestingWatches:
             wanted = WatchSet(tuple(self._index.exact), tuple(self._index.prefixes), self._wait_s)
             with contextlib.suppress(Error):
                 found = await self._ask(WatchFor((*wanted.keys, *wanted.prefixes)[0], False, since, 0.0, wanted))
-            if found is None or not found.is_of_set:
+            if found == OTHER_HISTORY:
+                for rest in self._index.every():
+                    settle(rest.woken, 0)
+            elif found is None or not found.is_of_set:
                 wake(self._index.every())
             else:
                 wake([rest for change in found.changes for rest in self._index.matching(change.key)])

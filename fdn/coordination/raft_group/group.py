@@ -60,8 +60,10 @@ from fdn.consensus.raft import (
     decode,
     encode,
 )
+from fdn.consensus.raft.log import Log
 from fdn.consensus.raft.messages import (
     Heartbeat,
+    Message,
     PreVote,
     PreVoteReply,
     RequestVote,
@@ -99,10 +101,15 @@ class Group:
         on_changed: Told of each change of role, term or leader.
         on_applied: Called when the state has changed.
         on_members: Called when a change of members was committed.
+        new_stamp: Returns the data that names a new leadership.
 
     Attributes:
         electable: The only candidates that this member helps to elect while its log is in doubt; otherwise None.
         may_lead_alone: Asked before the only voter elects itself or replicates, while its log is in doubt.
+        accepts: Asked about each message whose sender's log ends in another leadership than this log.
+        before_send: Called with the receiver of each message.
+        applied: The term and index of the last entry that this member is known to have applied, in any process.
+        has_followed: Whether this member has known a leader since its start.
         malformed: The number of malformed messages.
         ages: How long locks have been held, and items have waited.
         on_line: Told of lines that have changed; see `fdn.consensus.claims.ClaimTable`.
@@ -126,6 +133,7 @@ class Group:
         on_applied: Callable[[], None] = lambda: None,
         on_members: Callable[[], None] = lambda: None,
         is_starved: Callable[[], bool] = bool,
+        new_stamp: Callable[[], bytes] = bytes,
     ) -> None:
         self._is_starved = is_starved
         self._loop = loop
@@ -136,6 +144,7 @@ class Group:
         self._jump = boottime() - loop.time()
         self._settings = settings or RaftSettings()
         self._raft = Raft(me, opened.durable, self._settings, rng, loop.time())
+        self._raft.new_stamp = new_stamp
         self.on_line: OnLine = lambda line, settled: None
         self.ages = ClaimAges(loop.time())
         limits = limits or MachineLimits()
@@ -163,6 +172,11 @@ class Group:
         self._me = me
         self.electable: Collection[str] | None = None
         self.may_lead_alone: Callable[[], bool] = lambda: True
+        self.accepts: Callable[[str, Message], bool] = lambda sender, message: True
+        self.before_send: Callable[[str], None] = lambda peer: None
+        self.log: Log = self._raft.log  # for reading only
+        self.applied = opened.applied if self.log.holds(*opened.applied) else (0, 0)
+        self.has_followed = False
         self.malformed = 0
 
     def start(self, state: MachineState | None = None, *, is_founder: bool = False) -> None:
@@ -190,6 +204,8 @@ class Group:
             message = decode(body)
         except RemoteProtocolError:
             self.malformed += 1
+            return
+        if message.history != self.log.identity and not self.accepts(sender, message):
             return
         if self.electable is not None:
             match message:
@@ -405,13 +421,14 @@ class Group:
         return max(0.0, self._loop.time() - self._raft.disk_silent_since)
 
     @property
-    def last_entry(self) -> tuple[int, int]:
-        """The term and index at which the log ends."""
-        return self._raft.log.last_term, self._raft.log.last_index
+    def term(self) -> int:
+        """The current term."""
+        return self._raft.term
 
-    def holds(self, term: int, index: int) -> bool:
-        """Whether the log or its snapshot includes this committed entry."""
-        return index <= self._raft.log.last_index and self._raft.log.term_at(LogIndex(index)) in (None, term)
+    @property
+    def working_leader(self) -> str:
+        """The leader, once an entry of its term is committed; otherwise empty."""
+        return (self._raft.leader or "") if self.applied[0] == self._raft.term else ""
 
     def acknowledged(self) -> Mapping[NodeId, tuple[int, int]]:
         """For each member, the term and index that it acknowledged while this node led."""
@@ -488,7 +505,8 @@ class Group:
 
     def _transmit(self, send: Send) -> None:
         if self.electable is None or self._raft.role is not RaftRole.LEADER or not self._is_held_back():
-            self._send(send.peer, encode(send.message))
+            self.before_send(send.peer)
+            self._send(send.peer, encode(msgspec.structs.replace(send.message, history=self.log.identity)))
 
     def _give(self, item: Input) -> None:
         if self._closed:
@@ -535,6 +553,8 @@ class Group:
             self._transmit(send)
 
     def _apply(self, effect: Apply) -> None:
+        last = effect.entries[-1]
+        self.applied = max(self.applied, (last.term, last.index))
         for entry in effect.entries:
             result = self._machine.apply(entry)
             if entry.kind is EntryKind.CONFIGURATION:
@@ -554,6 +574,7 @@ class Group:
             self._leads = False
             self._leases.follow()
         if changed.leader is not None:
+            self.has_followed = True
             for known in self._elections:
                 settle(known, changed.leader)
         self._on_changed(changed)

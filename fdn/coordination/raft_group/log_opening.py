@@ -14,12 +14,17 @@ from fdn.coordination.raft_group.log_problems import renewal_of
 from fdn.errors import ConfigError
 from fdn.runtime.loops.storage_thread import StorageThread
 from fdn.runtime.membership.identity import LOG_FOLDER, NodeIdentity
+from fdn.values.entropy import wall_ms
 
 __all__ = ("open_log",)
 
 
 async def open_log(
-    identity: NodeIdentity, founding: Configuration, cluster_id: str, on_failure: Callable[[StorageError], None]
+    identity: NodeIdentity,
+    founding: Configuration,
+    cluster_id: str,
+    on_failure: Callable[[StorageError], None],
+    applied: Callable[[], tuple[int, int]] = lambda: (0, 0),
 ) -> tuple[StorageThread[Write, Opened], Opened, MachineState | None]:
     """Open or create the log, and record in the identity that it exists.
 
@@ -29,6 +34,7 @@ async def open_log(
             the node learns the id of another founder while the log opens.
         cluster_id: The id of the group that `founding` belongs to.
         on_failure: Called when a later write fails.
+        applied: Returns the term and index of the last applied entry, on any thread.
 
     Returns:
         The storage thread, the stored log, and the state in its snapshot if it has one.
@@ -42,7 +48,7 @@ async def open_log(
     if folder is None:
         storage = MemoryStorage(snapshot)
     else:
-        storage = SqliteStorage(folder / LOG_FOLDER, NodeId(identity.node), snapshot)
+        storage = SqliteStorage(folder / LOG_FOLDER, NodeId(identity.node), snapshot, lambda: (applied(), wall_ms()))
     thread = StorageThread(storage, f"fdn-log-{identity.name}", loop, on_failure)
     try:
         opened = await thread.open()
@@ -56,7 +62,7 @@ async def open_log(
             await thread.close()
             if folder is not None:
                 shutil.rmtree(folder / LOG_FOLDER)
-            return await open_log(identity, founding, cluster_id, on_failure)
+            return await open_log(identity, founding, cluster_id, on_failure, applied)
         # Before the first vote: a node that loses its log must not return under the same id.
         identity.belong(identity.cluster_id or cluster_id, folder is not None)
     except BaseException as error:

@@ -6,11 +6,21 @@ from fdn.consensus.raft import Cause
 from fdn.coordination.raft_group.group import Group
 from fdn.runtime.membership.view import Member
 
-__all__ = ("OLD_LOG", "STORAGE", "old_log", "problem_of", "renewal_of", "storage_failed", "storage_problem")
+__all__ = (
+    "OLD_LOG",
+    "STORAGE",
+    "old_log",
+    "other_history",
+    "problem_of",
+    "renewal_of",
+    "storage_failed",
+    "storage_problem",
+)
 
 STORAGE: Final = "storage"  # the member takes no part in Raft; the autopilot replaces it
 OLD_LOG: Final = "old_log"  # the member follows the leader and does not vote
 _HANG_S: Final = 10.0
+_WAY_OUT: Final = "start the other voters; if none is left, stop all nodes and run `fdn raft recover` on their data"
 
 
 def storage_problem(group: Group) -> str:
@@ -37,8 +47,13 @@ def old_log(evidence: str) -> str:
     """The problem of a member whose log was rolled back or cut short."""
     return (
         f"the log of consensus is older than it was ({evidence}), so the node does not vote until it has caught up; "
-        "start the other voters, or run `fdn raft recover` on the newest data_dir if none is left"
+        f"{_WAY_OUT}"
     )
+
+
+def other_history(names: str) -> str:
+    """The problem of a member without a leader, while the logs cannot tell which history goes on."""
+    return f"the log of consensus has another history than that of {names}, as after a restore; {_WAY_OUT}"
 
 
 def storage_failed(detail: object) -> str:

@@ -16,9 +16,11 @@ from typing import Any, Final
 import msgspec
 
 from fdn.background import cancel, cancel_all, start_task
+from fdn.consensus.histories import LogSummary
 from fdn.consensus.identity import NodeId
 from fdn.consensus.machine import Txn, TxnResult
 from fdn.consensus.raft import Changed, Configuration, RaftRole, RaftSettings
+from fdn.consensus.raft.lineage import NONCE_BITS, make_stamp
 from fdn.consensus.storage import Opened, StorageError, Write
 from fdn.coordination.founding.rivals import new_cluster_id
 from fdn.coordination.job_queue.item_retries import ItemRetries
@@ -32,18 +34,22 @@ from fdn.coordination.raft_group.autopilot_driver import AutopilotDriver, first_
 from fdn.coordination.raft_group.departure import change_before_stop, give_up_vote
 from fdn.coordination.raft_group.detours import DETOUR, Detours
 from fdn.coordination.raft_group.group import Group
+from fdn.coordination.raft_group.holder_facts import HolderFacts
+from fdn.coordination.raft_group.incidents import LogIncident, LogIncidents, write_incident
 from fdn.coordination.raft_group.lazy_consensus import RAFT, LazyConsensus
 from fdn.coordination.raft_group.log_opening import open_log
 from fdn.coordination.raft_group.log_problems import (
     OLD_LOG,
     STORAGE,
     old_log,
+    other_history,
     problem_of,
     storage_failed,
     storage_problem,
 )
 from fdn.coordination.raft_group.raft_requests import RaftRequests
 from fdn.coordination.raft_group.rollback import ACKNOWLEDGED, RollbackGuard
+from fdn.coordination.raft_group.stored_log import FORMER_LOG, UNCOMPARED, compare_former_log, set_aside
 from fdn.coordination.requests.messages import (
     PROTOCOL,
     Answer,
@@ -70,7 +76,8 @@ from fdn.runtime.loops.storage_thread import StorageThread
 from fdn.runtime.parts.upgrade_confirmation import founding_version
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
-from fdn.values.entropy import wall_ms
+from fdn.transports.offload import offload
+from fdn.values.entropy import random_bits, wall_ms
 
 __all__ = ("ConsensusMember",)
 
@@ -78,6 +85,7 @@ _log = logging.getLogger("fdn.coordination.seat")
 _LEASE_BEATS: Final = 2  # so that it holds until the next heartbeat is answered, however late that is
 _GOODBYE_S: Final = 0.5
 _FOUNDING_S: Final = 0.5
+_AFTER_FAILURE_S: Final = 5.0  # before a log that could not be set aside is opened and judged again
 _ADMIT_LOSS_S: Final = 0.5  # after a lost link, so that a failing one causes no busy loop
 _DIRECT: Final = "\0"  # before a requester's id: its answers go over its direct link
 _UNUSED: Final = "it has not begun: consensus starts at its first use, such as `fdn kv put KEY VALUE`"
@@ -99,6 +107,7 @@ class ConsensusMember:
         leases: On which its locks stand.
         group: This node's copy of the log, if it holds one.
         sweeper: Deletes expired keys, if this node holds the log.
+        incidents: The lost writes that this node knows of.
     """
 
     def __init__(
@@ -138,6 +147,8 @@ class ConsensusMember:
         self._is_leaving = self._has_given_up_vote = False
         self._closed = False
         self.group: Group | None = None
+        self.incidents = LogIncidents(self._identity.folder)
+        self._has_former_log = False  # whether `fdn raft recover` has left a log to compare
         own = settings.consensus
         self.requester = Requester(
             consensus.identity.name,
@@ -174,6 +185,9 @@ class ConsensusMember:
         Raises:
             ConfigError: It cannot be used; says why.
         """
+        self.incidents.load()
+        folder = self._identity.folder
+        self._has_former_log = folder is not None and (folder / FORMER_LOG / UNCOMPARED).exists()
         if self._identity.has_log:
             await self._open((), self._identity.cluster_id)
 
@@ -232,11 +246,14 @@ class ConsensusMember:
         await self.requester.close()
         await self._probes.close()
         self._detours.close()
+        await cancel_all(self._opening)
+        await self._close_log()
+
+    async def _close_log(self) -> None:
         if self._teller is not None:
             self._teller.close()
         if self._autopilot is not None:
             await self._autopilot.close()
-        await cancel_all(self._opening)
         if self._responder is not None:
             await self._responder.close()
         if self.group is not None:
@@ -318,7 +335,7 @@ class ConsensusMember:
                 self._detours.on_message(sender, body)
                 return
             if protocol == ACKNOWLEDGED:
-                if self._rollback is not None:
+                if self.group is not None and self._rollback is not None:
                     self._rollback.on_message(sender, body)
                 return
             message = decode(body)
@@ -356,7 +373,7 @@ class ConsensusMember:
 
     def on_view(self) -> None:
         """The cluster looks different."""
-        leader, term = "", self._term
+        leader, term = "", 0  # not the last known term: a restore takes the terms back
         copiers = []
         for member in self._consensus.members.values():
             standing = member.standing
@@ -370,7 +387,7 @@ class ConsensusMember:
         if (leader, term) != (self._leader, self._term):
             self._leader, self._term = leader, term
             self.requester.on_leader()
-        if self._rollback is not None:
+        if self.group is not None and self._rollback is not None:
             self._rollback.ask()
         if self._autopilot is not None:
             self._autopilot.on_view()
@@ -389,9 +406,10 @@ class ConsensusMember:
 
     def holder(self, question: Question) -> str:
         """See `fdn.coordination.requests.requester.LeaderRoutes`."""
-        if self._holds_data() or (question.about is QuestionKind.LOCAL_READ and self._copy.serves(question.max_age_s)):
+        wants_copy = question.about is QuestionKind.LOCAL_READ and not self._holds_data()
+        if self._serves_reads() or (wants_copy and self._copy.serves(question.max_age_s)):
             return self._me
-        able = [node for node in self._voters if self._has_data(node)]
+        able = [node for node in self._voters if node != self._me and self._has_data(node)]
         if question.about is QuestionKind.COPY and able:
             return self._rng.choice(able)  # there may be many copies
         return self.leader() or next(iter(able), "")
@@ -496,10 +514,12 @@ class ConsensusMember:
         if not opening.cancelled() and (error := opening.exception()) is not None:
             self._consensus.report(STORAGE, storage_failed(error.__cause__ or error))
 
-    async def _open(self, voters: Sequence[str], cluster_id: str) -> None:
+    async def _open(self, voters: Sequence[str], cluster_id: str, facts: HolderFacts | None = None) -> None:
         is_founder = bool(voters) and not self._identity.cluster_id
         founding = Configuration(tuple(map(NodeId, voters)))
-        thread, opened, state = await open_log(self._identity, founding, cluster_id, self._on_storage_failed)
+        thread, opened, state = await open_log(
+            self._identity, founding, cluster_id, self._on_storage_failed, self._applied
+        )
         if is_founder := is_founder and self._identity.cluster_id == cluster_id:
             self._consensus.first_voters = tuple(voters)
         self._thread, self._loss = thread, opened.loss
@@ -526,14 +546,22 @@ class ConsensusMember:
             on_changed=self._on_changed,
             on_applied=self._on_applied,
             on_members=self._stand_soon,
+            new_stamp=lambda: make_stamp(random_bits(NONCE_BITS) or 1, int(self._wall() * 1000)),
         )
         self._responder = Responder(self._me, group, self._loop, self._send_answers)
         self._teller = NewsTeller(group.machine, self._loop, self._tell_news)
         self._autopilot = AutopilotDriver(self._consensus, group, self._loop, self._before_steering, self._stand)
         self._rollback = RollbackGuard(
-            self._consensus, group, self._loop, self._detours.send, self._is_witness, self._stand_soon
+            self._consensus,
+            group,
+            self._loop,
+            self._detours.send,
+            self._is_witness,
+            self._stand_soon,
+            self._stand_aside,
+            self.incidents,
         )
-        self._rollback.start(is_new=opened.is_new)
+        self._rollback.start(is_new=opened.is_new, facts=facts)
         self.sweeper = Sweeper(
             group,
             self.requester,
@@ -544,6 +572,48 @@ class ConsensusMember:
         )
         group.start(state, is_founder=is_founder)
         self._stand()
+
+    def _applied(self) -> tuple[int, int]:
+        return (0, 0) if (group := self.group) is None else group.applied
+
+    def _stand_aside(self, first: int, winner: LogSummary, facts: HolderFacts) -> None:
+        """Stop using a log of another history at once. Requests go to the other holders until an empty log is open."""
+        if self._closed or self.group is None or self._opening is not None:
+            return
+        _log.warning("consensus: this node sets its log aside: %s has another history", self.name_of(winner.node))
+        group, self.group = self.group, None
+        self._opening = start_task(self._replace_log(first, winner, facts), self._loop)
+        self._opening.add_done_callback(self._on_opened)
+        group.close()
+        if group.status().applied_index >= first:
+            self.requester.end_watches("" if group.has_followed else self._me)
+        self.requester.on_lost(self._me)
+        self._stand()
+
+    async def _replace_log(self, first: int, winner: LogSummary, facts: HolderFacts) -> None:
+        if self.sweeper is not None:
+            self.sweeper.close()
+        await self._close_log()
+        await self._copy.close()
+        folder = self._identity.folder
+        try:
+            if folder is None:
+                write_incident(None, "", LogIncident("diverged", f"the entries from {first} on had another history"))
+            else:
+                await offload(set_aside, folder, self._me, first, winner, facts)
+        except (OSError, StorageError) as error:
+            self._consensus.report(STORAGE, storage_failed(error))
+            await asyncio.sleep(_AFTER_FAILURE_S)
+        self.incidents.load()
+        await self._open((), self._identity.cluster_id, facts if folder is None else None)
+
+    async def _compare_former_log(self, recovered: LogSummary) -> None:
+        assert self._identity.folder is not None
+        try:
+            await offload(compare_former_log, self._identity.folder, recovered)
+        except (OSError, StorageError) as error:
+            _log.warning("the log from before the recovery cannot be searched for lost writes: %s", error)
+        self.incidents.load()
 
     def _on_storage_failed(self, error: StorageError) -> None:
         if self.group is not None:
@@ -576,8 +646,6 @@ class ConsensusMember:
             changed.cause.value,
             extra={"role": changed.role.value, "term": changed.term, "leader": changed.leader},
         )
-        if changed.leader == self._me and self._rollback is not None:
-            self._rollback.on_elected()
         if changed.leader != self._told_leader:
             self._told_leader = changed.leader
             leader = changed.leader or ""
@@ -630,7 +698,13 @@ class ConsensusMember:
         self._consensus.report(STORAGE, storage_problem(self.group))
         evidence = (self._loss or "its end is missing") if self.group.is_impaired else self._rollback.evidence
         is_replaced = self._leader and self.group.known_leader is None and self._me not in self._voters
-        self._consensus.report(OLD_LOG, old_log(evidence) if evidence and not is_replaced else "")
+        problem = old_log(evidence) if evidence and not is_replaced else ""
+        if self._rollback.rivals and not self.leader():
+            problem = other_history(", ".join(sorted(map(self.name_of, self._rollback.rivals))))
+        self._consensus.report(OLD_LOG, problem)
+        if self._has_former_log and self.group.working_leader:
+            self._has_former_log = False
+            self._consensus.keep(start_task(self._compare_former_log(self._rollback.summary()), self._loop))
 
     def _is_stopped(self) -> bool:
         return self.group is not None and self.group.is_stopped
@@ -653,6 +727,14 @@ class ConsensusMember:
         known = self.group.configuration
         return known.may_lead(self._me) or self._me in known.learners
 
+    def _serves_reads(self) -> bool:
+        """Whether this log may answer. It may not while a peer disputes it, or before it has met a running leader."""
+        if self.group is None or self._rollback is None or not self._holds_data():
+            return False
+        if self.group.has_followed:
+            return True
+        return not self._rollback.rivals and not (self._leader and self.group.electable is not None)
+
     # -- questions
 
     def _on_questions(self, sender: str, questions: Sequence[Question], reply_to: str = "") -> None:
@@ -664,7 +746,7 @@ class ConsensusMember:
             return  # no answer would reach it, so it must not keep its sessions and locks alive
         if self._consensus.restrict is not None:
             questions = self._allowed(sender, questions, self._consensus.restrict(sender))
-        if self._responder is not None and self._holds_data():
+        if self._responder is not None and self._serves_reads():
             self._responder.answer(reply_to or sender, questions)
         elif sender == self._me and all(it.about is QuestionKind.LOCAL_READ for it in questions):
             self._loop.call_soon(self._send_answers, sender, list(map(self._copy.answer, questions)))

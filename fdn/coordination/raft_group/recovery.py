@@ -8,21 +8,23 @@ import shutil
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
+
+import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.consensus.errors import RecoveryRefused
-from fdn.consensus.identity import LogIndex, NodeId, Term
-from fdn.consensus.raft import Configuration, Snapshot
+from fdn.consensus.histories import distrusts, fork_of, newest
+from fdn.consensus.identity import NodeId
 from fdn.consensus.recovery import Survivor, choose, survey
-from fdn.consensus.storage import SqliteStorage, StorageError
+from fdn.consensus.storage import StorageError
 from fdn.coordination.founding.rivals import new_cluster_id
+from fdn.coordination.raft_group.holder_facts import Reached, evidence_against
+from fdn.coordination.raft_group.stored_log import FORMER_LOG, UNCOMPARED, StoredLog
 from fdn.errors import ConfigError
 from fdn.runtime.membership.identity import ACKNOWLEDGED_FILE, LOG_FOLDER, NodeIdentity, visit
 
 __all__ = ("Remains", "Remnant", "follow_recovery", "recover_from")
-
-_FORMER_LOG: Final = f"{LOG_FOLDER}.before-recovery"
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,8 +32,7 @@ class Remnant:
     """One data directory that holds a log."""
 
     identity: NodeIdentity
-    storage: SqliteStorage
-    survivor: Survivor
+    stored: StoredLog
 
 
 class Remains:
@@ -60,11 +61,15 @@ class Remains:
                 if identity.has_log:
                     self._remnants.append(_open(identity, folder))
             try:
-                chosen = choose(each.survivor for each in self._remnants)
+                chosen = choose(self._survivor(each.stored) for each in self._remnants)
             except RecoveryRefused as error:
                 self.why_none = str(error)
             else:
-                self.best = next(each for each in self._remnants if each.survivor is chosen)
+                self.best = next(
+                    each
+                    for each in self._remnants
+                    if each.stored.summary.last_entry == chosen.summary.last_entry and each.identity.node == chosen.node
+                )
         except BaseException:
             self.__exit__()
             raise
@@ -72,9 +77,30 @@ class Remains:
 
     def __exit__(self, *exception: object) -> None:
         for remnant in self._remnants:
-            remnant.storage.close()
+            remnant.stored.close()
         for identity in self._visited:
             identity.release()
+
+    def _survivor(self, stored: StoredLog) -> Survivor:
+        """Judge a log by the facts of all directories of its history, as its node would after a start."""
+        mine, logs = stored.summary, [it.stored.summary for it in self._remnants]
+        is_old = stored.facts.has_forked or any(
+            evidence_against(stored.log, stored.facts.starts, it.stored.facts.reached.get(mine.node, Reached()))
+            for it in self._remnants
+            if not fork_of(mine, it.stored.summary) and not distrusts(mine, it.stored.summary, logs)
+        )
+        is_old = is_old and mine.node not in stored.log.configuration.witnesses
+        return survey(NodeId(mine.node), stored.durable, msgspec.structs.replace(mine, is_rolled_back=is_old))
+
+    def reach(self) -> str:
+        """Say which log is the newest, and up to when its data reaches; empty if no directory holds data."""
+        with_data = [it for it in self._remnants if it.identity.node not in it.stored.log.configuration.witnesses]
+        if not with_data:
+            return ""
+        summary = newest([it.stored.summary for it in with_data])
+        best = next(it for it in with_data if it.stored.summary is summary)
+        advice = "" if self.best else f"; start {best.identity.name} first, or the others may go on without its writes"
+        return f"{best.identity.name} has the newest log: its data reaches up to {best.stored.written_at}{advice}"
 
     def others(self) -> list[NodeIdentity]:
         """Return the directories beside the chosen one, also those without a log.
@@ -99,9 +125,10 @@ class Remains:
             {
                 "name": each.identity.name,
                 "node": each.identity.node,
-                "last_term": each.survivor.last_term,
-                "last_index": each.survivor.last_index,
-                "voters": each.survivor.configuration.voters,
+                "last_term": each.stored.log.last_term,
+                "last_index": each.stored.log.last_index,
+                "written_at": each.stored.written_at,
+                "voters": each.stored.log.configuration.voters,
                 "chosen": each is self.best,
             }
             for each in self._remnants
@@ -117,7 +144,7 @@ def recover_from(remnant: Remnant) -> str:
     cluster_id = new_cluster_id(time.time(), recovered=True)
     try:
         remnant.identity.belong(cluster_id, has_log=True)
-        remnant.storage.refound()
+        remnant.stored.storage.refound()
         assert remnant.identity.folder is not None
         (remnant.identity.folder / ACKNOWLEDGED_FILE).unlink(missing_ok=True)  # it describes the former group
     except (OSError, StorageError) as error:
@@ -142,17 +169,16 @@ def follow_recovery(identity: NodeIdentity, cluster_id: str) -> None:
         return  # its log, if it has one, is the recovered cluster's
     try:
         if (folder / LOG_FOLDER).exists():  # first: the former log must never run under the new id
-            shutil.rmtree(folder / _FORMER_LOG, ignore_errors=True)
-            (folder / LOG_FOLDER).rename(folder / _FORMER_LOG)
+            shutil.rmtree(folder / FORMER_LOG, ignore_errors=True)
+            (folder / LOG_FOLDER / UNCOMPARED).touch(0o600)
+            (folder / LOG_FOLDER).rename(folder / FORMER_LOG)
         identity.belong(cluster_id, has_log=False)
     except OSError as error:
         raise ConfigError(f"{folder} cannot be written: {error}") from error
 
 
 def _open(identity: NodeIdentity, folder: Path) -> Remnant:
-    node = NodeId(identity.node)
-    storage = SqliteStorage(folder / LOG_FOLDER, node, Snapshot(LogIndex(0), Term(0), Configuration()))
     try:
-        return Remnant(identity, storage, survey(node, storage.open().durable))
+        return Remnant(identity, StoredLog(folder / LOG_FOLDER, identity.node))
     except StorageError as error:
         raise ConfigError(f"the log in {folder} cannot be used: {error}") from error

@@ -1,72 +1,62 @@
-"""Detects a member whose data directory was rolled back, and keeps it out of elections until it has caught up.
+"""Keeps a member with a restored data directory from harming the group. `fdn.consensus.histories` has the rules.
 
-Raft assumes that a disk never forgets. A restored backup is consistent in itself, so only other members can notice it.
-The holders of the log therefore share and store two facts about each holder: how often it has started with its log,
-and the last committed entry that it acknowledged. A starting member asks for these facts before it votes.
+Raft assumes that a disk never forgets. A restore breaks that assumption in two ways:
 
-A rolled-back member votes again after a linearizable read, which proves that it holds every committed entry.
+- The log is *old*. The holders share facts about each other, and a starting member asks for them before it votes.
+  A rolled-back member votes again after a linearizable read, which proves that it holds every committed entry.
+- The log has *another history*. Every Raft message names its sender's last leadership. A member that ends in another
+  one accepts the message only after it has compared the logs. The sender's summary travels ahead, so this costs no
+  round trip. Neither messages nor facts cross a fork.
 """
 
 import asyncio
 import contextlib
 import errno
-import logging
 import math
 from collections.abc import Callable
-from typing import Annotated, Final
+from typing import Final
 
 import msgspec
 
 from fdn.background import start_task, stop_task
+from fdn.consensus.histories import NO_ENTRY, Count, LogSummary, distrusts, fork_of, gives_way, last_resort
 from fdn.consensus.identity import NodeId
-from fdn.consensus.raft import RaftRole
-from fdn.consensus.raft.messages import NUMBER_MAX
-from fdn.consensus.storage.files import replace_file, verified, with_checksum
+from fdn.consensus.raft.lineage import Tenure, identity_of
+from fdn.consensus.raft.messages import Message, PreVote, RequestVote
 from fdn.coordination.raft_group.group import Group
+from fdn.coordination.raft_group.holder_facts import (
+    HolderFacts,
+    Reached,
+    evidence_against,
+    read_facts,
+    summary_of,
+    write_facts,
+)
+from fdn.coordination.raft_group.incidents import LogIncident, LogIncidents, write_incident
 from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
 from fdn.repetition import any_error, repeat
 from fdn.runtime.membership.identity import ACKNOWLEDGED_FILE
 from fdn.transports.offload import offload
-from fdn.values.entropy import wall_ms
 
 __all__ = ("ACKNOWLEDGED", "RollbackGuard")
 
-_log = logging.getLogger("fdn.coordination.rollback")
 ACKNOWLEDGED: Final = "fdn.acknowledged"
 _TICK_S: Final = 1.0  # changed facts are shared and stored at this interval
 _PATIENCE_ELECTIONS: Final = 4  # election timeouts for which a starting member waits for silent holders
 _CONFIRM_S: Final = 5.0
 
-_Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
-
-
-class _Reached(msgspec.Struct, frozen=True, array_like=True):
-    """How far one holder is known to have come. Its fields only grow."""
-
-    starts: _Number = 0
-    entry: tuple[_Number, _Number] = (0, 0)  # term and index
-    led_alone_at: _Number = 0  # Unix milliseconds, on the holder's own clock
-
 
 class _Exchange(msgspec.Struct, frozen=True, array_like=True):
-    reached: dict[str, _Reached]
+    reached: dict[str, Reached]
     wants_answer: bool
-    last_entry: tuple[_Number, _Number]  # of the sender's log
+    last_entry: tuple[Count, Count]  # of the sender's log
     is_rolled_back: bool
     halves: tuple[tuple[str, ...], ...] = ()  # the voters that the sender's log names
-
-
-class _Saved(msgspec.Struct, frozen=True):
-    starts: _Number | None  # of this directory; None while unknown, as after an upgrade
-    reached: dict[str, _Reached]
-    format: Annotated[int, msgspec.Meta(le=1)] = 1
-    has_forked: bool = False
-    alone_since: tuple[_Number, _Number] | None = None
-    led_alone_at: _Number = 0
+    summary: LogSummary | None = None  # older releases send and read only the fields above
 
 
 class RollbackGuard:
-    """Sets `Group.electable` for one holder of the log. It belongs to the control plane's loop.
+    """Decides whom one holder of the log hears and elects. It belongs to the control plane's loop.
 
     Args:
         consensus: Knows the members and the data directory.
@@ -74,9 +64,12 @@ class RollbackGuard:
         send: Sends a peer, protocol and body; returns whether a link took the message.
         is_witness: Whether this member holds no data. A witness cannot catch up, so it is not judged.
         on_changed: Called when `evidence` has changed.
+        stand_aside: Discards the log. It takes the index of the fork, the winner, and the facts for the empty log.
+        incidents: Shows the losses that this member finds.
 
     Attributes:
         evidence: Why this member counts as rolled back; empty if it does not.
+        rivals: The running members that have, or may have, another history.
     """
 
     def __init__(
@@ -87,6 +80,8 @@ class RollbackGuard:
         send: Callable[[str, str, bytes], bool],
         is_witness: Callable[[], bool],
         on_changed: Callable[[], None],
+        stand_aside: Callable[[int, LogSummary, HolderFacts], None],
+        incidents: LogIncidents,
     ) -> None:
         self._consensus = consensus
         self._group = group
@@ -94,39 +89,46 @@ class RollbackGuard:
         self._send = send
         self._is_witness = is_witness
         self._on_changed = on_changed
+        self._stand_aside = stand_aside
+        self._incidents = incidents
         self._me = consensus.identity.node
         self._file = None if consensus.identity.folder is None else consensus.identity.folder / ACKNOWLEDGED_FILE
         self._starts: int | None = None
-        self._reached: dict[str, _Reached] = {}
-        self._shared: dict[str, _Reached] = {}
-        self._saved = _Saved(None, {})
-        self._answers: dict[str, _Exchange] = {}
+        self._reached: dict[str, Reached] = {}
+        self._shared: dict[str, Reached] = {}
+        self._saved = HolderFacts(None, {})
+        self._summaries: dict[str, LogSummary] = {}  # the latest of each running peer
+        self._answers: dict[str, LogSummary] = {}  # those that came while this log was in doubt
+        self._told: dict[str, int] = {}  # the identity of this log in the latest summary for each peer
         self._asked_at: dict[str, float] = {}
         self._waits_until = math.inf
-        self._lost_entry = (0, 0)  # acknowledged here, and missing in the whole group
+        self._lost_entry: tuple[int, int] = NO_ENTRY  # acknowledged here, and missing in the whole group
         self._has_forked = False
-        self._alone_since: tuple[int, int] | None = None  # after this entry, the log has named no other voter
-        self._led_alone_at = 0  # shared only after the admission, so that a fork cannot vouch for itself
+        self._gave_way: tuple[int, Tenure] | None = None
         self._saving: asyncio.Task[None] | None = None
         self._catching_up: asyncio.Task[None] | None = None
         self._timer = loop.call_later(_TICK_S, self._tick)
         self.evidence = ""
+        self.rivals: set[str] = set()
 
-    def start(self, *, is_new: bool) -> None:
-        """Load the stored facts and begin to ask. `is_new` says that the log was just created."""
-        if self._file is None:
-            return  # without a data directory, every start is a new member
-        with contextlib.suppress(OSError, ValueError):  # the other holders know the same facts
-            self._saved = msgspec.json.decode(verified(self._file.read_bytes()), type=_Saved)
+    def start(self, *, is_new: bool, facts: HolderFacts | None = None) -> None:
+        """Begin to ask. `is_new` says that the log was just created, and `facts` replace the stored ones."""
+        self._group.accepts = self._accepts
+        self._group.before_send = self._introduce
+        if facts is None:
+            if self._file is None:
+                return  # without a data directory, every start is a new member
+            facts = read_facts(self._file)
+        self._saved = facts
         self._starts = 0 if is_new else self._saved.starts
         self._group.electable = ()
         self._group.may_lead_alone = self._may_lead_alone
         self._has_forked = self._saved.has_forked
-        self._led_alone_at = self._saved.led_alone_at
+        self._gave_way = self._saved.gave_way
         if self._has_forked:
             self._loop.call_soon(self._group.give_up)  # the group has not started yet
-        if self._group.is_only_voter and not is_new:
-            self._alone_since = self._saved.alone_since or self._group.last_entry
+        if self._gave_way is not None:
+            self._doubt("it was set aside for another history", NO_ENTRY)
         self._merge(self._saved.reached)
         self.ask()
 
@@ -147,19 +149,48 @@ class RollbackGuard:
             ValueError: The message is malformed.
         """
         message = msgspec.msgpack.decode(body, type=_Exchange)
-        if self._shows_fork(sender, message):
-            self._has_forked = True
-            self._group.give_up()
+        told = message.summary or LogSummary(
+            node=sender, last_entry=message.last_entry, halves=message.halves, is_rolled_back=message.is_rolled_back
+        )
+        if told.node != sender:
+            raise ValueError("the summary is of another member's log")
+        self._summaries[sender] = told
         self._sample()
-        self._merge(message.reached)
+        mine = self.summary()
+        if not self._group.is_stopped and gives_way(mine, told):
+            index = fork_of(mine, told)
+            gave_way = None if self._is_witness() else (index, told.tenure_at(max(index, told.committed)))
+            self._stand_aside(index, told, HolderFacts(self._starts, {}, gave_way=gave_way))
+            return
+        if fork_of(mine, told) or distrusts(mine, told, self._summaries.values()):
+            self.rivals.add(sender)
+        else:
+            self.rivals.discard(sender)
+            self._merge(message.reached)
+        leads_alone = self._group.is_only_voter and self._group.known_leader == self._me
+        if message.summary is None and leads_alone and self.evidence and told.voters - {self._me}:
+            self._has_forked = True  # an older release tells no lineage, and would take this log for its own
+            self._group.give_up()
         self._save_soon()
         if message.wants_answer:
             self._tell(sender, wants_answer=False)
         if message.is_rolled_back and self._group.known_leader == self._me:
             self._group.lost(NodeId(sender))  # makes the leader look for the end of that log again
         if self._group.electable is not None:
-            self._answers[sender] = message
+            self._answers[sender] = told
             self.ask(sender)
+
+    def summary(self) -> LogSummary:
+        """Return what this member tells of its log."""
+        group = self._group
+        if self._has_forked:  # a stopped log is never the newest
+            return LogSummary(node=self._me, last_entry=NO_ENTRY, halves=((self._me,),), is_rolled_back=True)
+        return msgspec.structs.replace(
+            summary_of(self._me, group.log, group.term, group.applied, self._reached),
+            is_rolled_back=bool(self.evidence),
+            leader=group.working_leader,
+            has_followed=group.has_followed,
+        )
 
     def ask(self, contact: str = "") -> None:
         """Ask the holders that have not answered, and let this member vote once none is left.
@@ -170,7 +201,7 @@ class RollbackGuard:
         if self._group.electable is None:
             return
         if self.evidence:
-            self._group.electable = self._last_resort()
+            self._group.electable = self._heirs() or last_resort([self.summary(), *self._answers.values()])
             return
         now, settings = self._loop.time(), self._consensus.settings.consensus
         if contact:
@@ -180,15 +211,7 @@ class RollbackGuard:
             self._admit()
             return
         for node in silent:
-            is_due = now - self._asked_at.get(node, -math.inf) >= settings.heartbeat_interval_s
-            if is_due and self._tell(node, wants_answer=True):
-                self._asked_at[node] = now
-
-    def on_elected(self) -> None:
-        """Store the time of an election that no other holder has seen. It tells a forked log from an old one."""
-        if self._alone_since is not None:
-            self._led_alone_at = max(self._led_alone_at + 1, wall_ms())
-            self._save_soon()
+            self._request(node)
 
     def share(self) -> None:
         """Store the facts that have changed. The leader also sends them to the other holders."""
@@ -202,84 +225,81 @@ class RollbackGuard:
         self.share()
         if self.evidence:
             self._tell_all()
+        running = {it.node for it in self._consensus.members.values() if it.status in ("alive", "suspect")}
+        self._summaries = {node: it for node, it in self._summaries.items() if node in running}
+        self._told = {node: it for node, it in self._told.items() if node in self._consensus.members}
+        self.rivals &= running
+        for node in sorted(self.rivals):
+            self._request(node)
 
-    # -- the verdict
+    # -- another history
 
-    def _judge(self, mine: _Reached) -> None:
+    def _introduce(self, peer: str) -> None:
+        if self._told.get(peer) != self._group.log.identity:
+            self._tell(peer, wants_answer=False)
+
+    def _accepts(self, sender: str, message: Message) -> bool:
+        """Whether Raft may see a message. Raft repeats a dropped one, and a new summary arrives meanwhile."""
+        if not message.history:
+            return True  # from an older release
+        told, mine = self._summaries.get(sender), self.summary()
+        if told is None or identity_of(told.lineage) != message.history or fork_of(mine, told):
+            self._request(sender)
+            return not mine.lineage  # an empty log fits every history
+        return not (isinstance(message, PreVote | RequestVote) and distrusts(mine, told, self._summaries.values()))
+
+    def _heirs(self) -> tuple[str, ...]:
+        """The members that hold the history to which this one gave way, and so all that it has acknowledged of it."""
+        if self._gave_way is None:
+            return ()
+        index, tenure = self._gave_way
+        acknowledged = self._reached[self._me].entry
+        if acknowledged[1] >= index and not self._group.log.holds(*acknowledged):
+            return ()  # it had joined that history before, and was restored once more
+        return tuple(
+            node
+            for node, it in self._answers.items()
+            if it.last_entry[1] >= index and (tenure.term, tenure.nonce) in ((at.term, at.nonce) for at in it.lineage)
+        )
+
+    # -- an old log
+
+    def _judge(self, mine: Reached) -> None:
         if self.evidence or self._has_forked or self._is_witness() or self._timer.cancelled():
             return
-        if mine.entry > self._lost_entry and not self._group.holds(*mine.entry):
-            self.evidence = f"it lacks entry {mine.entry[1]}, which it had acknowledged"
-        elif self._starts is not None and mine.starts > self._starts:
-            self.evidence = f"it dates from start {self._starts}, and other members have seen start {mine.starts}"
-        else:
-            return
+        known = Reached(mine.starts) if mine.entry <= self._lost_entry else mine
+        if evidence := evidence_against(self._group.log, self._starts, known):
+            self._doubt(evidence, known.entry)
+
+    def _doubt(self, evidence: str, entry: tuple[int, int]) -> None:
+        self.evidence = evidence
         self._group.electable = ()
-        self._catching_up = start_task(self._catch_up(mine.entry), self._loop)
+        self._catching_up = start_task(self._catch_up(entry), self._loop)
         self._on_changed()
 
     async def _catch_up(self, entry: tuple[int, int]) -> None:
         self._tell_all()
         pause_s = self._consensus.settings.consensus.election_timeout_s
         await repeat(lambda: self._group.confirm(_CONFIRM_S), pause_s, when=any_error)
-        if not self._group.holds(*entry):
-            self._lost_entry = entry
-            _log.error("acknowledged writes are lost: the leader's log lacks entry %d of term %d", entry[1], entry[0])
+        if not self._group.log.holds(*entry):
+            self._lost_entry = term, index = entry
+            lost = LogIncident("rolled_back", f"the leader's log lacks the acknowledged entry {index} of term {term}")
+            with contextlib.suppress(OSError):  # the loss is logged, and `_save` reports the disk
+                await offload(write_incident, self._consensus.identity.folder, f"{index}-term{term}", lost)
+            self._incidents.load()
         self.evidence = ""
         if self._answers or not self._group.is_only_voter:  # a read from itself proves nothing
             self._admit()
         self._on_changed()
 
-    def _last_resort(self) -> tuple[str, ...]:
-        """The voters with the newest log, if all voters have answered and the intact ones are no majority.
-
-        Waiting cannot bring a newer log then, as after a restore of the whole cluster.
-        The newest log says who the voters are.
-        """
-        logs = [(it.last_entry, it.halves) for it in self._answers.values() if it.halves]
-        _, halves = max([*logs, (self._group.last_entry, self._group.configuration.halves)])
-        others = {node for half in halves for node in half} - {self._me}
-        if not others or not others <= self._answers.keys():
-            return ()
-        intact = {node for node in others if not self._answers[node].is_rolled_back}
-        if all(2 * len(intact.intersection(half)) > len(half) for half in halves):
-            return ()
-        ends: dict[str, tuple[int, int]] = {node: self._answers[node].last_entry for node in sorted(others)}
-        ends[self._me] = self._group.last_entry
-        return tuple(node for node, end in ends.items() if end == max(ends.values()))
-
     def _may_lead_alone(self) -> bool:
         """Whether no running holder knows of further voters. The only voter needs no vote, so `electable` misses it."""
         voters = self._running_voters()
         if self.evidence:
-            return not voters and not any(map(self._names_others, self._answers.values()))
+            return not voters and not any(it.voters - {self._me} for it in self._answers.values())
         for node in voters:
             self.ask(node)
         return not voters
-
-    def _shows_fork(self, sender: str, message: _Exchange) -> bool:
-        """Whether this member has led alone on a log that predates the other voters. No leader can mend that log."""
-        group = self._group
-        if not group.is_only_voter or not (self._names_others(message) or sender in self._running_voters()):
-            return False
-        known = message.reached.get(self._me, _Reached())
-        if self._has_missed_voters(message) and self._led_alone_at > known.led_alone_at:
-            return True
-        missing = [it.entry for it in message.reached.values() if any(it.entry) and not group.holds(*it.entry)]
-        status = group.status()
-        if status.role is RaftRole.FOLLOWER:
-            return any(entry < group.last_entry for entry in missing)
-        # Both sides may have begun the same term, and then their entries look alike.
-        is_first_contact = group.electable is not None and sender not in self._answers
-        return bool(missing) or (is_first_contact and message.last_entry[0] >= status.term)
-
-    def _has_missed_voters(self, message: _Exchange) -> bool:
-        """Whether the sender's log has gained voters where this log has none. An unfinished change proves nothing."""
-        is_finished = self._names_others(message) and (self._me,) not in message.halves
-        return is_finished and self._alone_since is not None and message.last_entry > self._alone_since
-
-    def _names_others(self, message: _Exchange) -> bool:
-        return any(node != self._me for half in message.halves for node in half)
 
     def _running_voters(self) -> list[str]:
         roles = {it.node: it.standing.role for it in self._consensus.members.values() if it.standing is not None}
@@ -287,10 +307,10 @@ class RollbackGuard:
 
     def _admit(self) -> None:
         self._group.electable = None
-        self._alone_since = None
+        self._gave_way = None
         self._answers.clear()
-        self._starts = max(self._starts or 0, self._reached.get(self._me, _Reached()).starts) + 1
-        self._merge({self._me: _Reached(led_alone_at=self._led_alone_at)})
+        self._starts = max(self._starts or 0, self._reached.get(self._me, Reached()).starts) + 1
+        self._merge({})
         self._save_soon()
 
     # -- the facts
@@ -305,25 +325,43 @@ class RollbackGuard:
         )
 
     def _sample(self) -> None:
-        if not self._group.is_only_voter:
-            self._alone_since = None
-        self._merge({node: _Reached(entry=entry) for node, entry in self._group.acknowledged().items()})
+        self._merge({node: Reached(entry=entry) for node, entry in self._group.acknowledged().items()})
 
-    def _merge(self, reached: dict[str, _Reached]) -> None:
+    def _merge(self, reached: dict[str, Reached]) -> None:
         merged = {}
         for node in sorted({*self._group.configuration.members, self._me}):
-            known, told = self._reached.get(node, _Reached()), reached.get(node, _Reached())
-            merged[node] = _Reached(
-                max(known.starts, told.starts), max(known.entry, told.entry), max(known.led_alone_at, told.led_alone_at)
-            )
+            known, told = self._reached.get(node, Reached()), reached.get(node, Reached())
             if node == self._me:
                 self._judge(known)
                 self._judge(told)
+            entry = max(filter(self._is_possible, (known.entry, told.entry)), default=NO_ENTRY)
+            merged[node] = Reached(max(known.starts, told.starts), entry, max(known.led_alone_at, told.led_alone_at))
         self._reached = merged
 
+    def _is_possible(self, entry: tuple[int, int]) -> bool:
+        """Whether an entry may belong to this history. One of a lost history would hide later facts for good."""
+        group = self._group
+        if self.evidence or not group.working_leader or group.log.holds(*entry):
+            return True
+        return entry[0] == group.term and group.working_leader != self._me
+
+    def _request(self, node: str) -> None:
+        now = self._loop.time()
+        is_due = now - self._asked_at.get(node, -math.inf) >= self._consensus.settings.consensus.heartbeat_interval_s
+        if is_due and self._tell(node, wants_answer=True):
+            self._asked_at[node] = now
+
     def _tell(self, node: str, *, wants_answer: bool) -> bool:
-        end = (0, 0) if self._has_forked else self._group.last_entry  # a forked log is never the newest
-        message = _Exchange(self._reached, wants_answer, end, bool(self.evidence), self._group.configuration.halves)
+        mine = self.summary()
+        message = _Exchange(
+            reached=self._reached,
+            wants_answer=wants_answer,
+            last_entry=mine.last_entry,
+            is_rolled_back=mine.is_rolled_back,
+            halves=mine.halves,
+            summary=mine,
+        )
+        self._told[node] = self._group.log.identity
         return self._send(node, ACKNOWLEDGED, msgspec.msgpack.encode(message))
 
     def _tell_all(self) -> None:
@@ -331,14 +369,8 @@ class RollbackGuard:
         for node in self._holders():
             self._tell(node, wants_answer=bool(self.evidence))
 
-    def _to_save(self) -> _Saved:
-        return _Saved(
-            self._starts,
-            self._reached,
-            has_forked=self._has_forked,
-            alone_since=self._alone_since,
-            led_alone_at=self._led_alone_at,
-        )
+    def _to_save(self) -> HolderFacts:
+        return HolderFacts(self._starts, self._reached, has_forked=self._has_forked, gave_way=self._gave_way)
 
     def _save_soon(self) -> None:
         is_idle = self._saving is None or self._saving.done()
@@ -348,7 +380,7 @@ class RollbackGuard:
     async def _save(self) -> None:
         while self._file is not None and (saved := self._to_save()) != self._saved:
             try:
-                await offload(replace_file, self._file, with_checksum(msgspec.json.encode(saved)))
+                await offload(write_facts, self._file, saved)
             except OSError as error:  # the next tick tries again
                 remedy = "check that data_dir exists and has room"
                 if error.errno in (errno.EMFILE, errno.ENFILE):
@@ -360,5 +392,5 @@ class RollbackGuard:
             self._saved = saved
             # Only a stored count is announced: otherwise a crash would look like a rollback.
             if saved.starts is not None and saved.starts > self._reached[self._me].starts:
-                self._merge({self._me: _Reached(saved.starts)})
+                self._merge({self._me: Reached(saved.starts)})
                 self._tell_all()

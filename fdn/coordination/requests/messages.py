@@ -15,6 +15,7 @@ from fdn.consensus.machine import Failure, KeyChange, KeyValue, TxnResult
 from fdn.consensus.machine.commands import CutRows
 
 __all__ = (
+    "OTHER_HISTORY",
     "PROTOCOL",
     "Answer",
     "Answers",
@@ -89,6 +90,9 @@ class Changes(msgspec.Struct, frozen=True, array_like=True, tag=True):
     next: int
     compacted: int = 0
     is_of_set: bool = False
+
+
+OTHER_HISTORY: Final = Changes((), next=0, compacted=1)  # the watch's revision belongs to a discarded history
 
 
 class CopyFor(msgspec.Struct, frozen=True, array_like=True):

@@ -27,7 +27,7 @@ from fdn.consensus.machine import (
     encode_command,
 )
 from fdn.coordination.requests.errors import stopped_meanwhile
-from fdn.coordination.requests.messages import Answer, Question, QuestionKind
+from fdn.coordination.requests.messages import OTHER_HISTORY, Answer, Question, QuestionKind
 from fdn.coordination.requests.session import SessionRequests
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum, NotLeader, Overloaded, from_wire
 from fdn.reasons import reason_of
@@ -346,6 +346,11 @@ class Requester:
             if asked.sent_to == node:
                 asked.lose()
                 self._look_later()
+
+    def end_watches(self, holder: str = "") -> None:
+        """Make watches read again, because their revisions are void: those that wait at `holder`, or else all."""
+        watches = [it for it in self._asked.values() if it.question.about is QuestionKind.WATCH]
+        self.on_answers([Answer(it.question.id, OTHER_HISTORY) for it in watches if holder in ("", it.sent_to)])
 
     async def close(self) -> None:
         """End the session, if that is possible at once, and fail the waiting requests. Idempotent."""

@@ -18,6 +18,7 @@ from fdn.coordination.key_value.watchers import Watchers
 from fdn.coordination.locks.claim_waits import ClaimWaits
 from fdn.coordination.raft_group.group import Group
 from fdn.coordination.requests.messages import (
+    OTHER_HISTORY,
     Answer,
     Changes,
     Copied,
@@ -126,7 +127,7 @@ class Responder:
                 case QuestionKind.COPY:
                     lacks = _copies.decode(question.body)
                     age_s = await self._group.refresh(question.max_age_s, _CONFIRM_S)
-                    outcome = copied(self._group.machine, lacks)
+                    outcome = copied(self._group.machine, CopyFor(0) if await self._is_ahead(lacks.revision) else lacks)
                 case QuestionKind.LINE:
                     line = _lines.decode(question.body)
                     # Claim numbers and tokens are revisions. A node that has applied one knows whether it was held, and
@@ -155,6 +156,8 @@ class Responder:
         since = wanted.since or machine.index + 1
         if wanted.instead is not None:
             return await self._watch_set(wanted.instead, since)
+        if wanted.key.startswith("fdn.") and await self._is_ahead(since - 1):  # a program may await a future revision
+            return OTHER_HISTORY
         gives_up_at = self._loop.time() + _bounded(wanted.wait_s)
         while True:
             try:
@@ -168,6 +171,12 @@ class Responder:
             if left <= 0:
                 return Changes((), since)
             since = max(since, await self._watchers.wait(wanted.key, not wanted.prefix, left))
+
+    async def _is_ahead(self, revision: int) -> bool:
+        """Whether the cluster has not reached a revision. A requester that has seen it has outlived a restore."""
+        if revision > self._group.machine.index:
+            await self._group.confirm(_CONFIRM_S)
+        return revision > self._group.machine.index
 
     async def _watch_set(self, wanted: WatchSet, since: int) -> Changes:
         machine, keys = self._group.machine, frozenset(wanted.keys)

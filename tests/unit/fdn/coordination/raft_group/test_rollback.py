@@ -1,5 +1,6 @@
 import random
 import shutil
+from pathlib import Path
 
 import pytest
 
@@ -18,6 +19,10 @@ async def crash(cluster, *nodes):
 async def back_up(cluster, node, folder):
     await cluster.advance(1.37)  # no write is under way
     shutil.copytree(node.settings.data_dir, folder / node.name)
+
+
+def incidents(node):
+    return sorted(Path(node.settings.data_dir).glob("consensus.incident-*"))
 
 
 def restore(node, folder):
@@ -127,7 +132,7 @@ async def test_a_log_that_predates_the_other_voters_does_not_elect_itself(tmp_pa
 
 @pytest.mark.parametrize("has_majority", [True, False])
 @virtual
-async def test_a_restored_node_that_has_led_alone_stops_when_it_meets_the_voters(tmp_path, has_majority):
+async def test_a_restored_node_that_has_led_alone_gives_way_when_it_meets_the_voters(tmp_path, has_majority):
     async with Cluster(1) as cluster:
         await outgrow_and_restore(cluster, tmp_path)
         if not has_majority:
@@ -140,7 +145,7 @@ async def test_a_restored_node_that_has_led_alone_stops_when_it_meets_the_voters
             await alone.kv.put("k", "forked")
         await cluster.advance(2.5)
         cluster.heal()
-        await until(lambda: "has led alone" in str(problems(cluster["n2"])), "the fork shows")
+        await until(lambda: incidents(cluster["n1"]), "the fork shows")
         await cluster.advance(0.5)
         await crash(cluster, cluster["n1"])
         await cluster.start("n1", join=None)
@@ -148,14 +153,9 @@ async def test_a_restored_node_that_has_led_alone_stops_when_it_meets_the_voters
             await cluster.start("n3")
         await cluster.advance(3)
         assert [(await it.kv.get("k")).value for it in cluster.nodes] == [b"acknowledged"] * 3
-        assert list(problems(cluster["n2"])) == ["n1"]
-        assert "has led alone" in problems(cluster["n2"])["n1"]["storage"]
-
-        await crash(cluster, cluster["n1"])
-        shutil.rmtree(cluster["n1"]._identity.folder / "consensus")
-        renewed = await cluster.start("n1")
-        assert (await renewed.kv.get("k")).value == b"acknowledged"
-        await until(lambda: renewed in in_role(cluster, "voter"), "it votes again")
+        await until(
+            lambda: cluster["n1"] in in_role(cluster, "voter") and not problems(cluster["n2"]), "it votes again"
+        )
 
 
 @pytest.mark.parametrize(("before", "after", "writes"), [(0, 0, 60), (1, 0, 1), (0, 3, 150)])
@@ -173,7 +173,7 @@ async def test_neither_a_restart_nor_a_snapshot_hides_that_a_node_has_led_alone(
         await crash(cluster, cluster["n1"])
         cluster.heal()
         await cluster.start("n1")
-        await until(lambda: "has led alone" in str(problems(cluster["n2"])), "the fork shows")
+        await until(lambda: incidents(cluster["n1"]), "the fork shows")
         assert [(await it.kv.get("k")).value for it in cluster.nodes] == [b"acknowledged"] * 3
 
 

@@ -1,0 +1,78 @@
+"""The facts that each holder of the log stores about all holders, and what they prove about a log.
+
+A restored directory is consistent in itself, so only the facts of other members can show that it is old.
+"""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from fdn.consensus.histories import NO_ENTRY, Count, LogSummary
+from fdn.consensus.raft.lineage import Tenure
+from fdn.consensus.raft.log import Log
+from fdn.consensus.storage.files import replace_file, verified, with_checksum
+
+__all__ = ("HolderFacts", "Reached", "evidence_against", "read_facts", "summary_of", "write_facts")
+
+
+class Reached(msgspec.Struct, frozen=True, array_like=True):
+    """How far one holder is known to have come."""
+
+    starts: Count = 0
+    entry: tuple[Count, Count] = NO_ENTRY  # the term and index of the last committed entry that it acknowledged
+    led_alone_at: Count = 0  # only passed on, for members of 0.3.0
+
+
+class HolderFacts(msgspec.Struct, frozen=True):
+    """The content of `acknowledged.json`.
+
+    Attributes:
+        starts: The starts of this directory; None while unknown, as after an upgrade.
+        has_forked: Whether the log is stopped for good, because it has forked from voters that tell no lineage.
+        gave_way: Until the member has caught up: the index of the fork, and a committed tenure of the other history.
+    """
+
+    starts: Count | None
+    reached: dict[str, Reached]
+    format: Annotated[int, msgspec.Meta(le=1)] = 1
+    has_forked: bool = False
+    gave_way: tuple[Count, Tenure] | None = None
+
+
+def read_facts(file: Path) -> HolderFacts:
+    """Return the stored facts. A missing or damaged file has none: the other holders know the same facts."""
+    try:
+        return msgspec.json.decode(verified(file.read_bytes()), type=HolderFacts)
+    except (OSError, ValueError):
+        return HolderFacts(None, {})
+
+
+def write_facts(file: Path, facts: HolderFacts) -> None:
+    """Store the facts, or raise `OSError`."""
+    replace_file(file, with_checksum(msgspec.json.encode(facts)))
+
+
+def summary_of(node: str, log: Log, term: int, applied: tuple[int, int], reached: Mapping[str, Reached]) -> LogSummary:
+    """Summarise a log. `applied` is the last entry that its member is known to have applied."""
+    acknowledged = {holder: it.entry for holder, it in reached.items()}
+    committed = [entry[1] for entry in (applied, *acknowledged.values()) if log.holds(*entry)]
+    return LogSummary(
+        node=node,
+        last_entry=(log.last_term, log.last_index),
+        halves=log.configuration.halves,
+        term=term,
+        lineage=log.lineage(log.last_index),
+        committed=max([log.snapshot.index, *committed]),
+        acknowledged=acknowledged,
+    )
+
+
+def evidence_against(log: Log, starts: int | None, known: Reached) -> str:
+    """Return why a directory is older than what is `known` of its member; empty if it is not."""
+    if not log.holds(*known.entry):
+        return f"it lacks entry {known.entry[1]}, which it had acknowledged"
+    if starts is not None and known.starts > starts:
+        return f"it dates from start {starts}, and other members have seen start {known.starts}"
+    return ""

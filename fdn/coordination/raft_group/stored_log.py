@@ -1,0 +1,128 @@
+"""Work on a log that no Raft member has open: its summary, and its replacement by an empty log. All of it blocks.
+
+`set_aside` empties the log last, in one transaction. After a crash before that step, the member finds the
+fork again and repeats the steps under the same names. The folder of the log never vanishes, so the node keeps its id.
+"""
+
+import contextlib
+import shutil
+import time
+from pathlib import Path
+from typing import Final
+
+from fdn.consensus.errors import RemoteProtocolError
+from fdn.consensus.histories import LogSummary, first_difference
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.machine import Do, Machine, MachineLimits, decode_command
+from fdn.consensus.raft import Configuration, Entry, EntryKind, Snapshot
+from fdn.consensus.raft.log import Log
+from fdn.consensus.storage import SqliteStorage
+from fdn.consensus.storage.files import sync, sync_folder
+from fdn.coordination.raft_group.holder_facts import HolderFacts, read_facts, summary_of, write_facts
+from fdn.coordination.raft_group.incidents import LogIncident, write_incident
+from fdn.coordination.raft_group.storage_driver import state_of
+from fdn.runtime.membership.identity import ACKNOWLEDGED_FILE, LOG_FOLDER
+
+__all__ = ("FORMER_LOG", "UNCOMPARED", "StoredLog", "compare_former_log", "set_aside")
+
+FORMER_LOG: Final = f"{LOG_FOLDER}.before-recovery"
+UNCOMPARED: Final = "uncompared"  # a file in the former log, until its writes were looked for in the recovered log
+
+
+class StoredLog:
+    """An opened log with its facts. Its methods raise `StorageError` or `OSError`.
+
+    Attributes:
+        written_at: The time of the last entry, for people.
+    """
+
+    def __init__(self, path: Path, node: str) -> None:
+        self._path = path
+        self.storage = SqliteStorage(path, NodeId(node), Snapshot(LogIndex(0), Term(0), Configuration()))
+        opened = self.storage.open()
+        self.durable = opened.durable
+        self.log = Log(self.durable.snapshot, self.durable.entries)
+        self.facts = read_facts(path / Path(ACKNOWLEDGED_FILE).name)
+        self.summary = summary_of(node, self.log, self.durable.term, opened.applied, self.facts.reached)
+        self.written_at = _shown(opened.written_ms)
+        if not opened.written_ms:  # an older release has stored no time, and a copy may have renewed that of the file
+            self.written_at = f"{_shown(int((path / 'mark').stat().st_mtime * 1000))} or earlier"
+
+    def close(self) -> None:
+        """Close the storage. Idempotent."""
+        self.storage.close()
+
+    def report(self, first: int, name: str, kept: Path) -> None:
+        """Record the writes from the index `first` on as an incident. Elections and sessions alone are no loss."""
+        writes = sum(it.index >= first and _is_write(it) for it in self.durable.entries)
+        compacted = max(0, self.log.snapshot.index - first + 1)
+        if not writes + compacted:
+            return
+        keys = self._changed_keys(first)
+        count = f"up to {writes + compacted}" if compacted else writes
+        text = (
+            f"{count} write(s) of another history were discarded, which had changed {len(keys)} key(s): "
+            f"entries {first} to {self.log.last_index}, the last of {self.written_at}; "
+            f"the old log is in {kept.absolute()}"
+        )
+        write_incident(self._path.parent, name, LogIncident("diverged", text), keys)
+
+    def _changed_keys(self, first: int) -> list[str]:
+        """Replay the log, and return the user's keys first. A snapshot shows no deleted key."""
+        machine = Machine(MachineLimits())
+        if self.log.snapshot.size:
+            machine.take(state_of(self.storage, self.log.snapshot, MachineLimits()))
+        keys = {row.key for row in machine.rows() if row.modified >= first + machine.skipped}
+        for entry in self.durable.entries:
+            machine.apply(entry)
+            if entry.index >= first:
+                keys.update(change.key for change in machine.history.since(machine.index))
+        return sorted(keys, key=lambda key: (key.startswith("fdn."), key))
+
+
+def set_aside(folder: Path, node: str, first: int, winner: LogSummary, facts: HolderFacts) -> None:
+    """Keep a copy of a data directory's log, report its writes from the index `first` on, and empty it."""
+    with contextlib.closing(StoredLog(folder / LOG_FOLDER, node)) as stored:
+        name = f"{stored.log.last_index}-{stored.log.identity:x}"
+        kept = folder / f"{LOG_FOLDER}.discarded-{name}"
+        if not kept.exists():
+            _copy(folder / LOG_FOLDER, kept)
+        stored.report(first, name, kept)
+        write_facts(folder / ACKNOWLEDGED_FILE, facts)
+        # The member may have voted in the winner's term already, so that vote counts as given.
+        stored.storage.clear(Term(winner.term), NodeId(node))
+
+
+def compare_former_log(folder: Path, recovered: LogSummary) -> None:
+    """Report the writes that `fdn raft recover` has set aside in this directory, and that the recovered log lacks."""
+    former = folder / FORMER_LOG
+    with contextlib.closing(StoredLog(former, recovered.node)) as stored:
+        if first := first_difference(stored.summary, recovered):
+            stored.report(first, f"{stored.log.last_index}-{stored.log.identity:x}", former)
+    (former / UNCOMPARED).unlink()
+
+
+def _copy(source: Path, target: Path) -> None:
+    partial = source.with_suffix(".part")
+    try:
+        shutil.rmtree(partial, ignore_errors=True)
+        shutil.copytree(source, partial)
+        for file in sorted(partial.iterdir()):
+            with file.open("rb") as copied:
+                sync(copied.fileno())
+        sync_folder(partial)
+        partial.rename(target)
+        sync_folder(target.parent)
+    finally:
+        shutil.rmtree(partial, ignore_errors=True)  # it must not keep a disk full
+
+
+def _is_write(entry: Entry) -> bool:
+    try:
+        return entry.kind is EntryKind.COMMAND and isinstance(decode_command(entry.data), Do)
+    except RemoteProtocolError:
+        return False
+
+
+def _shown(unix_ms: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(unix_ms / 1000))
