@@ -47,6 +47,7 @@ class Machines:
     Attributes:
         stores: The names of the state nodes.
         workers: The names of the workers.
+        frozen: The paused nodes. They count as switched off, and `start` lets them go on.
     """
 
     def __init__(self, cluster: SimCluster) -> None:
@@ -54,6 +55,7 @@ class Machines:
         self.world = cluster.world
         self.stores = [f"n{it + 1}" for it in range(cluster.shape.state_nodes)]
         self.workers = [f"w{it + 1}" for it in range(cluster.shape.workers)]
+        self.frozen: list[str] = []
         self._supervisors: dict[str, asyncio.Task[None]] = {}
         self._held_since: dict[tuple[Process, str], float] = {}
 
@@ -73,17 +75,28 @@ class Machines:
             await asyncio.wait(starts.values(), timeout=wait_s)
 
     async def _supervise(self, name: str) -> None:
+        if name in self.frozen:
+            self.frozen.remove(name)
+            self.cluster.resume(name)
+            return
         while self._supervisors.get(name) is asyncio.current_task():
             with contextlib.suppress(fdn.Error):
                 await self.cluster.start(name, **self.cluster.settings_of(name))
                 return
             await asyncio.sleep(_RESTART_S)
 
+    def freeze(self, name: str) -> None:
+        """Pause a node. It keeps its leaderships in memory, whatever the other nodes do meanwhile."""
+        del self._supervisors[name]
+        self.frozen.append(name)
+        self.cluster.pause(name)
+
     async def crash(self, *names: str) -> None:
         """Cut the power of nodes at one moment, and return when their files are free."""
         cluster = self.cluster
+        self.frozen = [it for it in self.frozen if it not in names]
         for name in names:
-            del self._supervisors[name]
+            self._supervisors.pop(name, None)
             cluster.crash(name)
         for name in names:
             if cluster[name] in cluster._killed:

@@ -50,6 +50,7 @@ def _one_restore(rng: random.Random, nodes: int, *, is_last: bool) -> Iterator[s
     restored = nodes if rng.random() < 0.7 else rng.randint(majority, nodes)
     # The nodes notice copies of different ages at once. Only a majority of equal copies begins a second history.
     equal = majority if rng.random() < 0.7 else 1
+    yield from ["wrong_clock"] * (nodes > 2 and rng.random() < 0.1)  # the right clocks stay a majority
     yield from changes(0, 0, 1)
     for copied in range(1, restored + 1):
         yield "copy"
@@ -67,7 +68,7 @@ def _one_restore(rng: random.Random, nodes: int, *, is_last: bool) -> Iterator[s
     if is_given_up:
         yield "repair"
     if not (is_given_up and is_last and rng.random() < 0.5):
-        yield from ["outage"] * (rng.random() < 0.25)
+        yield from ["outage"] * (rng.random() < 0.35)
         yield "start"
         yield from changes(0, 0, 1)
         yield "repair"

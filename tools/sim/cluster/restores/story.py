@@ -32,6 +32,7 @@ _SEAL_S: Final = (0.0, 8.0, 20.0, 20.0)  # a copied store waits 15 s for the oth
 _REPAIR_S: Final = 25.0  # for which the operator watches the cluster before each action
 _REPAIRS_MAX: Final = 3
 _DOWN_S_MAX: Final = 6.0
+_CLOCK_ERRORS_S: Final = (90.0, 86_400.0)
 
 
 class RestoreStory:
@@ -69,7 +70,7 @@ class RestoreStory:
             self._is_settled &= step.kind == "copy"
             for fault in world.faults:
                 fault.ended_at = fault.ended_at or world.now
-        await machines.crash(*machines.powered())
+        await machines.crash(*machines.powered(), *machines.frozen)
 
     # -- the restore
 
@@ -81,7 +82,7 @@ class RestoreStory:
         self._copies[name] = self._machines.copy(name)
 
     async def restore(self) -> None:
-        """Put the copies back. A worker, the client, and a state node without a copy may keep running."""
+        """Put the copies back. A worker, the client, and a state node without a copy may keep running, or freeze."""
         machines, rng = self._machines, self._rng
         kept = [it for it in machines.stores if it not in self._copies]
         if kept:
@@ -101,9 +102,15 @@ class RestoreStory:
             self._world.reach("restore: a node ran through the restore")
         is_snapshot = rng.random() < 0.6
         self._note(*(f"{name} ({'snapshot' if is_snapshot else 'files'})" for name in copies))
+        for name in kept:
+            if name not in spared and rng.random() < 0.5:
+                self._note(name, kind="pause")
+                machines.freeze(name)
         await machines.crash(*(it for it in machines.powered() if it not in spared))
         for name, copy in copies.items():
             await machines.put_back(name, copy, is_snapshot=is_snapshot)
+        for name in machines.stores:
+            self._cluster.set_clock(name)
         self._waiting = sorted((it for it in held if it not in spared), key=lambda it: held[it].made_at)
         if rng.random() < 0.35:  # otherwise the newest copy starts last, which is the hardest order
             rng.shuffle(self._waiting)
@@ -119,6 +126,11 @@ class RestoreStory:
                 self._world.reach("restore: a node started after new acknowledgements")
             self._operator.admit(name)
             await self._machines.start(name, *self._machines.workers, wait_s=min(self._step.for_s, 1.0))
+            if self._rng.random() < 0.12:  # perhaps while it sets its logs aside
+                await asyncio.sleep(self._rng.choice((0.02, 0.1, 0.5)) * self._rng.random())
+                self._note(name, kind="crash_starting")
+                await self._machines.crash(name)
+                await self._machines.start(name)
         if down := [it for it in self._machines.stores if it not in (*self._waiting, *self._machines.powered())]:
             await self.write()
             await self._machines.start(*down)
@@ -126,6 +138,7 @@ class RestoreStory:
     async def repair(self) -> None:
         """Give up the machines that have not started, and follow the advice until each process can write."""
         self._note(*self._machines.powered())
+        await self._machines.crash(*self._machines.frozen)
         left = [(name, store) for name in (*self._machines.powered(), _CLIENT) for store in STORES]
         for _ in range(_REPAIRS_MAX):
             if self._world.violations or not (left := await self._tokens.demand(left, _REPAIR_S)):
@@ -185,11 +198,18 @@ class RestoreStory:
             await self._machines.start(name, wait_s=_REPAIR_S)
 
     async def outage(self) -> None:
-        """Crash a node before the last start, so that a majority may need the latecomer."""
+        """Crash a node before the last start, so that a majority may need the latecomer. The others may restart."""
         if running := self._machines.running():
-            name = self._rng.choice(running)
-            self._note(name)
-            await self._machines.crash(name)
+            names = self._rng.sample(running, self._rng.choice((1, len(running))))
+            self._note(*names)
+            await self._machines.crash(*names)
+            await self._machines.start(*names[1:])
+
+    async def wrong_clock(self) -> None:
+        """Let one clock be ahead until the restore, so that the lost history may seem to be the later one."""
+        name = self._rng.choice(self._machines.stores)
+        self._note(name)
+        self._cluster.set_clock(name, ahead=self._rng.choice(_CLOCK_ERRORS_S))
 
     async def compaction(self) -> None:
         """Replace the entries of consensus by snapshots. Half of the seeds compact the partitions all the time."""
