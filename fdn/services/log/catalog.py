@@ -118,18 +118,17 @@ class StreamCatalog:
         for row in rows:
             former = self.row(row.name)
             is_later = row.history.written_ms > former.history.written_ms
-            if row.version <= former.version and not is_later:
-                if descends(former, row) is False:
-                    self._doubt(row.name)
-                continue
             # A wrong row costs a node without a copy no data, and such a node may have no right to read consensus.
             is_harmless = row.name not in self.held and (is_later or not row.history.written_ms)
             is_credible = is_stored or is_later or is_harmless or not former.history.written_ms
-            is_next = row.version > former.version and descends(row, former) is not False and is_credible
-            if is_next or (is_harmless and is_later and descends(former, row) is not True):
+            is_behind = descends(row, former) is False
+            is_foreign = is_behind and descends(former, row) is False
+            if row.version > former.version and is_credible and not is_behind:
                 self._adopt(row)
-            if not is_next:
+            elif row.version > former.version or is_later or is_foreign:
                 self._doubt(row.name)
+                if is_foreign and is_later and is_harmless:
+                    self._adopt(row)
         if serial > self.serial:
             self.serial = serial
             self._on_serial()

@@ -75,7 +75,7 @@ async def restore(cluster, early):
 
 
 async def fail_over(cluster, part, times):
-    catalog = cluster["n3"]._parts.get(part).catalog
+    catalog = cluster["n1"]._parts.get(part).catalog
     for _ in range(times):
         for row in list(catalog.rows.values()):
             catalog.propose(row.changed(epoch=row.epoch + 1, leader="", boot=0))
@@ -112,9 +112,12 @@ async def assert_equal_copies(cluster, part):
     assert contents[0] == contents[1] == contents[2]
 
 
-@pytest.mark.parametrize("lost", [0, 1, 4, "created", "created anew", "deleted"])
+@pytest.mark.long(keep_one_in=4)
+@pytest.mark.parametrize(
+    ("lost", "later"), [(4, 0), (0, 0), (1, 0), (20, 0), ("created", 0), ("created anew", 0), ("deleted", 0), (1, 20)]
+)
 @virtual
-async def test_a_late_snapshot_never_wins_over_the_events_after_the_restore(lost):
+async def test_a_late_snapshot_never_wins_over_the_events_after_the_restore(lost, later):
     async with Cluster(3, expect=3) as cluster:
         kept = [] if lost == "created" else ["first"]
         await cluster[0].streams.create("other", "other")
@@ -132,6 +135,7 @@ async def test_a_late_snapshot_never_wins_over_the_events_after_the_restore(lost
         await restore(cluster, early)
         await cluster[0].streams.create("s", "s")
         await publish(cluster[0], "next 1", "next 2")
+        await fail_over(cluster, "streaming", later)
         await start(cluster, "n3")
         await publish(cluster["n3"], "last")
         await cluster.advance(3)
@@ -139,12 +143,16 @@ async def test_a_late_snapshot_never_wins_over_the_events_after_the_restore(lost
         await assert_equal_copies(cluster, "streaming")
         await kill(cluster, "n3")
         await start(cluster, "n3")
+        late = [*kept, *late] if lost == 20 else late  # the rows do not show where the histories have parted
         assert [it["id"] for it in incidents(cluster, "streaming")] == late
         problems = cluster["n3"]._parts.get("streaming").problems()
-        assert [(it.kind, "2 events" in it.reason) for it in problems] == [("stream_diverged", True)] * bool(late)
+        assert [(it.kind, f"{len(late)} events" in it.reason) for it in problems] == [("stream_diverged", True)] * bool(
+            late
+        )
 
 
-@pytest.mark.parametrize(("lost", "log_bytes"), [(0, 2**20), (3, 2**20), (1, 1)])
+@pytest.mark.long(keep_one_in=3)
+@pytest.mark.parametrize(("lost", "log_bytes"), [(3, 2**20), (0, 2**20), (1, 1)])
 @virtual
 async def test_a_partition_names_the_work_that_it_discards(lost, log_bytes):
     async def work(node, name):
@@ -170,6 +178,11 @@ async def test_a_partition_names_the_work_that_it_discards(lost, log_bytes):
         reasons = " ".join(it.reason for it in cluster["n3"]._parts.get("partitions").problems())
         assert "workflow" in reasons
         assert "secret" not in reasons
+        assert list(cluster["n1"]._parts.get("partitions").problems()) == []
+        await kill(cluster, "n3")
+        await cluster.advance(5)
+        (problem,) = cluster["n1"]._parts.get("partitions").problems()
+        assert problem.sentence.endswith("have 2 of 3 copies in working order")
 
 
 @virtual

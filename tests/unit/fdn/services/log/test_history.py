@@ -1,0 +1,95 @@
+"""Rows of two histories, with and without the records that an earlier release drops."""
+
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from fdn.services.log.catalog import StreamCatalog
+from fdn.services.log.history import last_leadership, recorded, reinstated
+from fdn.services.log.messages import Replicate, SealedLog
+from fdn.services.log.records import EventBatch, RowHistory, StreamRow
+from fdn.services.log.replication import StreamCopy
+
+
+def sealing(row, at=0):
+    return recorded(row, row.changed(epoch=row.epoch + 1, leader="", boot=0), at)
+
+
+def led(row, boot, sealed=5, at=0):
+    row = sealing(row, at)
+    return recorded(row, row.changed(leader="b", boot=boot, sealed=sealed), at)
+
+
+def released(row):
+    return replace(row, history=RowHistory())
+
+
+EARLY = led(recorded(StreamRow("s"), StreamRow("s", "u", 1, copies=("a", "b", "c")), 0), boot=1, sealed=0)
+TWIN = led(EARLY, boot=2, at=900)  # the lost history had a clock that was ahead
+LATE = led(TWIN, boot=3)
+RESTORED = led(EARLY, boot=4, at=100)
+
+
+@pytest.mark.parametrize(
+    ("stored", "known", "is_written_back"),
+    [
+        (StreamRow("s"), LATE, True),
+        (EARLY, LATE, True),
+        (sealing(EARLY), LATE, True),
+        (released(EARLY), released(LATE), True),
+        (EARLY.changed(committed=(1, 9)), LATE, False),
+        (LATE, EARLY, False),
+        (released(LATE), EARLY, False),
+        (RESTORED, TWIN, False),
+        (RESTORED, LATE, False),
+        (released(RESTORED), LATE, False),
+        (led(released(EARLY), boot=4), released(LATE), False),
+    ],
+)
+def test_a_later_row_goes_back_into_consensus_unless_a_leader_has_gone_on(stored, known, is_written_back):
+    assert (reinstated(stored, known, 0) is not None) == is_written_back
+
+
+@pytest.mark.parametrize(
+    ("known", "offered", "held", "is_taken"),
+    [
+        (EARLY, LATE, ["s"], True),
+        (RESTORED, LATE, ["s"], False),
+        (RESTORED, released(LATE), ["s"], False),
+        (sealing(EARLY, at=1000), LATE, ["s"], False),
+        (EARLY, released(LATE), [], True),
+        (released(LATE), EARLY, [], False),
+        (LATE, led(EARLY, boot=4, at=1000), [], True),
+    ],
+)
+def test_a_member_cannot_replace_a_copys_history(known, offered, held, is_taken):
+    catalog = StreamCatalog(Mock(), Mock(), Mock())
+    catalog.held = held
+    catalog.learn([known, offered])
+    assert catalog.row("s") == (offered if is_taken else known)
+
+
+@pytest.mark.parametrize(
+    ("row", "ends", "commit", "discarded_after"),
+    [
+        (EARLY, {0: 0, 1: 6}, 5, []),  # an unacknowledged tail
+        (replace(EARLY, restoring=True), {0: 0, 1: 9}, 5, []),
+        (EARLY, {0: 0, 1: 6}, 6, [5]),
+        (EARLY, {0: 0, 1: 7}, 0, [5]),
+        (TWIN, {0: 0, 1: 5, 2: 6}, 0, [5]),
+        (released(TWIN), {0: 0, 1: 5, 2: 6}, 0, [0]),
+    ],
+)
+def test_a_copy_discards_only_committed_or_foreign_batches(row, ends, commit, discarded_after):
+    StreamCopy(host := Mock(), "a", 7, row, ends, commit).check_history(RESTORED)
+    assert [it.args[1].incident.after for it in host.write.call_args_list] == discarded_after
+
+
+def test_a_copy_ignores_the_same_epoch_of_another_history():
+    follower = StreamCopy(host := Mock(), "a", 7, TWIN, {0: 0}, 0)
+    follower.on_message(Replicate("s", "u", 2, "b", 1, (0, 0), 0, [EventBatch(1, 2)], boot=RESTORED.boot), 0.0)
+    sealer = StreamCopy(host, "a", 7, sealing(RESTORED), {0: 0}, 0)
+    for sender, row in (("b", RESTORED), ("c", TWIN)):
+        sealer.on_message(SealedLog("s", "u", 3, sender, (2, 9), 8, follows=last_leadership(row)), 0.0)
+    assert host.mock_calls == []
