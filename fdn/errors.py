@@ -94,6 +94,7 @@ class Error(Exception):
     wire_code: str = "error"
     retryable: bool = False
     _subclass: dict[str, Any] | None = None  # as received, so that a relay without the class passes it on
+    _is_handlers_fault: bool | None = None  # the verdict of `fdn.metrics.error_share`
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -378,6 +379,8 @@ def _own_to_wire(error: Error, node: str) -> dict[str, Any]:
         body["details"] = details
     if subclass := error._subclass or _subclass_of(error):
         body["subclass"] = subclass
+    if error._is_handlers_fault:
+        body["handler_fault"] = True
     return body
 
 
@@ -410,6 +413,8 @@ def from_wire(body: object) -> Error:
             error.wire_code = wire_code  # passed on unchanged: the next receiver may know it
     # Not through the constructor: a peer's fact named "hint" must not become an argument.
     error.facts = facts
+    if fields.get("handler_fault") is True:
+        error._is_handlers_fault = True
     if isinstance(subclass := fields.get("subclass"), Mapping):
         error = _as_subclass(error, subclass)
     if fields.get("retryable") is False or facts.get("maybe_carried_out"):

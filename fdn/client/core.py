@@ -37,6 +37,7 @@ from fdn.errors import (
     to_wire,
 )
 from fdn.messages.drops import EXPIRED, DropLog
+from fdn.metrics.error_share import blame_handler, judge_fault
 from fdn.values.backoff import Backoff
 
 __all__ = ("Core", "Effect", "StartJob", "Stop", "closed_meanwhile")
@@ -409,7 +410,7 @@ class Core(Owner):
         try:
             body = encode(value) if job.number else b""  # the result of a cast goes nowhere
         except BadRequest as error:
-            self.fail(job, error, now)
+            self.fail(job, blame_handler(error), now)
             return
         self._answer(job, Kind.REPLY, body, now)
 
@@ -422,6 +423,7 @@ class Core(Owner):
 
             failure = redacted(f"{type(error).__name__}: {message_of(error)}")
             self._drops.report("cast", job.service.name, f"the handler has failed with {failure}")
+        judge_fault(error)
         body = encode(to_wire(may_have_run(error) if job.streamed else error))
         release_frames(error)
         # Behind items it must not be an ERROR, which needs no credit and would overtake them.

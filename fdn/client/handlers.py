@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from fdn.client.plain_types import checker_for, classes_of, is_plain
 from fdn.client.serving import ClientJob
 from fdn.errors import BadRequest, ConfigError
+from fdn.metrics.error_share import blame_caller
 from fdn.values import annotations
 from fdn.warnings.log import WarningLog
 from fdn.warnings.messages import WRONG_PLAIN_TYPE
@@ -112,7 +113,7 @@ class Handler:
             if name in arguments:
                 arguments[name] = convert(arguments[name])
             elif name == self._stream:
-                items = (convert(it) async for it in items) if isinstance(items, AsyncIterator) else map(convert, items)
+                items = _converted(items, convert)
         if self._stream is not None:
             arguments[self._stream] = items
         for each in self._contexts:
@@ -139,6 +140,19 @@ class Handler:
 
     def _misfit(self) -> BadRequest:
         return BadRequest(f"{self._name} takes {', '.join(self._names)}", hint="send a map by name, or a list in order")
+
+
+def _converted(items: Any, convert: Callable[[Any], Any]) -> Any:
+    """Return a request stream whose items are converted as the handler reads them."""
+
+    def read(item: Any) -> Any:
+        try:
+            return convert(item)
+        except BadRequest as error:
+            blame_caller(error)
+            raise
+
+    return (read(it) async for it in items) if isinstance(items, AsyncIterator) else map(read, items)
 
 
 def _checking(name: str, parameter: inspect.Parameter, kind: Any, warnings: WarningLog) -> Callable[[Any], Any]:

@@ -30,6 +30,7 @@ from fdn.errors import (
 from fdn.messages.published import Published
 from fdn.messages.samples import PayloadSamples
 from fdn.messages.subjects import Patterns, valid_event_id, valid_pattern, valid_queue, valid_subject
+from fdn.metrics.error_share import blame_caller, blame_handler
 from fdn.values.backoff import Backoff
 from fdn.values.durations import NO_LIMIT_S, Duration, to_seconds
 
@@ -652,14 +653,18 @@ class Verbs:
         while not len(job.request):
             if job.request.ended:
                 if job.request.error is not None:
-                    raise job.request.error
+                    raise blame_caller(job.request.error)
                 return END
             yield Wait(job.signal, FOREVER)
         return self.core.take_request(job)
 
     def put_reply(self, job: ClientJob, value: Any) -> Steps[bool]:
         """Send one reply item when there is room. Return False if the caller wants no more."""
-        body = encode(value)
+        try:
+            body = encode(value)
+        except Error as error:
+            blame_handler(error)
+            raise
         outbox = self._connection.links["data"].outbox
         while not job.over and (not job.reply.may_send or outbox.full):
             yield Wait(outbox.room if job.reply.may_send else job.signal, FOREVER)

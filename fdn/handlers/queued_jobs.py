@@ -329,7 +329,7 @@ class QueuedJobs:
                 try:
                     body = self.results.body_of(result)
                 except Exception as unsendable:
-                    self.recorder.tables["call.in"][job.method.target].count_error(type(unsendable).__name__)
+                    self.recorder.tables["call.in"][job.method.target].count_exception(unsendable)
                     self._answer_error(job.origin, job.envelope.id, unsendable)
                 else:
                     answer = job.origin.answer

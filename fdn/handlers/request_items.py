@@ -9,6 +9,7 @@ from fdn.errors import BadRequest, from_wire
 from fdn.handlers.handler_tasks import loop_pass
 from fdn.handlers.stream_flow import REQUEST_STREAM, StreamReceiver, Window
 from fdn.messages.payloads import decode, encode
+from fdn.metrics.error_share import blame_caller
 from fdn.runtime.data.data_plane import Origin
 from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 
@@ -46,10 +47,14 @@ class RequestItems:
         while True:
             body = received.take()
             if body is not None:
-                return decode(body, self._decoder)
+                try:
+                    return decode(body, self._decoder)
+                except BadRequest as error:
+                    blame_caller(error)
+                    raise
             if received.ended:
                 if received.failure is not None:
-                    raise received.failure
+                    raise blame_caller(received.failure)
                 raise StopAsyncIteration
             self._reads = 0
             await received.wait()

@@ -10,6 +10,7 @@ from fdn.errors import BadRequest, Error, Overloaded, to_wire
 from fdn.handlers.services import Method
 from fdn.messages.payloads import encode
 from fdn.messages.reporting import FailureLog
+from fdn.metrics.error_share import blame_handler
 from fdn.runtime.diagnostics.redaction import redacted
 from fdn.transports.borrowed import owned_parcel
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Parcel
@@ -48,12 +49,16 @@ class Results:
         """
         if (type(result) is bytes or type(result) is Raw) and len(result) < self.plain_bytes:
             return result
-        body = encode(result)
-        if body is not None and len(body) > self._body_bytes_max:
-            raise BadRequest(
-                f"a result of {len(body)} bytes exceeds data.body_bytes_max={self._body_bytes_max}",
-                hint="return less at once, or raise data.body_bytes_max on every node",
-            )
+        try:
+            body = encode(result)
+            if body is not None and len(body) > self._body_bytes_max:
+                raise BadRequest(
+                    f"a result of {len(body)} bytes exceeds data.body_bytes_max={self._body_bytes_max}",
+                    hint="return less at once, or raise data.body_bytes_max on every node",
+                )
+        except BadRequest as error:
+            blame_handler(error)
+            raise
         return owned_parcel(body) if type(body) is Parcel else body
 
     def error_body(self, error: BaseException, target: str = "") -> Any:

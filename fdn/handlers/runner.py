@@ -6,7 +6,7 @@ import functools
 from collections.abc import Awaitable, Coroutine, Mapping, Sequence
 from typing import Any
 
-from fdn.errors import may_have_run
+from fdn.errors import Error, may_have_run
 from fdn.exits import ends_task
 from fdn.handlers.jobs import STREAMED, CallJob, Job
 from fdn.handlers.request_items import RequestItems
@@ -19,6 +19,7 @@ from fdn.messages.interceptors import Dispatch, FunctionRun, Incoming, Intercept
 from fdn.messages.observers import Activity, Observer, end, report_fault
 from fdn.messages.payloads import MISFITS, decode, does_not_fit, encode
 from fdn.messages.receipt import attempt_of
+from fdn.metrics.error_share import judge_fault
 from fdn.runner.admission import refusal
 from fdn.runner.limits import RunLimits
 from fdn.runtime.data.send_options import key_of
@@ -201,6 +202,7 @@ class JobRunner:
         except BaseException as error:
             if not sender.items or job.cancelled or ends_task(error):
                 raise
+            judge_fault(error)
             await sender.end(self._results.error_body(may_have_run(error), job.envelope.to))  # behind the good items
             job.cancelled = True  # the caller has its answer, so only the observer still sees the error
             raise
@@ -214,7 +216,11 @@ async def _awaited(work: Awaitable[Any]) -> Any:
 
 async def _invoke_intercepted(incoming: Incoming) -> Any:
     """An interceptor may wait while it holds the result, and the handler's next call may refill the buffers."""
-    return with_own_buffers(await _invoke(incoming))
+    try:
+        return with_own_buffers(await _invoke(incoming))
+    except Error as error:
+        judge_fault(error)  # before the frames of the interceptors join its traceback
+        raise
 
 
 async def _invoke(incoming: Incoming) -> Any:

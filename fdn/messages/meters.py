@@ -11,11 +11,12 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, TypeVar, cast, get_args
 
-from fdn.errors import Cancelled
+from fdn.errors import Cancelled, Error
 from fdn.messages.drops import DropLog
 from fdn.messages.observers import Activity, Observer, combined
 from fdn.messages.spans import SpanRing, group_key
 from fdn.messages.subject_shapes import SubjectShapes, has_digit
+from fdn.metrics.error_share import is_callers_fault, judge_fault
 from fdn.metrics.histogram import HistogramMetric
 from fdn.scopes.context import Scope, scope_var
 from fdn.transports.wire.envelope import Envelope
@@ -45,6 +46,7 @@ class Meter(HistogramMetric):
         untimed: Messages that were only counted. Each gets the duration of the last `sample`, or 0.
         untimed_max: A plain handler need not be timed while `untimed` is below this number.
         errors: Failures by the name of the exception.
+        handler_faults: The part of `errors` that counts against the handler despite its class.
         retries: Further tries of outgoing calls.
     """
 
@@ -61,6 +63,7 @@ class Meter(HistogramMetric):
         "_was_slow",
         "activity",
         "errors",
+        "handler_faults",
         "retries",
         "target",
         "untimed",
@@ -75,6 +78,7 @@ class Meter(HistogramMetric):
         self.activity = activity
         self.target = target
         self.errors: dict[str, int] = {}
+        self.handler_faults: dict[str, int] = {}
         self.untimed = self.untimed_max = self.retries = self._booked = self._streak = 0
         self._sample_s = self._streak_at = 0.0
         self._now = now
@@ -105,7 +109,7 @@ class Meter(HistogramMetric):
         self.observe(now - began)
         self._spans.on_failed((name or self, began, now - began, scope, peer, call_id, None), error)
         if not isinstance(error, asyncio.CancelledError | GeneratorExit | Cancelled) or getattr(error, "node", None):
-            self.count_error(type(error).__name__)
+            self.count_exception(error)
         elif scope is not None and 0 < scope.deadline_at <= now + _DEADLINE_SLACK_S:
             self.count_error("DeadlineExceeded")
 
@@ -121,6 +125,22 @@ class Meter(HistogramMetric):
         if kind not in self.errors and len(self.errors) >= _ERROR_KINDS_MAX:
             kind = OTHER
         self.errors[kind] = self.errors.get(kind, 0) + times
+
+    def count_exception(self, error: BaseException) -> None:
+        """Record a failure under the name of its class, and note whether the handler has caused it."""
+        kind = type(error).__name__
+        self.count_error(kind)
+        if self.activity in ("call.in", "cast.in"):
+            is_fault = judge_fault(error)
+        else:  # a caller takes the verdict that has come with the answer
+            is_fault = self.activity == "call.out" and isinstance(error, Error) and bool(error._is_handlers_fault)
+        if is_fault and kind in self.errors:  # `OTHER` counts in any case
+            self.handler_faults[kind] = self.handler_faults.get(kind, 0) + 1
+
+    def errors_in_share(self) -> dict[str, int]:
+        """Return the errors that count against a service, by name."""
+        counted = {kind: count for kind, count in self.errors.copy().items() if not is_callers_fault(kind)}
+        return self.handler_faults | counted
 
     def sample(self, began: float) -> None:
         """Record a plain handler's run outside any trace. In a flood, let the next messages go untimed."""

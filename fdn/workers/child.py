@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from fdn.errors import BadRequest, ConfigError, Error
 from fdn.failures import drop_own_frames, traceback_text
+from fdn.metrics.error_share import blame_handler, judge_fault
 from fdn.runner.lending import is_waiting_var
 from fdn.runtime.diagnostics.loaded_code import ModuleSource
 from fdn.scopes.context import Scope, clock_var, plain_scope, scope_var
@@ -268,10 +269,11 @@ def _answer(step: Callable[..., Any], buffers: Sequence[bytes | memoryview]) -> 
     except Exception as error:
         hint = "return plain data, such as numbers, bytes, lists, dataclasses or arrays"
         refusal = BadRequest(f"the result cannot leave its worker process: {error}", hint=hint, bad_result=True)
-        return dumps(("error", refusal))
+        return dumps(("error", blame_handler(refusal)))
 
 
 def _error_answer(error: BaseException) -> list[bytes | memoryview]:
+    judge_fault(error)  # its traceback stays in this process
     drop_own_frames(error)
     text = traceback_text(error).rstrip()
     if not isinstance(error, Exception) or isinstance(error, StopIteration):  # either would break the node's task

@@ -70,6 +70,7 @@ class _Meter:
         self.errors = {"RuntimeError": 0}
         self.durations = Distribution()
         self.read = self.durations.copy
+        self.errors_in_share = self.errors.copy
 
 
 class _Node:

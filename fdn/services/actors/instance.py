@@ -12,6 +12,7 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.messages.interceptors import FunctionRun
+from fdn.metrics.error_share import blame_handler
 from fdn.runner.runner import Runner
 from fdn.runner.surroundings import Hooks, call_off_loop, call_surrounded
 from fdn.scopes.context import Context
@@ -111,13 +112,22 @@ class ActorInstance:
                 result = await result
         finally:
             self._me._effects = None
-        effects.result = pack(result, f"the result of {method.target}")
+        try:
+            effects.result = pack(result, f"the result of {method.target}")
+        except BadRequest as error:
+            blame_handler(error)
+            raise
         if effects.state is not None:
             self._object = self._fence = self._fences = None
         elif declared.is_saved:
             state = self._state
             state.value = self._object.state
-            if (saved := declared.codec.save(self._actor, state)) is not None:
+            try:
+                saved = declared.codec.save(self._actor, state)
+            except BadRequest as error:
+                blame_handler(error)
+                raise
+            if saved is not None:
                 effects.state, effects.notes = saved
                 self._is_written = True
             if state.losses or state.notes.undeclared:

@@ -10,7 +10,7 @@ import statistics
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from fdn.metrics.error_share import error_share
+from fdn.metrics.error_share import error_share, is_callers_fault
 from fdn.problems import Problem
 from fdn.runtime.parts.trends import rough_duration
 from fdn.services.alerts.settings import AlertSettings
@@ -210,6 +210,9 @@ def _failing_services(
             numbers["median_s"] = max(medians)
         reason = f"its {'callers' if present.at_callers else 'handlers'} saw {_fraction(present)} calls fail"
         reason += f", mostly with {failures.error}" if failures.error else ""
+        # `fdn errors` lists an escaped error only under the callee that has raised it.
+        has_escaped = is_callers_fault(failures.error)
+        reason += " from its own requests or results" if has_escaped else ""
         reason += f", and {_fraction(long)} in {rough_duration(long.span_s)}" if long.span_s > present.span_s else ""
         yield Problem(
             kind="error_budget",
@@ -217,7 +220,7 @@ def _failing_services(
             level="critical" if is_critical else "notice",
             sentence=f"{service} fails {present.share:.1%} of its calls in the last {rough_duration(present.span_s)}",
             reason=f"{reason}; the objective allows {100 * (1 - settings.objective):.3g}%",
-            look=shlex.join(["fdn", "errors", service]),
+            look=shlex.join(["fdn", "trace", "errors", service] if has_escaped else ["fdn", "errors", service]),
             numbers=numbers,
             since=now - failures.failing_s,
             service=service,

@@ -15,7 +15,7 @@ import msgspec
 
 from fdn.messages.meters import OTHER, Meter
 from fdn.metrics.distribution import Distribution
-from fdn.metrics.error_share import is_callers_fault
+from fdn.metrics.error_share import HANDLER_FAULTS, is_in_share
 from fdn.metrics.query import MetricSeries
 from fdn.problems import Problem
 from fdn.runtime.parts.trends import Samples
@@ -39,6 +39,7 @@ __all__ = (
 HISTORY: Final = (
     "fdn_messages_total",
     "fdn_message_errors_total",
+    HANDLER_FAULTS,
     "fdn_message_duration_seconds",
     "fdn_disk_free_bytes",
     "fdn_process_open_fds",
@@ -364,7 +365,7 @@ class VitalsTracker:
                 self._unassigned.add(target)
                 continue
             durations, totals = meter.read(), found[key]
-            errors = {kind: count for kind, count in by_kind.items() if _counts(kind, key)}
+            errors = by_kind if key[1] == "event" else meter.errors_in_share()
             totals.calls += durations.count
             totals.retries += meter.retries
             totals.errors.update(errors)
@@ -449,7 +450,7 @@ class VitalsTracker:
             if not key or (series.labels["kind"], key[1]) != ("call", "in"):
                 continue
             target = series.labels["target"]
-            if "error" in series.labels and _counts(series.labels["error"], key):
+            if "error" in series.labels and _counts(series, key):
                 for point in series.points:
                     errors[target, point.at] += point.value
             elif series.kind == "histogram":
@@ -474,7 +475,7 @@ class VitalsTracker:
             key, error = self._key_of_series(series, services), series.labels.get("error")
             if key is None or series.kind != "counter" or (key[1] == "event" and key not in totals):
                 continue
-            for point in series.points if error is None or _counts(error, key) else ():
+            for point in series.points if error is None or _counts(series, key) else ():
                 steps[key].setdefault(min(now, point.at), [0.0, 0.0])[error is not None] += point.value
         for key, past in steps.items():
             traffic, present = self._traffic.setdefault(key, _Traffic(self.sampled_at)), totals.get(key, _Totals())
@@ -554,8 +555,9 @@ def _is_replaced(onset: CallBatch, batch: CallBatch | None, age_s: float) -> boo
     return bool(batch.usual_s) if onset.usual_s else 2 * batch.errors / batch.calls >= onset.errors / onset.calls
 
 
-def _counts(error: str, key: tuple[str, str]) -> bool:
-    return key[1] == "event" or not is_callers_fault(error)  # an event has no caller that could learn of its fault
+def _counts(errors: MetricSeries, key: tuple[str, str]) -> bool:
+    # An event has no caller that could learn of its fault.
+    return key[1] == "event" or is_in_share(errors.name, errors.labels["error"])
 
 
 def _service_of(target: str, services: Collection[str]) -> str:

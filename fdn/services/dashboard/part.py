@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 import msgspec
 
 from fdn import __version__
+from fdn.metrics.error_share import HANDLER_FAULTS
 from fdn.metrics.query import DEPARTED, MetricsQuery
 from fdn.problems import ProblemList
 from fdn.runtime.control.ask_all import ClusterAnswers
@@ -29,7 +30,7 @@ __all__ = ("DashboardPart",)
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _SAMPLE: Final = "fdn.dashboard.sample"
-_TRAFFIC: Final = ["fdn_messages_total", "fdn_message_errors_total", "fdn_message_duration_seconds"]
+_TRAFFIC: Final = ["fdn_messages_total", "fdn_message_errors_total", HANDLER_FAULTS, "fdn_message_duration_seconds"]
 _RESOURCES: Final = ["fdn_process_cpu_seconds_total", "fdn_process_rss_bytes"]
 _ALWAYS_STORED: Final = ["fdn_swim_health_score"]  # tells an idle step from a step in which the node did not run
 _SEEN_BY_ALL: Final = ("member", "service")

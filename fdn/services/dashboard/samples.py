@@ -6,7 +6,7 @@ from typing import Annotated, Final
 import msgspec
 
 from fdn.metrics.distribution import Distribution
-from fdn.metrics.error_share import error_share, is_callers_fault
+from fdn.metrics.error_share import error_share, is_in_share
 from fdn.metrics.query import MetricSeries
 from fdn.runtime.diagnostics.journal import JournalEntry
 
@@ -113,7 +113,7 @@ def usage_of(found: Iterable[MetricSeries], *, in_steps: bool) -> dict[int, Node
     for series in found:
         service, is_in = series.labels.get("service", ""), series.labels.get("direction") == "in"
         counts = series.labels.get("kind") in ("call", "cast") and service.partition(".")[0] != "fdn"
-        counts = counts and not ("error" in series.labels and is_callers_fault(series.labels["error"]))
+        counts = counts and ("error" not in series.labels or is_in_share(series.name, series.labels["error"]))
         for point in series.points if in_steps else [series]:
             usage, rate = steps.setdefault(int(point.at) if in_steps else 0, NodeUsage()), point.rate or 0.0
             usage.seconds = max(usage.seconds, point.seconds)

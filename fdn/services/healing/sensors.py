@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.background import cancel
 from fdn.errors import Error
-from fdn.metrics.error_share import is_callers_fault
 from fdn.problems import Problem
 from fdn.runtime.loops.loop_call import run_on
 from fdn.runtime.parts.trends import rough_duration
@@ -54,7 +53,7 @@ def calls_of(kernel: "Kernel", services: Sequence[str]) -> Samples:
     for meter, service in itertools.product(kernel.recorder.meters() if services else (), services):
         kind, _, direction = meter.activity.partition(".")
         if kind in ("call", "cast") and _names(meter.target, service):
-            errors = sum(count for error, count in meter.errors.copy().items() if not is_callers_fault(error))
+            errors = sum(meter.errors_in_share().values())
             found.append({f"{direction} {service}": CallSample(errors, meter.read())})
     return pooled(found)
 

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from fdn.messages.subject_shapes import without_ids
+from fdn.metrics.error_share import HANDLER_FAULTS
 from fdn.metrics.interpreter import GC, GIL
 from fdn.metrics.readings import Labels, MetricValues, Readings, Value, fold_value
 from fdn.parts import PARTS, resolve
@@ -23,6 +24,7 @@ __all__ = ("ON_OCCASION", "ChannelTotals", "control_readings", "data_readings", 
 ON_OCCASION: Final = (
     "fdn_messages_total",
     "fdn_message_errors_total",
+    HANDLER_FAULTS,
     "fdn_message_duration_seconds",
     "fdn_message_failures_total",
     "fdn_message_retries_total",
@@ -162,6 +164,7 @@ def recorded_readings(kernel: "Kernel") -> Readings:
     """Read the metrics of messages and of the interpreter, on any thread."""
     counts = MetricValues("counter", {}, "Calls, casts, events and stream items, failed ones included.")
     errors = MetricValues("counter", {}, "Calls, casts and events that failed.")
+    faults = MetricValues("counter", {}, "Errors that a handler has caused, although their class blames the caller.")
     durations = MetricValues("histogram", {}, "Time that the sender waited (out), or that the handler took (in).")
     failures = MetricValues("counter", {}, "Calls, casts and events that failed, counted from 0 for Prometheus.")
     retries = MetricValues("counter", {}, "Further tries of outgoing calls.")
@@ -175,6 +178,7 @@ def recorded_readings(kernel: "Kernel") -> Readings:
         labels = (("kind", kind), ("direction", direction), ("target", meter.target))
         failed = meter.errors.copy()
         errors.series |= {(*labels, ("error", error)): count for error, count in failed.items()}
+        faults.series |= {(*labels, ("error", error)): count for error, count in meter.handler_faults.copy().items()}
         if meter.activity == "call.out":
             retries.series[labels] = meter.retries
         samples = meter.read()
@@ -187,6 +191,7 @@ def recorded_readings(kernel: "Kernel") -> Readings:
     return {
         "fdn_messages_total": counts,
         "fdn_message_errors_total": errors,
+        HANDLER_FAULTS: faults,
         "fdn_message_failures_total": failures,
         "fdn_message_retries_total": retries,
         "fdn_message_duration_seconds": durations,

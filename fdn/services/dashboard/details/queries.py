@@ -10,7 +10,7 @@ from typing import Any, Final, Protocol, TypeAlias
 import msgspec
 
 from fdn.errors import BadRequest, Error
-from fdn.metrics.error_share import is_callers_fault
+from fdn.metrics.error_share import HANDLER_FAULTS, is_in_share
 from fdn.metrics.query import QUERY, MetricPoint, MetricsResult
 from fdn.port import A, Request
 
@@ -80,11 +80,11 @@ async def metrics(ask: SystemAsk, parameters: Parameters, names: Iterable[str], 
 
 async def call_figures(ask: SystemAsk, parameters: Parameters, by: str, **where: str) -> dict[str, dict[str, Any]]:
     """Return `rate`, `errors`, `p50_ms` and `p99_ms` for each value of the label `by`."""
-    names = ("fdn_messages_total", "fdn_message_errors_total", "fdn_message_duration_seconds")
+    names = ("fdn_messages_total", "fdn_message_duration_seconds", "fdn_message_errors_total", HANDLER_FAULTS)
     series = (await metrics(ask, parameters, names, where=where, by=[by, "error"])).series
-    counts, times = ({each.labels[by]: each for each in series if each.name == name} for name in names[::2])
+    counts, times = ({each.labels[by]: each for each in series if each.name == name} for name in names[:2])
     errors: dict[str, float] = collections.defaultdict(float)
-    for each in (it for it in series if it.name == names[1] and not is_callers_fault(it.labels["error"])):
+    for each in (it for it in series if it.name in names[2:] and is_in_share(it.name, it.labels["error"])):
         errors[each.labels[by]] += each.value
     return {
         label: {
