@@ -3,7 +3,6 @@
 import binascii
 import dataclasses
 import functools
-import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
@@ -42,8 +41,8 @@ def own_deployment(journal: Journal, name: str) -> CodeDeployment | None:
     """Return the deployment of this node's code. With a stored journal, a mere restart is no deployment."""
     found = None
     for entry in journal.recent(["deployment"], 0.0):
-        if entry.subject == name and entry.cause == "process start":
-            code = match[1] if (match := re.search(r", code (\w{8}),", entry.text)) else ""
+        if entry.subject == name and entry.event == "started":
+            code = entry.versions.get("code", "")
             if found is None or found.code != code:
                 found = CodeDeployment(code, entry.at, name, found.code if found else "")
     return found
@@ -76,9 +75,12 @@ class ChangeRecorder:
         packages = frozenset(module.partition(".")[0] for module in modules) - {"fdn"}
         shared = [getattr(settings, each.name) for each in dataclasses.fields(settings) if each.name not in _PER_NODE]
         checksum = LOADED.remember(packages)
-        code = f", code {checksum:08x}" if checksum and apps else ""
-        text = f"{name} started: fdn {__version__}{code}, settings {binascii.crc32(ascii(shared).encode()):08x}"
-        self._journal.write("deployment", name, text, cause="process start", actor=name)
+        code = {"code": f"{checksum:08x}"} if checksum and apps else {}
+        versions = {"fdn": __version__, **code, "settings": f"{binascii.crc32(ascii(shared).encode()):08x}"}
+        text = f"{name} started: {', '.join(map(' '.join, versions.items()))}"
+        self._journal.write(
+            "deployment", name, text, cause="process start", actor=name, event="started", versions=versions
+        )
 
     def on_keys(self, difference: str) -> None:
         """Record that another set of keys and rules is in force."""
@@ -88,9 +90,13 @@ class ChangeRecorder:
     def on_fact(self, fact: facts.Fact) -> None:
         """Record a fact, if it is a change of the cluster."""
 
-        def write(kind: str, subject: str, text: str, cause: str, actor: str, level: str = "info") -> None:
+        def write(
+            kind: str, subject: str, text: str, cause: str, actor: str, level: str = "info", event: str = ""
+        ) -> None:
             age_s = max(0.0, self._now() - fact.at)
-            self._journal.write(kind, subject, text, cause=cause, actor=actor, key=text, level=level, age_s=age_s)
+            self._journal.write(
+                kind, subject, text, cause=cause, actor=actor, key=text, level=level, age_s=age_s, event=event
+            )
 
         match fact:
             case facts.MemberAlive(name=name):
@@ -104,7 +110,7 @@ class ChangeRecorder:
             case facts.MemberLeft(name=name):
                 self._runs.pop(name, None)
                 if self._has_joined:
-                    write("member", name, f"{name} left", fact.reason, name)
+                    write("member", name, f"{name} left", fact.reason, name, event="left")
             case facts.LeaderChanged(name=name) if name:
                 write("leader", name, f"{name} leads consensus in term {fact.term}", fact.cause, self._caller("leader"))
             case facts.TopologyChanged() if self._has_joined:
@@ -136,13 +142,19 @@ class ChangeRecorder:
             if instance is None or (before and after and before.version == after.version):
                 continue
             name, node = f"{instance.service} {instance.version}".strip(), instance.node_name
+            event = "up"
             if after is None:
                 member = view.members.get(instance.node)
                 cause = _GONE.get(member.status if member else "", "withdrawn")
+                event = "lost" if member and member.status == "dead" else "gone"
             elif before is not None:
                 cause = f"replaces version {before.version or 'none'}"
+                event = "replaced"
             text = f"{name} is up on {node}" if after else f"{name} is gone from {node}"
-            self._journal.write("service", instance.service, text, cause=cause, actor=node, key=text)
+            versions = {"service": instance.version}
+            self._journal.write(
+                "service", instance.service, text, cause=cause, actor=node, key=text, event=event, versions=versions
+            )
 
     def _return_of(self, fact: facts.MemberAlive) -> str:
         """Note a member's run, and say why the member was away."""

@@ -1,7 +1,7 @@
 """One node's record of what changed. The part `journal` stores it, and merges the records of all members.
 
 An entry's `text` is for people. Code reads `event`, `paths` and `versions`, so a sentence can change, and a value that
-it quotes cannot mislead a reader. An entry of an earlier release has no event: it is listed, and explains nothing.
+it quotes cannot mislead a reader. A member of an earlier release sends its entries without an event.
 
     kind        event            meaning
     config      set              An operator's values at `paths` take effect: a release, a trial or an override.
@@ -24,12 +24,11 @@ import msgspec
 from fdn.runtime.clocks.hybrid_clock import HybridClock
 from fdn.runtime.diagnostics.redaction import redacted
 
-__all__ = ("AFTER_CRASH", "AFTER_SILENCE", "ORDERED_TO_RESTART", "Journal", "JournalEntry")
+__all__ = ("AFTER_CRASH", "AFTER_SILENCE", "Journal", "JournalEntry")
 
 # The causes of a member's return. The list of problems counts them.
 AFTER_CRASH: Final = "it restarted without having left"
 AFTER_SILENCE: Final = "it had been declared dead"
-ORDERED_TO_RESTART: Final = "is ordered to restart"  # ends the text of the healer's entry, which explains a return
 
 _TEXT_MAX: Final = 300
 _PATHS_MAX: Final = 32

@@ -177,7 +177,7 @@ class ProblemBoard:
         )
         found = merged([*outages.crashes_behind(found, self._crashes(), now), *found])
         if not any(it.kind == "node_gone" for it in found):
-            stops = {f"node_gone:{it.subject}" for it in moves if it.text == f"{it.subject} left"}
+            stops = {f"node_gone:{it.subject}" for it in moves if it.event == "left"}
             found = [it for it in found if it.kind not in _SHORTFALLS or stops.isdisjoint(it.causes)]
         # After a pause without readers, a problem with a known id may be a new one.
         known = self._since if self._now() - self._judged_at < 2 * self._settings.interval_s + _STALE_S else {}

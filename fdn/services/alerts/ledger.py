@@ -58,6 +58,7 @@ class Alert(msgspec.Struct, frozen=True):
     numbers: dict[str, float] = {}
     builtin: bool = False
     labels: dict[str, str] = {}
+    returned_at: _Time = 0.0
 
     @property
     def is_rule(self) -> bool:
@@ -224,6 +225,8 @@ class AlertLedger(msgspec.Struct):
             alert = self.alerts.get(key) or replace(new, since=now)
             if alert.state == "firing" and alert.absent_since and not alert.told_at:  # it may have a new cause
                 alert = replace(new, since=now, acked_by=alert.acked_by)
+            elif alert.state == "firing" and alert.absent_since:
+                alert = replace(alert, returned_at=now)
             since = min(alert.since, now)  # the clock may have been set back
             present = {field: getattr(new, field) for field in _PRESENT}
             alert = replace(alert, **present, since=since, absent_since=0.0)

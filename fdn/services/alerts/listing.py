@@ -73,7 +73,9 @@ def listed(problems: Iterable[Problem], standing: AlertStanding, now: float = 0.
             alert = alerts.get(problem.id)
             named = Alert(problem.id, problem.kind, problem.subject, node=problem.node, service=problem.service)
             marks = {"alert": alert.state, "acked_by": alert.acked_by} if alert else {}
-            since = min(problem.since, alert.since) if alert and not alert.absent_since else problem.since
+            since = problem.since
+            if alert and not alert.absent_since:  # an open alert outlasts a pause, after which the cause may be another
+                since = min(since, alert.returned_at or alert.since)
             silenced = any(named.matches(each.match) for each in standing.silences)
             found[problem.id] = replace(problem, since=since, silenced=silenced, **marks)
     roots = _roots(found)

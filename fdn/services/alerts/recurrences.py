@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from fdn.problems import Problem
-from fdn.runtime.diagnostics.journal import AFTER_CRASH, AFTER_SILENCE, ORDERED_TO_RESTART, JournalEntry
+from fdn.runtime.diagnostics.journal import AFTER_CRASH, AFTER_SILENCE, JournalEntry
 from fdn.runtime.diagnostics.stall_watch import LoopStall
 from fdn.runtime.parts.trends import Samples, counted, is_recurring, rough_duration
 from fdn.services.alerts.trends import GAP_MAX_S
@@ -38,13 +38,13 @@ def crash_loops(me: str, entries: Sequence[JournalEntry], members: int, now: flo
     for entry in entries:
         if entry.kind == "member" and entry.cause in (AFTER_CRASH, AFTER_SILENCE):
             (crashes if entry.cause == AFTER_CRASH else silences)[entry.subject].append(entry.at)
-        elif entry.kind == "member" and entry.text.endswith(ORDERED_TO_RESTART):
+        elif entry.event == "restart_ordered":
             orders[entry.subject].setdefault(entry.key, entry)
     own = [it for it in entries if it.subject == me and it.kind in ("deployment", "member") and it.actor == me]
     crashes[me] = [after.at for before, after in itertools.pairwise(own) if before.kind == after.kind == "deployment"]
     for name, given in orders.items():
         times = [it.at for it in given.values()]
-        returns = [*crashes[name], *(it.at for it in entries if it.text == f"{name} left")]
+        returns = [*crashes[name], *(it.at for it in entries if it.event == "left" and it.subject == name)]
         ordered = {min((at for at in returns if 0 <= at - order_at < _ORDER_S), default=0.0) for order_at in times}
         crashes[name] = [at for at in crashes[name] if at not in ordered]
         if is_recurring(times, now, _CRASHES_MIN, _QUIET_S):
@@ -92,7 +92,7 @@ def _repeated(kind: str, name: str, what: str, reason: str, times: list[float], 
 
 def leader_changes(entries: Sequence[JournalEntry], now: float) -> Iterator[Problem]:
     """Find repeated changes of the leader. A change around an orderly departure or this node's start does not count."""
-    planned = [it.at for it in entries if it.kind == "deployment" or it.text == f"{it.subject} left"]
+    planned = [it.at for it in entries if it.kind == "deployment" or it.event == "left"]
     terms = {it.text: it for it in entries if it.kind == "leader" and now - it.at < _ELECTIONS_S}
     changes = [it for it in terms.values() if all(abs(it.at - at) > _HANDOVER_S for at in planned)]
     if is_recurring(sorted(it.at for it in changes), now, _ELECTIONS_MIN, _QUIET_S):

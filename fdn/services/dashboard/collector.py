@@ -189,7 +189,8 @@ class OverviewCollector:
         recent.cursors = {each.node: previous.cursors.get(each.node, 0) for each in members.values()}
         query = SampleQuery(_RECENT_S, cursors=recent.cursors, changes_max=_CHANGES_MAX)
         if len(members) > _SMALL_CLUSTER:
-            witnesses = [each.node for each in members.values() if each.reachable][:_WITNESSES]
+            ordered = sorted(members.values(), key=lambda it: not it.me)  # the entries of this node surely have events
+            witnesses = [each.node for each in ordered if each.reachable][:_WITNESSES]
             query = msgspec.structs.replace(query, witnesses=witnesses)
 
         def take(member: Member, sample: NodeSample) -> None:

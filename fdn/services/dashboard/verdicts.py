@@ -1,8 +1,8 @@
 """Shows the list of problems on the overview: the marks of rows, "Needs you", and the headline. Pure."""
 
 import collections
-import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+import math
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.problems import Problem, ProblemList
@@ -18,6 +18,7 @@ _NEEDS_MAX: Final = 50
 _BELOW_MAX: Final = 10
 _CAUSE_BEFORE_S: Final = 120.0  # between a change and the start of a problem that it may have caused
 _CAUSE_AFTER_S: Final = 10.0  # the start of a problem is known only to one sample
+_REPAIR_S: Final = 2.0  # until all nodes run a repair, and their earlier errors are sampled
 _FIRST_START_S: Final = 60.0
 _THINGS: Final = {  # what the subject of a problem names, by the start of its kind
     "group": ("group_behind", "group_without_consumer", "dead_letters"),
@@ -114,12 +115,11 @@ def lost_instances(changes: Iterable[_Change], dead: Collection[str]) -> collect
     lost: dict[str, list[str]] = collections.defaultdict(list)
     for change in (each for each in changes if each["kind"] == "service"):
         nodes, node = lost[change["subject"]], change["actor"]
-        if " is gone from " not in change["text"]:
-            if nodes and not change["cause"]:
-                nodes.remove(node if node in nodes else nodes[0])
-        elif change["cause"] == "its node is dead" and node not in nodes:
+        if change["event"] == "up" and nodes:
+            nodes.remove(node if node in nodes else nodes[0])
+        elif change["event"] == "lost" and node not in nodes:
             nodes.append(node)
-        elif change["cause"] != "its node is dead":
+        elif change["event"] == "gone":
             nodes.insert(0, node)  # the same node usually brings it back, which replaces no other instance
     return collections.Counter({name: sum(node in dead for node in nodes) for name, nodes in lost.items()})
 
@@ -162,7 +162,8 @@ def status_of(found: ProblemList, nodes: _Rows, services: _Rows, changes: Sequen
     worst, *others = roots
     told = [worst, *(each for each in others if each.kind == "retry_storm" and each.service == worst.service)]
     clauses = [_title(each).rstrip(".") for each in told]
-    if change := _possible_cause(worst, changes, services):
+    seen_at = found.collected_at - worst.numbers.get("quiet_s", worst.evidence_age_s)
+    if change := _possible_cause(worst, seen_at, changes, services):
         clauses.append(f"last change: {change['text']}")
     if more := len(roots) - len(told):
         clauses.append(f"{'at least ' * bool(found.omitted)}{counted(more, 'more problem')}")
@@ -175,40 +176,59 @@ def _title(problem: Problem) -> str:
     return problem.sentence if problem.alert == "firing" else problem.sentence.removeprefix("node ")
 
 
-def _possible_cause(problem: Problem, changes: Sequence[_Change], services: Collection[str]) -> _Change | None:
-    """Return the last change that came shortly before a service's problem, and that changed what the service runs."""
-    service, found = problem.service, None
+def _possible_cause(
+    problem: Problem, seen_at: float, changes: Sequence[_Change], services: Collection[str]
+) -> _Change | None:
+    """Return the last change that came shortly before a service's problem, and that is still in force.
+
+    A problem stays listed for a while after a repair, which undoes or overwrites a suspect's values. Only evidence
+    from after the repair, at `seen_at`, accuses another change. That change may follow the repair, because two faults
+    in quick succession are one problem.
+    """
+    suspects: list[_Change] = []
+    repaired_at = -math.inf
+    for change in _changes_of(problem, changes, services):
+        at = change["at"]
+        remaining = [it for it in suspects if set(it["paths"]).isdisjoint(change["paths"])]
+        if remaining != suspects and (at > problem.since + _CAUSE_AFTER_S or change["event"] == "undone"):
+            repaired_at = at
+        suspects = remaining
+        is_before_start = -_CAUSE_AFTER_S <= problem.since - at <= _CAUSE_BEFORE_S
+        is_after_repair = problem.since < repaired_at and at < min(seen_at, repaired_at + _CAUSE_BEFORE_S)
+        if change["event"] != "undone" and (is_before_start or is_after_repair):
+            suspects.append(change)
+    return suspects[-1] if suspects and seen_at > repaired_at + _REPAIR_S else None
+
+
+def _changes_of(problem: Problem, changes: Sequence[_Change], services: Collection[str]) -> Iterator[_Change]:
+    """Yield the changes of what a problem's service runs: its configuration, its version, its code and its settings."""
+    service = problem.service
     versions: set[str] = set()
-    builds: dict[str, str] = {}  # the checksums of each node's code and settings
+    builds: dict[str, Mapping[str, str]] = {}  # the checksums of each node's code and settings
     rebuilt: set[str] = set()
     for change in changes if service else ():
-        text, age_s, is_cause = change["text"], problem.since - change["at"], False
-        if change["kind"] == "deployment" and " started: " in text:
-            build, node = text.partition(" started: ")[2], change["subject"]
-            (rebuilt.add if builds.get(node, build) != build else rebuilt.discard)(node)
-            builds[node] = build
-        elif change["kind"] == "config":
-            is_cause = _may_affect(change, service, services)
-        elif (change["kind"], change["subject"]) == ("service", service) and problem.node in ("", change["actor"]):
-            if " is gone from " in text:
-                is_cause = problem.kind == "service_gone"
-            else:
-                version = text.partition(" is up on ")[0].removeprefix(service)
-                is_new = version not in versions and (bool(versions) or (bool(version) and age_s < _FIRST_START_S))
-                is_cause = problem.kind != "service_gone" and (is_new or change["actor"] in rebuilt)
-                versions.add(version)
-        if is_cause and -_CAUSE_AFTER_S <= age_s <= _CAUSE_BEFORE_S:
-            found = change
-        elif found is not None and found["kind"] == change["kind"] == "config" and _is_undoing(change):
-            found = None
-    return found
+        event, subject = change["event"], change["subject"]
+        if event == "started":
+            build = change["versions"]
+            (rebuilt.add if builds.get(subject, build) != build else rebuilt.discard)(subject)
+            builds[subject] = build
+        elif event in ("set", "undone"):
+            if any(_may_affect(path, service, services) for path in change["paths"]):
+                yield change
+        elif subject != service or problem.node not in ("", change["actor"]):
+            continue
+        elif problem.kind == "service_gone":
+            if event in ("gone", "lost"):
+                yield change
+        elif event in ("up", "replaced"):
+            version = change["versions"].get("service", "")
+            is_first_start = version and problem.since - change["at"] < _FIRST_START_S
+            if change["actor"] in rebuilt or (version not in versions and (versions or is_first_start)):
+                yield change
+            versions.add(version)
 
 
-def _may_affect(change: _Change, service: str, services: Collection[str]) -> bool:
-    """Whether a change of the configuration sets a value that is not another service's alone."""
-    paths = [set(path.split(".")) for path in re.findall(r"([\w.-]+) = ", change["text"])]
-    return not _is_undoing(change) and any(service in path or not path.intersection(services) for path in paths)
-
-
-def _is_undoing(change: _Change) -> bool:
-    return " is reverted: " in change["text"] or change["cause"].startswith("rollback to release")
+def _may_affect(key: str, service: str, services: Collection[str]) -> bool:
+    """Whether a key of the configuration, `PATH` or `PATH@NODE`, is not another service's alone."""
+    words = set(key.partition("@")[0].split("."))
+    return service in words or words.isdisjoint(services)

@@ -1,8 +1,10 @@
 """The journal on disk: one JSON object a line, so that damage costs only the damaged lines. All methods block."""
 
 import logging
+import re
 import threading
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
@@ -12,6 +14,7 @@ from fdn.runtime.diagnostics.journal import Journal, JournalEntry
 __all__ = ("JournalFile",)
 
 _log = logging.getLogger(__name__)
+_STORED_STOPS: Final = {"left": "left", "restarts": "restarts", "is ordered to restart": "restart_ordered"}
 
 
 class JournalFile:
@@ -40,7 +43,7 @@ class JournalFile:
             except (ValueError, RecursionError):
                 continue
             if self._saved_hlc < entry.hlc < 1 << 62:
-                stored.append(entry)
+                stored.append(entry if entry.event else _upgraded(entry))
                 self._saved_hlc = entry.hlc
         if len(stored) < len(lines):
             _log.warning("%s: skipped %d damaged lines", self._path, len(lines) - len(stored))
@@ -69,3 +72,14 @@ class JournalFile:
                 self._is_damaged = self._has_warned = True
             else:
                 self._saved_hlc, self._is_damaged, self._has_warned = new[-1].hlc, False, False
+
+
+def _upgraded(entry: JournalEntry) -> JournalEntry:
+    """Give its event to a start or a stop that an earlier release has stored, in words that cannot change any more.
+
+    Otherwise, the stop for an upgrade would count as a crash of the tasks that it has interrupted.
+    """
+    words = entry.text.removeprefix(f"{entry.subject} ")
+    if entry.kind == "deployment" and words.startswith("started: "):
+        return msgspec.structs.replace(entry, event="started", versions=dict(re.findall(r"(\w+) ([^ ,]+)", words)))
+    return msgspec.structs.replace(entry, event=_STORED_STOPS.get(words, "")) if entry.kind == "member" else entry

@@ -58,7 +58,7 @@ class JournalPart(Part):
     async def leave(self) -> None:
         if self._file is not None:  # the next run then knows that this one did not crash
             name = self.kernel.identity.name
-            self.kernel.journal.write("member", name, f"{name} left", actor=name, key=f"{name} left")
+            self.kernel.journal.write("member", name, f"{name} left", actor=name, key=f"{name} left", event="left")
 
     async def close(self) -> None:
         file, self._file = self._file, None

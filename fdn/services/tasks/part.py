@@ -15,7 +15,6 @@ from fdn.errors import BadRequest, ConfigError, Conflict, NotFound
 from fdn.parts import PartOf
 from fdn.problems import Problem
 from fdn.runtime.control.responding import answers
-from fdn.runtime.diagnostics.journal import ORDERED_TO_RESTART
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
 from fdn.scopes.context import HEADERS_BYTES_MAX, unpack_headers
@@ -494,8 +493,8 @@ class TasksPart(Part):
         if (member := self.kernel.view().members.get(node)) is None:
             return False
         has_left, later = member.status == "left", member.incarnation[0] - generation
-        texts = [f"{member.name} {it}" for it in ("left", "restarts", ORDERED_TO_RESTART)]
-        stops = sum(it.text in texts for it in self.kernel.journal.recent(["member"], since))
+        events = [it.event for it in self.kernel.journal.recent(["member"], since) if it.subject == member.name]
+        stops = sum(it in ("left", "restarts", "restart_ordered") for it in events)
         return stops >= later + has_left if later > 0 else has_left or stops > 0
 
     def _generation_of(self, node: str) -> int:

@@ -56,7 +56,8 @@ class RestartPart(Part):
             )
         why, settings = request.why[:_TEXT_MAX], kernel.settings
         _log.warning("node %s restarts%s", name, why and f": {why}")
-        kernel.journal.write("member", name, f"{name} restarts", cause=why, actor=self.signed(request.by[:_TEXT_MAX]))
+        actor = self.signed(request.by[:_TEXT_MAX])
+        kernel.journal.write("member", name, f"{name} restarts", cause=why, actor=actor, event="restarts")
         others = [it for it in kernel.control.view().members.values() if it.reachable and not it.me]
         limit_s = _ANSWER_S if outlook.is_blocked else settings.drain_timeout_s + 2 * settings.stop_timeout_s + _EXIT_S
         restarter.begin(limit_s, [it.endpoints["coordination"] for it in others[:_SEEDS_MAX]])

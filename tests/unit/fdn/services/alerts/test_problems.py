@@ -3,11 +3,12 @@
 import asyncio
 import contextlib
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 import fdn
-from fdn.runtime.diagnostics.journal import AFTER_CRASH, AFTER_SILENCE, ORDERED_TO_RESTART, JournalEntry
+from fdn.runtime.diagnostics.journal import AFTER_CRASH, AFTER_SILENCE, JournalEntry
 from fdn.runtime.diagnostics.stall_watch import LoopStall
 from fdn.runtime.membership.view import NodeState
 from fdn.runtime.parts.trends import Backlog
@@ -236,13 +237,15 @@ async def test_a_client_follows_a_crash_loop_from_its_start_to_its_end():
         following.cancel()
 
 
-def entries(kind, subject, times, text="", cause=""):
-    return [JournalEntry(at, at, kind, subject, text or f"{subject} {at}", cause, subject) for at in times]
+def entries(kind, subject, times, event="", cause=""):
+    return [JournalEntry(at, at, kind, subject, f"{subject} {at}", cause, subject, event=event) for at in times]
 
 
 def orders(name, times):
-    text = f"{name} {ORDERED_TO_RESTART}"
-    return [JournalEntry(at, at, "member", name, text, "it hangs", "healer", key=f"action {at}") for at in times]
+    return [
+        JournalEntry(at, at, "member", name, "", "it hangs", "healer", key=f"action {at}", event="restart_ordered")
+        for at in times
+    ]
 
 
 @pytest.mark.parametrize(
@@ -259,7 +262,7 @@ def orders(name, times):
             [],
         ),
         (entries("deployment", "n1", [760, 770, 780, 790]), ["crash_loop:n1"]),
-        (entries("deployment", "n1", [760, 770, 780, 790]) + entries("member", "n1", [775], "n1 left"), []),
+        (entries("deployment", "n1", [760, 770, 780, 790]) + entries("member", "n1", [775], "left"), []),
         (
             orders("n2", [690, 740, 780]) + entries("member", "n2", [700, 750, 790], cause=AFTER_CRASH),
             ["restart_loop:n2"],
@@ -268,13 +271,13 @@ def orders(name, times):
         (orders("n2", [690]) + entries("member", "n2", [700, 730, 750, 790], cause=AFTER_CRASH), ["crash_loop:n2"]),
         (  # the ordered restart was orderly, and explains no crash
             orders("n2", [690])
-            + entries("member", "n2", [691], "n2 left")
+            + entries("member", "n2", [691], "left")
             + entries("member", "n2", [700, 750, 790], cause=AFTER_CRASH),
             ["crash_loop:n2"],
         ),
         (orders("n1", [765, 775]) + entries("deployment", "n1", [760, 770, 780, 790]), []),
         (entries("leader", "n2", [730, 750, 770, 790]), ["leader_changes"]),
-        (entries("leader", "n2", [730, 750, 770, 790]) + entries("member", "n3", [751], "n3 left"), []),
+        (entries("leader", "n2", [730, 750, 770, 790]) + entries("member", "n3", [751], "left"), []),
     ],
 )
 def test_faults_that_come_and_go_are_counted(journal, found):
@@ -308,42 +311,91 @@ def test_only_a_steady_rise_is_growth(sizes, grows):
     assert (backlog.growth() is not None) == grows
 
 
-def change(at, kind, text, cause="", subject="pay", actor="n1"):
-    return {"at": at, "kind": kind, "subject": subject, "text": text, "cause": cause, "actor": actor}
+def change(at, event, *paths, subject="pay", actor="n1", **versions):
+    kind = "config" if paths else "deployment" if event == "started" else "service"
+    entry = JournalEntry(at, at, kind, subject, str(at), actor=actor, event=event, paths=paths, versions=versions)
+    return msgspec.structs.asdict(entry)
+
+
+BAD = change(990, "set", "pay.bank")
 
 
 @pytest.mark.parametrize(
-    ("changes", "is_blamed"),
+    ("changes", "blamed"),
     [
-        ([change(0, "service", "pay 1 is up on n1"), change(950, "service", "pay 2 is up on n1")], True),
-        ([change(0, "service", "pay 1 is up on n1"), change(950, "service", "pay 1 is up on n1")], False),
-        ([change(990, "service", "pay is up on n1")], False),
-        ([change(990, "config", "release 2 is in force: pay.bank = b")], True),
-        ([change(990, "config", "release 2 is in force: shop.bank = b")], True),
-        ([change(990, "config", "release 2 is in force: stock.timeout_s = 1")], False),
-        ([change(990, "config", "release 3 is in force: pay.bank = a", "rollback to release 1")], False),
-        ([change(1030, "config", "release 2 is in force: pay.bank = b")], False),
-        ([change(700, "config", "release 2 is in force: pay.bank = b")], False),
+        ([change(0, "up", service="1"), change(950, "up", service="2")], 950),
+        ([change(0, "up", service="1"), change(950, "up", service="1")], None),
+        ([change(990, "up")], None),
         (
             [
-                change(0, "deployment", "n1 started: code 1", subject="n1"),
-                change(980, "deployment", "n1 started: code 2", subject="n1"),
-                change(981, "service", "pay is up on n1"),
+                change(0, "started", subject="n1", code="1"),
+                change(980, "started", subject="n1", code="2"),
+                change(981, "up"),
             ],
-            True,
+            981,
         ),
+        ([BAD], 990),
+        ([change(990, "set", "shop.bank")], 990),
+        ([change(990, "set", "stock.timeout_s@n1")], None),
+        ([change(990, "undone", "pay.bank")], None),
+        ([change(1030, "set", "pay.bank")], None),
+        ([change(700, "set", "pay.bank")], None),
+        ([BAD, change(1005, "", "pay.bank")], 990),  # the healer's experiment
+        ([BAD, change(1030, "undone", "pay.bank")], None),
+        ([BAD, change(1030, "undone", "pay.bank"), change(1032, "set", "pay.batch")], 1032),
+        ([BAD, change(995, "set", "pay.logo"), change(1030, "undone", "pay.logo")], 990),
+        ([BAD, change(995, "set", "pay.logo"), change(1050, "undone", "pay.bank")], None),  # the errors have ended
+        ([BAD, change(1050, "set", "pay.bank"), change(1052, "set", "pay.logo")], None),
     ],
 )
-def test_the_last_change_is_one_that_could_be_the_cause(changes, is_blamed):
-    failing = fdn.Problem(kind="error_budget", subject="pay", sentence="pay fails", service="pay", since=1000)
-    sentence = status_of(fdn.ProblemList([failing]), {}, {"pay": {}, "stock": {}}, changes)["sentence"]
-    assert sentence == "pay fails" + f"; last change: {changes[-1]['text']}" * is_blamed + "."
+def test_the_last_change_is_one_that_could_be_the_cause(changes, blamed):
+    failing = fdn.Problem(kind="error_budget", sentence="pay fails", service="pay", since=1000, evidence_age_s=4)
+    sentence = status_of(fdn.ProblemList([failing], collected_at=1054), {}, {"pay": {}, "stock": {}}, changes)[
+        "sentence"
+    ]
+    assert sentence == (f"pay fails; last change: {blamed}." if blamed else "pay fails.")
+
+
+class Checkout(fdn.Config):
+    currency: str = "EUR"
+    batch: int = 1
+
+
+@pytest.mark.parametrize("pause_s", [1, 25])
+@virtual
+async def test_the_headline_names_the_second_bad_release(pause_s):
+    app = fdn.App()
+
+    @app.service("buy")
+    async def buy(node: fdn.Node) -> float:
+        now = node.config(Checkout).now
+        return {"EUR": 1}[now.currency] / now.batch
+
+    async with Cluster(1, app=app) as cluster:
+        node = cluster[0]
+
+        async def overview_after(seconds):
+            for _ in range(seconds):
+                await asyncio.gather(*(node.call("buy") for _ in range(5)), asyncio.sleep(1), return_exceptions=True)
+                overview = await node.ask("n1", "fdn.dashboard.overview", {})
+            return overview
+
+        await overview_after(5)
+        await node.config(Checkout).set(currency="eur")
+        first = await overview_after(30)
+        assert "last change: release 1 " in first["status"]["sentence"]
+        await node.ask("n1", "fdn.config.rollback", {})
+        await overview_after(pause_s)
+        await node.config(Checkout).set(batch=0)
+        second = await overview_after(15)
+        assert "last change: release 3 " in second["status"]["sentence"]
+        assert (second["needs"]["error_budget:buy"]["since"] > first["at"]) == (pause_s > 5)
 
 
 def test_an_instance_on_a_dead_node_counts_until_another_replaces_it():
-    gone = change(0, "service", "pay is gone from n3", "its node is dead", actor="n3")
+    gone = change(0, "lost", actor="n3")
     assert lost_instances([gone], ["n3"]) == {"pay": 1}
-    assert lost_instances([gone, change(9, "service", "pay is up on n4", actor="n4")], ["n3"]) == {"pay": 0}
+    assert lost_instances([gone, change(9, "up", actor="n4")], ["n3"]) == {"pay": 0}
 
 
 def test_a_silenced_problem_needs_no_person_and_is_not_called_well():

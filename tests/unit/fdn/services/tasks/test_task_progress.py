@@ -42,7 +42,7 @@ async def test_dying_nodes_isolate_and_fail_no_healthy_task(deaths: int, lasts_s
 
 
 @pytest.mark.long(keep_one_in=3)
-@pytest.mark.parametrize(("entry", "crashes"), [("restarts", 0), ("is ordered to restart", 0), ("joined", 1)])
+@pytest.mark.parametrize(("entry", "crashes"), [("restarts", 0), ("restart_ordered", 0), ("joined", 1)])
 @virtual
 async def test_an_ordered_restart_is_no_crash_of_the_work(entry: str, crashes: int):
     app, begun = fdn.App(), list[str]()
@@ -56,7 +56,7 @@ async def test_an_ordered_restart_is_no_crash_of_the_work(entry: str, crashes: i
         run = await cluster[0].submit(month_end)
         await cluster.start("worker", app, data_dir="")
         await until(lambda: begun)
-        cluster[0]._parts.get("tasks").kernel.journal.write("member", "worker", f"worker {entry}")
+        cluster[0]._parts.get("tasks").kernel.journal.write("member", "worker", "", event=entry)
         for count in (2, 3):  # the order does not excuse the second death
             cluster.kill("worker")
             await cluster.start("worker")
