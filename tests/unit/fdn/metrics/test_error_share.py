@@ -80,7 +80,7 @@ async def upload(items: AsyncIterator[int]):
     return [it async for it in items]
 
 
-@app.actor
+@app.actor("cart")
 class Cart:
     async def add(self, way: str, node: fdn.Node):
         return await fail(node, way)
@@ -171,7 +171,7 @@ async def test_the_problems_and_the_pages_name_the_guilty_service_of_a_chain():
             ("error_budget:buy", ""),
             ("error_budget:front", "error_budget:buy"),
         ]
-        assert problems[0].look == "fdn trace errors buy"
+        assert problems.problems[0].look == "fdn trace errors buy"
         rows = (await node.ask(node.name, "fdn.dashboard.overview", {}))["services"]
         assert [rows[it]["errors"] for it in ("front", "buy", "stock")] == [1, 0.5, 0]
         assert (await feed(node, "service", name="buy"))["methods"]["buy"]["errors"] == 0.5

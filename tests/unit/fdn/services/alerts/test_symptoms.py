@@ -83,6 +83,7 @@ def watch(rates, seconds, call):
                 totals[index].add(took_s or 0.002)
                 errors[index]["OSError"] += took_s is None
             meter = {"activity": "call.in", "target": "shop", "errors": errors[index], "read": totals[index].copy}
+            meter["errors_in_share"] = meter["errors"].copy
             vitals.append(trackers[index].sample(now, [types.SimpleNamespace(**meter, retries=0)], {}, ["shop"], {}))
         yield now, judge(vitals)
 

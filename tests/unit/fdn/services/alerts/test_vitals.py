@@ -3,6 +3,8 @@ import types
 
 import pytest
 
+from fdn.messages.meters import Meter
+from fdn.messages.spans import SpanRing
 from fdn.metrics.distribution import Distribution
 from fdn.metrics.query import MetricPoint, MetricSeries
 from fdn.services.alerts.ledger import AlertLedger, finding_of
@@ -13,12 +15,9 @@ from fdn.services.metrics import process
 
 
 def test_faults_of_callers_spend_no_budget_and_an_old_batch_expires():
-    durations, tracker = Distribution(), VitalsTracker(0)
-    durations.add(0.1, 50)
-    errors = {"BadRequest": 30, "KeyError": 2}
-    meter = types.SimpleNamespace(
-        activity="call.in", target="eu.shop.buy", errors=errors, retries=0, read=durations.copy
-    )
+    meter, tracker = Meter("call.in", "eu.shop.buy", lambda: 0.0, SpanRing()), VitalsTracker(0)
+    meter.ran(5.0, 50)
+    meter.errors = {"BadRequest": 30, "KeyError": 2}
     vitals = tracker.sample(10, [meter], {"disk": (99, 100, "")}, ["eu.shop", "db"], {"eu.shop": ["db.get@n1", "x"]})
     assert (vitals.errors[0].windows[0], vitals.callees) == ((50, 2), {"eu.shop": ["db"]})
     assert vitals.batches["eu.shop.buy"].calls == 50
@@ -30,7 +29,14 @@ def meter_of(activity, target, calls, errors=0, median_s=0.001, retries=0):
     durations = Distribution()
     durations.add(median_s, calls)
     failed = {"KeyError": errors} if errors else {}
-    return types.SimpleNamespace(activity=activity, target=target, errors=failed, retries=retries, read=durations.copy)
+    return types.SimpleNamespace(
+        activity=activity,
+        target=target,
+        errors=failed,
+        errors_in_share=failed.copy,
+        retries=retries,
+        read=durations.copy,
+    )
 
 
 @pytest.mark.parametrize(
