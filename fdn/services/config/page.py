@@ -21,7 +21,7 @@ from fdn.services.config.requests import (
     RollbackConfig,
     SetConfig,
 )
-from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, given
+from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, given, matching
 from fdn.values.durations import to_seconds
 from fdn.values.units import parse_share
 
@@ -43,6 +43,12 @@ async def config(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
         "missing": dict.fromkeys(found["silent"], "silent"),
         **_as_text(given(status, "trial", "overrides")),
     }
+
+
+async def config_search(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """The paths that contain `text`. The node's settings would crowd out the others, and need the prefix `fdn.`."""
+    found = await ask_typed(ask, GetConfig(path="fdn" if parameters["text"].lower().startswith("fdn.") else ""))
+    return matching([row["path"] for row in found["values"]], parameters)
 
 
 async def releases(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
@@ -88,5 +94,5 @@ def _as_text(data: Any, field: str = "") -> Any:
     return [_as_text(each) for each in data] if isinstance(data, list | tuple) else data
 
 
-FEEDS: Final = {"config": config, "releases": releases, "drift": drift}
+FEEDS: Final = {"config": config, "config_search": config_search, "releases": releases, "drift": drift}
 ACTIONS: Final = {kind.NAME.removeprefix("fdn."): functools.partial(change, kind) for kind in _CHANGES}

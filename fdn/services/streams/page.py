@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from fdn.errors import BadRequest
 from fdn.port import plain
-from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, given, history
+from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, given, history, matching
 from fdn.services.streams.consumers.requests import (
     DropDeadLetters,
     GroupQuery,
@@ -19,6 +19,7 @@ from fdn.services.streams.consumers.requests import (
 from fdn.services.streams.requests import (
     DescribeStream,
     ListStreams,
+    ReadCatalog,
 )
 
 __all__ = ("ACTIONS", "FEEDS")
@@ -61,6 +62,17 @@ async def stream(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     }
 
 
+async def stream_search(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """The streams whose names contain `text`. Unlike the list of streams, the catalog needs no answer of a leader."""
+    names: list[str] = []
+    after = ""
+    has_streams = await ask("fdn.stream.subjects", {})
+    while has_streams and (rows := (await ask_typed(ask, ReadCatalog(after)))[1]):
+        names += [row.name for row in rows if row.uid]
+        after = rows[-1].name
+    return matching(names, parameters)
+
+
 async def group_history(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The backlog of each group of the stream `name` over the period."""
     name = parameters["name"]
@@ -91,7 +103,13 @@ def _one_letter(fields: Mapping[str, Any]) -> tuple[str, str, int]:
     return fields["stream"], fields["group"], sequence
 
 
-FEEDS: Final = {"streams": streams, "stream": stream, "group_history": group_history, "letter": letter}
+FEEDS: Final = {
+    "streams": streams,
+    "stream": stream,
+    "stream_search": stream_search,
+    "group_history": group_history,
+    "letter": letter,
+}
 ACTIONS: Final = {
     "dead.retry_all": retry_all,
     "dead.retry": functools.partial(settle, RetryDeadLetters),

@@ -10,7 +10,7 @@ import msgspec
 
 from fdn.errors import BadRequest, NotFound
 from fdn.port import plain
-from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, history, selection
+from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, history, matching, selection
 from fdn.services.tasks.face.definition import read_span
 from fdn.services.tasks.face.groups import progress_of, size_of
 from fdn.services.tasks.face.steering import steer_all
@@ -82,6 +82,11 @@ async def task_search(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     except (BadRequest, NotFound):  # not every text is a valid id
         return {"found": []}
     return {"found": [{"task": info.name, "id": info.id, "state": info.state}]}
+
+
+async def task_name_search(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """The names of tasks and workflows that contain `text`."""
+    return matching([row.name for row in await ask_typed(ask, CountTasks())], parameters)
 
 
 async def task_schedules(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
@@ -238,6 +243,7 @@ FEEDS: Final = {
     "tasks": tasks,
     "task": task,
     "task_search": task_search,
+    "task_name_search": task_name_search,
     "task_schedules": task_schedules,
     "task_group": task_group,
     "task_runs": task_runs,

@@ -1,6 +1,7 @@
 // Live configuration: each value with its origin, the release on trial, overrides, drift and history.
 
 import { action } from "./actions.js";
+import { pageUrl } from "./address.js";
 import { h } from "./dom.js";
 import { refresh, saved } from "./feeds.js";
 import { number, time } from "./format.js";
@@ -46,6 +47,10 @@ const DRIFT = [
   ui.column("Expected", "expected", value),
   ui.prose("Reason", "reason"),
 ];
+
+export const SEARCH = {
+  config_search: (path) => ({ kind: "configuration", name: path, url: pageUrl("config", { path }) }),
+};
 
 export const configPage = ({ path, node }) => [
   ui.heading("Configuration", ui.filter("Path; fdn for node settings", "path"), ui.filter("As seen by node", "node")),

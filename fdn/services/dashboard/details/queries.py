@@ -22,6 +22,7 @@ __all__ = (
     "call_figures",
     "given",
     "history",
+    "matching",
     "metrics",
     "rounded",
     "selection",
@@ -34,6 +35,7 @@ _MEMBER_TIMEOUT_S: Final = 2.0
 _PERIOD_S: Final = 900.0
 _POINTS_MAX: Final = 120
 _LINES_MAX: Final = 6
+_FOUND_MAX: Final = 10
 
 
 class SystemAsk(Protocol):
@@ -50,6 +52,13 @@ async def ask_typed(ask: SystemAsk, request: Request[A]) -> A:
 def given(parameters: Mapping[str, Any], *names: str) -> dict[str, Any]:
     """Return those of `names` that are present."""
     return {name: parameters[name] for name in names if name in parameters}
+
+
+def matching(names: Iterable[str], parameters: Parameters) -> dict[str, Any]:
+    """Answer a search with the names that contain `text` in any case, the closest first."""
+    text = parameters["text"].lower()
+    found = sorted((it for it in names if text in it.lower()), key=lambda it: (it.lower().index(text), len(it), it))
+    return {"found": found[:_FOUND_MAX]}
 
 
 def rounded(value: float | None, factor: float = 1) -> float | None:

@@ -82,7 +82,7 @@ export function searchDialog(overview = {}) {
       result.name,
       ui.quiet(result.kind),
     );
-  const label = "Find a node, service, task, workflow, actor, trace or page";
+  const label = "Find a name, an id or a path";
   return h(
     "dialog.search",
     { key: "search", "aria-label": "Search", onclose: () => set(null), onclick: ({ target }) => target.close?.() },

@@ -1,7 +1,7 @@
 // Durable streams, their consumer groups, and dead letters.
 
 import { action } from "./actions.js";
-import { change, changedUrl } from "./address.js";
+import { change, changedUrl, pageUrl } from "./address.js";
 import { h } from "./dom.js";
 import { feed } from "./feeds.js";
 import { bytes, count, number, seconds } from "./format.js";
@@ -70,6 +70,15 @@ function overviewCard({ marks }) {
 }
 
 export const OVERVIEW = [overviewCard];
+
+export const SEARCH = {
+  stream_search: (name, { marks }) => ({
+    kind: "stream",
+    name,
+    level: marks?.stream?.[name] ?? "ok",
+    url: pageUrl("stream", { name }),
+  }),
+};
 
 export function streamsPage({ after }, overview) {
   const none = after ? "No stream follows." : ["No stream exists. ", ui.code("fdn stream create"), " makes one."];

@@ -274,6 +274,7 @@ export function tasksPage({ name, state, error, node, label, group, after, befor
 }
 
 export function taskPage({ name, id }) {
+  const warning = (text) => h("li", ui.mark("warn"), h("div", text));
   const startOf = ({ started_at, steps }) => Math.min(started_at, steps[0]?.started_at ?? Infinity);
   const draw = (row) => [
     ui.card(
@@ -301,11 +302,7 @@ export function taskPage({ name, id }) {
       signalButton(row),
       buttons(row),
     ),
-    row.warnings?.length > 0 &&
-      ui.card(
-        "Warnings",
-        row.warnings.map((text) => h("p", text)),
-      ),
+    row.warnings?.length > 0 && ui.card("Warnings", h("ul.needs", row.warnings.map(warning))),
     row.steps.length > 0 && stepsCard(row),
     ui.card("Arguments", h("pre", row.arguments.join("\n") || "None."), ui.quiet(bytes(row.arguments_bytes))),
     row.state === "succeeded" &&
@@ -332,6 +329,12 @@ function overviewCard(overview) {
 export const OVERVIEW = [overviewCard];
 
 export const SEARCH = {
+  task_name_search: (name, { marks }) => ({
+    kind: "task or workflow",
+    name,
+    level: marks?.task?.[name] ?? "ok",
+    url: pageUrl("tasks", { name }),
+  }),
   task_search: ({ task, id, state }) => ({
     kind: `${task}, ${state}`,
     name: id,
