@@ -25,6 +25,7 @@ class Passing(fdn.Interceptor):
 # Whether each way to fail counts against the handler.
 WAYS = {
     **dict.fromkeys(("wrong type", "unknown", "denied", "conflict", "gathered", "bad name", "bad result"), True),
+    **dict.fromkeys(("stream", "actor", "returns", "no stream"), True),
     **dict.fromkeys(("refusal", "translated", "own class", 7), False),
 }
 
@@ -39,6 +40,14 @@ async def fail(via, way):
             await via.call("stock", ["denied", "conflict", "own class"].index(way))
         case "gathered":
             await asyncio.wait_for(asyncio.gather(via.call("stock", "one")), 5)
+        case "stream":
+            await drained(via.stream("stock", "one"))
+        case "actor":
+            await via.actor(Shelf, "7").take()
+        case "returns":
+            await via.call("upload", items=[1], returns=uuid.UUID)
+        case "no stream":
+            await via.streams.info("none")
         case "bad name":
             await via.publish("a b.*", 1)
         case "bad result":
@@ -84,6 +93,12 @@ async def upload(items: AsyncIterator[int]):
 class Cart:
     async def add(self, way: str, node: fdn.Node):
         return await fail(node, way)
+
+
+@app.actor("shelf")
+class Shelf:
+    def take(self):
+        raise fdn.NotFound("empty")
 
 
 def counted(cluster, service):
@@ -134,7 +149,7 @@ async def test_an_error_counts_against_the_handler_from_whose_own_call_it_escape
             await node.cast("buy", way)
             await asyncio.sleep(10)
             assert (way, counted(cluster, "buy") - before) == (way, counts and way != "bad result")
-        assert counted(cluster, "stock") == 0
+        assert [counted(cluster, it) for it in ("stock", "shelf", "upload")] == [0, 0, 0]
 
 
 @virtual
