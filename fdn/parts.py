@@ -384,6 +384,7 @@ PARTS: Final = [
             "fdn.services.config.api",
             "fdn.services.config.comparison",
             "fdn.services.config.declaring",
+            "fdn.services.config.history",
             "fdn.services.config.model",
             "fdn.services.config.requests",
             "fdn.services.config.take_back",

@@ -29,6 +29,7 @@ from fdn.services.alerts.requests import (
 )
 from fdn.services.alerts.roles import succession
 from fdn.services.alerts.settings import AlertSettings
+from fdn.services.alerts.siblings import without_control_groups
 from fdn.services.alerts.symptoms import symptoms
 from fdn.services.alerts.vitals import Vitals
 
@@ -142,7 +143,7 @@ class ProblemBoard:
             self._heard = held | fresh
             vitals = {name: replace(each, age_s=now - at) for name, (at, each) in self._heard.items()}
             found = merged([*symptoms(vitals, self._settings, kernel.wall(), just_lost), *reported])
-            return vitals, under_hot_keys(found, actors)
+            return vitals, under_hot_keys(without_control_groups(found), actors)
 
         actors = {name for name, found in self.instances().items() if any("actor" in it.capabilities for it in found)}
         self.vitals, found = await self._compute(judge)

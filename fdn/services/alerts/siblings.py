@@ -7,18 +7,19 @@ select the suspects. A suspect is then compared with what its siblings did durin
 import math
 import shlex
 import statistics
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
 from fdn.problems import Problem
 from fdn.runtime.parts.trends import counted
+from fdn.services.alerts.requests import NEWS
 from fdn.services.alerts.trends import BURN_WINDOWS_S, QUIET_SPANS_S
 from fdn.services.alerts.vitals import CallBatch, ServiceErrors, Vitals, broken_callees, error_age_s
 from fdn.values.units import format_duration
 
-__all__ = ("WORSE_FACTOR", "worse_instances")
+__all__ = ("WORSE_FACTOR", "without_control_groups", "worse_instances")
 
 WORSE_FACTOR: Final = 3.0
 _SLOWER_MIN_S: Final = 0.02
@@ -51,6 +52,18 @@ def worse_instances(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapp
                 found = _slower(method, node, batches, vitals)
             if found is not None:
                 yield _of_key(found, batch.key) if batch.key else found
+
+
+def without_control_groups(problems: Sequence[Problem]) -> list[Problem]:
+    """Leave out the instances that the healer's trial makes worse, until they have a bad call after that trial."""
+    trials = [it for it in problems if it.kind == NEWS and it.causes]
+
+    def is_explained(worse: Problem) -> bool:
+        return any(
+            {*it.causes} & {*worse.causes} and it.evidence_age_s <= worse.evidence_age_s + _SAMPLE_S for it in trials
+        )
+
+    return [it for it in problems if it.kind != "instance_worse" or not is_explained(it)]
 
 
 def _usual(values: Iterable[float]) -> float:

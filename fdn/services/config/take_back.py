@@ -1,12 +1,12 @@
 """The healer's trial, in which some nodes run without recent releases. Nothing lasts until the healer keeps it."""
 
-import contextlib
-from collections.abc import Collection, Sequence
-from typing import Any, Final
+from collections.abc import Collection
+from typing import Final
 
 from msgspec.structs import replace
 
 from fdn.errors import Conflict, NotFound
+from fdn.services.config.history import ReleaseHistory
 from fdn.services.config.model import (
     HEALER,
     TAKE_BACK,
@@ -14,7 +14,6 @@ from fdn.services.config.model import (
     ConfigHead,
     ConfigTrial,
     StoredRelease,
-    ValueChange,
     end_trial,
     next_release,
     path_of,
@@ -22,37 +21,11 @@ from fdn.services.config.model import (
 from fdn.services.config.releases import Releaser, Step
 from fdn.services.config.replica import ConfigReplica
 
-__all__ = ("TakeBack", "values_without")
+__all__ = ("TakeBack",)
 
-_RELEASES_MAX: Final = 50  # in which a repeated value is recognised
+_RELEASES_MAX: Final = 200  # in which an earlier value is recognised
 _STORE_S: Final = 4.0
-
-
-def values_without(
-    releases: Sequence[StoredRelease], numbers: Collection[int], marked: Collection[str]
-) -> dict[str, Any]:
-    """Return the changes that take back the `numbers` of `releases`, which are the stable ones, newest first.
-
-    A key stays if a later release has set it, an operator has repeated its value, or its path or release is marked.
-    fdn's own settings stay too, because they take effect at the next start.
-    """
-    changes, settled = {}, set[str]()
-    for index, release in enumerate(releases):
-        stays = release.number not in numbers or release.by.never_take_back or release.by.author == HEALER
-        for change in release.changes:
-            is_marked = path_of(change.path) in marked or change.path.startswith("fdn.")
-            if stays or is_marked or _is_repeated(change, releases[index:]):
-                settled.add(change.path)
-            elif change.path not in settled:
-                changes[change.path] = change.before
-    return changes
-
-
-def _is_repeated(change: ValueChange, earlier: Sequence[StoredRelease]) -> bool:
-    taken_back = (it for release in earlier if release.by.author == HEALER for it in release.changes)
-    return change.before == change.after or any(
-        (it.path, it.before) == (change.path, change.after) for it in taken_back
-    )
+_CHANGED: Final = "an operator has changed the configuration"
 
 
 class TakeBack:
@@ -61,7 +34,7 @@ class TakeBack:
     def __init__(self, replica: ConfigReplica, releaser: Releaser) -> None:
         self._replica = replica
         self._releaser = releaser
-        self._releases: list[StoredRelease] = []
+        self._ended: dict[int, StoredRelease] = {}  # by number; a release never changes after its trial
         self._trial = (0, 0.0)  # its number, and its start
 
     @property
@@ -69,30 +42,35 @@ class TakeBack:
         """The desired state, as this node knows it."""
         return self._replica.state.head
 
-    async def releases(self) -> list[StoredRelease]:
-        """Return the stable release and its ancestors, newest first."""
-        found = [self.head.stable]
-        if self._releases[:1] != found:
-            with contextlib.suppress(NotFound):
-                while found[-1].parent and len(found) < _RELEASES_MAX:
-                    found.append(await self._releaser.stored(found[-1].parent, _STORE_S))
-            self._releases = found
-        return self._releases
+    async def history(self) -> ReleaseHistory:
+        """Read the kept releases, and ask the members for their fields."""
+        answers, _ = await self._replica.ask("describe")
+        return ReleaseHistory(await self._releases(self.head), (row for it in sorted(answers) for row in answers[it]))
 
     async def run(
-        self, changes: dict[str, Any], nodes: Collection[str], *, base: int, why: str, lease_s: float
+        self,
+        history: ReleaseHistory,
+        numbers: Collection[int],
+        nodes: Collection[str],
+        *,
+        base: int,
+        why: str,
+        lease_s: float,
     ) -> None:
-        """Let `nodes` run `changes`, or all nodes if none is named. The trial ends by itself after `lease_s`.
+        """Take the releases `numbers` back on `nodes`, or on all nodes. The trial ends by itself after `lease_s`.
 
         Raises:
-            Conflict: A release has followed `base`, or an operator has ended this trial or begun another.
+            Conflict: A release has followed `base`, or an operator has ended this trial or made another.
             ConfigError: The values do not fit on some node.
         """
         port = self._replica.port
+        changes = history.values_without(numbers)
         number, began = self._trial if self._trial[0] else (0, port.now())
 
         async def step(head: ConfigHead) -> Step:
             ended: list[StoredRelease] = []
+            if not number and await self._releases(head) != history.releases:  # a reverted trial revokes its values
+                raise Conflict(_CHANGED)
             if not number and head.trial is not None and head.trial.experiment is not None:
                 head, ended = end_trial(head, False, "displaced by the healer")
             _expect(head, base, number)
@@ -133,7 +111,33 @@ class TakeBack:
         self._trial = 0, 0.0
         await self._releaser.change(step, _STORE_S)
 
+    async def _releases(self, head: ConfigHead) -> list[StoredRelease]:
+        """Return the stable release, its ancestors and the reverted trials, newest first."""
+        numbers = range(head.last, max(0, head.last - _RELEASES_MAX), -1)
+        self._ended = {number: it for number, it in self._ended.items() if number in numbers}
+        found = [head.stable]
+        ancestor = head.stable.parent
+        for number in numbers:
+            release = self._ended.get(number) or await self._read(number)
+            if number == ancestor or release.state == "reverted":
+                found.append(release)
+            if number == ancestor:
+                ancestor = release.parent
+        return sorted(found, key=lambda it: -it.number)
+
+    async def _read(self, number: int) -> StoredRelease:
+        """Return a release with the values of its own paths only, which saves memory. A deleted release is empty."""
+        try:
+            release = await self._releaser.stored(number, _STORE_S)
+        except NotFound:
+            release = StoredRelease(number)
+        paths = {path_of(it.path) for it in release.changes}
+        release = replace(release, values={key: it for key, it in release.values.items() if path_of(key) in paths})
+        if release.state != "trial":
+            self._ended[number] = release
+        return release
+
 
 def _expect(head: ConfigHead, stable: int, trial: int) -> None:
     if head.stable.number != stable or (head.trial.release.number if head.trial else 0) != trial:
-        raise Conflict("an operator has changed the configuration")
+        raise Conflict(_CHANGED)

@@ -54,7 +54,7 @@ def plan(invocation: Invocation, /) -> None:
     if invocation.is_json:
         invocation.emit(plain(found))
         return
-    lines = [f"{_state(found.policy)}; the budget allows {found.budget_left} more actions"]
+    lines = [f"{_state(found.policy)}; the budget allows {found.budget_text}"]
     lines += [f"stopped: {found.stopped}"] * bool(found.stopped)
     if (running := found.running) is not None:
         lines += _lines(running, f"action {running.number} runs since {_clock(running.at)}")
@@ -83,7 +83,7 @@ def history(invocation: Invocation, /, limit: int, kinds: tuple[str, ...]) -> No
         lines += ["", f"{it.number}  {_clock(it.at)}  {it.outcome}  {'' if it.enabled else 'would '}{it.action}"]
         lines += [f"  why:    {it.why}", *[f"  result: {it.result}"] * bool(it.result)]
         for label, side in (("with", it.with_remedy), ("without", it.without_remedy)):
-            lines += [f"  {label} the remedy: {side} on {', '.join(side.nodes)}"] if side and side.nodes else []
+            lines += [f"  {label} the remedy: {side} on {', '.join(side.nodes)}"] if side and side.calls else []
     _write(lines)
 
 

@@ -14,7 +14,7 @@ from fdn.services.config.comparison import Samples, above, pooled, since
 from fdn.services.healing.requests import ComparedCalls
 from fdn.services.healing.settings import HealingSettings
 
-__all__ = ("CallGauge", "Readings", "RemedyExperiment", "Unproven")
+__all__ = ("CallGauge", "Readings", "RemedyExperiment", "Unproven", "slow_limit_s")
 
 Readings: TypeAlias = Mapping[tuple[str, str], Samples]  # by a member's name and process
 _Span: TypeAlias = Mapping[str, Samples]  # the calls of each member between two readings
@@ -159,6 +159,12 @@ class RemedyExperiment:
         if self._gauges[0].slow_s and last.bad / last.calls > 2 * usual.bad / usual.calls + _MORE_ERRORS:
             raise Unproven("the calls were faster, and more of them failed")
 
+    async def measure_without(self) -> None:
+        """Switch the remedy off and count calls, unless the experiment has counted some without the remedy."""
+        if not self.sides()[1].calls:
+            await self._switch((), ())
+            await self._watch((), _HOLD_S[1], _PATIENCE_S, lambda span, age_s: self._counts(span)[0].calls)
+
     async def _recovers(self, *, may_lag: bool = False, is_last: bool = False) -> float:
         """Apply the remedy, and return the worth of the evidence in rounds. The best gauge remains the only one."""
 
@@ -246,6 +252,12 @@ class RemedyExperiment:
         if self._state(gauge, span, self._treated, "good") == "good":
             return "the other nodes recovered too"
         return "the calls did not recover in time"
+
+
+def slow_limit_s(numbers: Mapping[str, float]) -> float:
+    """Return the duration that separates the slow calls of a problem from the usual ones; 0 for a problem of errors."""
+    usual_s = numbers.get("usual_s", numbers.get("siblings_median_s"))
+    return 0.0 if usual_s is None else max(math.sqrt(usual_s * numbers["median_s"]), numbers["median_s"] / 4)
 
 
 def _on_failing_nodes(gauge: CallGauge, span: _Span) -> CallGauge:

@@ -67,7 +67,9 @@ class HealingLoop:
         (halt, seen_at), now = self._halt, self._kernel.wall()
         if halt is not None and self._decides() and now - seen_at < _HALT_LASTS_S + self._settings.interval_s:
             yield halt
-        yield from news_of(self._actions, now)
+        tree = config_tree(self._kernel)
+        trial = None if tree is None else tree.saved.state.head.trial
+        yield from news_of(self._actions, now, has_trial=trial is not None and trial.is_healers)
 
     async def observe(self, rows: HealingRows, *, has_majority: bool = True) -> Situation:
         """Read the list of problems."""

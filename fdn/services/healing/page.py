@@ -14,7 +14,8 @@ __all__ = ("ACTIONS", "FEEDS")
 
 async def healing(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The remedies with their records, the plan in its order, and the history."""
-    plan, past = plain(await asyncio.gather(ask_typed(ask, ReadHealingPlan()), ask_typed(ask, ReadHealingHistory())))
+    answers = await asyncio.gather(ask_typed(ask, ReadHealingPlan()), ask_typed(ask, ReadHealingHistory()))
+    plan, past = plain(answers)
     remedies = {
         kind: {"order": index, "enabled": kind in plan["policy"]["enabled"], "record": past["remedies"].get(kind, "")}
         for index, kind in enumerate(REMEDY_KINDS)
@@ -25,6 +26,7 @@ async def healing(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
         "actions": {str(it["number"]): it for it in past["actions"]},
         "summary": past["summary"],
         "watching": plan["policy"]["watching"],
+        "budget": answers[0].budget_text,
         **given(plan, "stopped", "budget_left", "healer"),
     }
 

@@ -1,5 +1,6 @@
 """The limits that all remedies share, and the summary of the history. Pure."""
 
+import math
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
@@ -12,7 +13,7 @@ from fdn.runtime.membership.view import Member
 from fdn.runtime.parts.trends import rough_duration
 from fdn.services.alerts.requests import NEWS
 from fdn.services.healing.requests import HealingAction, HealingPlan, HealingPolicy, HealingStep
-from fdn.services.healing.settings import HealingSettings
+from fdn.services.healing.settings import REMEDY_KINDS, HealingSettings
 
 __all__ = ("VERBS", "Situation", "halt_problem", "news_of", "plan_of", "process_of", "summary_of")
 
@@ -31,6 +32,12 @@ _OUTAGES: Final = ("node_gone", "node_frozen", "store_damaged", "store_hanging",
 _NEWS_S: Final = 300.0  # for which a notifier can fetch a change of an action
 _NEWS_MAX: Final = 40
 _NAMES_MAX: Final = 5
+_LEDGER_MAX: Final = 200  # actions of all remedies within the window, which one row of the store must hold
+_EXPERIMENTS: Final = ("rollback", "eject")
+_TRIES_MAX: Final = 3  # of an experiment that something has disturbed
+_NEARLY_ALL: Final = 0.9  # of the calls
+_EASED: Final = 0.75  # of the earlier error share or median
+_DEVIATIONS: Final = 2.0  # by which two shares of bad calls must differ
 
 
 class Situation(msgspec.Struct, frozen=True, kw_only=True):
@@ -86,7 +93,9 @@ def plan_of(steps: Iterable[HealingStep], situation: Situation, settings: Healin
     """Apply the shared limits to the steps that the remedies propose."""
     running = situation.running
     halt = _halt(situation, settings)
-    left = max(0, settings.actions_max - len(situation.taken(settings.window_s)))
+    taken = [it.remedy for it in situation.taken(settings.window_s)]
+    room = _LEDGER_MAX - len(taken)
+    budgets = {kind: max(0, min(room, settings.actions_max - taken.count(kind))) for kind in REMEDY_KINDS}
     spent = f"the budget of {settings.actions_max} actions in {rough_duration(settings.window_s)} is spent"
     busy = f"action {running.number} runs, and the healer does one thing at a time" if running else ""
     planned = []
@@ -94,35 +103,57 @@ def plan_of(steps: Iterable[HealingStep], situation: Situation, settings: Healin
         if running is not None and (running.remedy, running.target) == (step.remedy, step.target):
             continue
         enabled = step.remedy in situation.policy.enabled
-        own = step.obstacle or _silence(step, situation) or _pause(step, situation, settings)
-        obstacle = (own if step.is_stopped else halt or own) or ((busy or spent * (not left)) if enabled else "")
-        is_stopped = step.is_stopped or obstacle == spent or bool(halt and not own)
+        own = (
+            step.obstacle
+            or _silence(step, situation)
+            or _futility(step, situation)
+            or _pause(step, situation, settings)
+        )
+        own_spent = "" if budgets[step.remedy] else f"{spent} for {step.remedy}"
+        obstacle = (own if step.is_stopped else halt or own) or ((busy or own_spent) if enabled else "")
+        is_stopped = step.is_stopped or obstacle.startswith(spent) or bool(halt and not own)
+        if step.command and _silence(step, situation):
+            is_stopped = False  # the operator knows of the problem, and needs no alert for the proposal
         planned.append(replace(step, enabled=enabled, obstacle=obstacle, is_stopped=is_stopped))
-    return HealingPlan(planned, situation.policy, running, halt or spent * (not left), left)
+    has_budget = any(budgets.get(kind) for kind in situation.policy.enabled or REMEDY_KINDS)
+    return HealingPlan(
+        steps=planned,
+        policy=situation.policy,
+        running=running,
+        stopped=halt or ("" if has_budget else spent),
+        budget_left=min(budgets.values()),
+        budgets=budgets,
+    )
 
 
 def halt_problem(plan: HealingPlan) -> Problem | None:
     """Return a problem if the healer has stopped while an enabled remedy has work."""
-    held = [it for it in plan if it.enabled and it.is_stopped]
+    held = sorted((it for it in plan if it.enabled and it.is_stopped), key=lambda it: bool(it.command))
     if not held:
         return None
     return Problem(
         kind="healing_stopped",
-        sentence=f"the healer has stopped: {held[0].obstacle}",
+        sentence=f"the healer {'needs a decision' if held[0].command else 'has stopped'}: {held[0].obstacle}",
         reason=f"it would {held[0].action}",
         look=shlex.join(["fdn", "heal", "plan"]),
         numbers={"waiting_steps": len(held)},
     )
 
 
-def news_of(actions: Sequence[HealingAction], now: float) -> list[Problem]:
-    """Return the recent starts and outcomes of the real actions, for the outputs of the alerts."""
+def news_of(actions: Sequence[HealingAction], now: float, *, has_trial: bool = False) -> list[Problem]:
+    """Return the recent starts and outcomes of the real actions, for the outputs of the alerts.
+
+    The trial of `rollback` makes instances differ. Its news has the problems under test as `causes`, so that the list
+    of problems blames no instance of the control group. `has_trial` says whether that trial runs.
+    """
     found = []
     for action in (it for it in actions if it.enabled):
         changes = [("begun", action.at, "the healer begins to", action.why)]
         if action.ended_at:
             what = f"the healer's action {VERBS[action.outcome]}:"
             changes.append((action.outcome, max(action.ended_at, action.revised_at), what, action.result))
+        is_mended = action.outcome in ("helped", "stopped")
+        has_split = action.remedy == "rollback" and (is_mended if action.ended_at else has_trial)
         found += [
             Problem(
                 kind=NEWS,
@@ -134,6 +165,8 @@ def news_of(actions: Sequence[HealingAction], now: float) -> list[Problem]:
                 since=at,
                 node=action.node,
                 service=action.service,
+                causes=action.problems if has_split else (),
+                evidence_age_s=now - (action.ended_at or now),
             )
             for change, at, what, reason in changes
             if now - at < _NEWS_S
@@ -169,6 +202,44 @@ def _silence(step: HealingStep, situation: Situation) -> str:
     return next((f"an operator has silenced {key}" for key in silenced), "")
 
 
+def _futility(step: HealingStep, situation: Situation) -> str:
+    """Return an obstacle if the step's experiment has failed in this incident, and another try would show no more.
+
+    An incident lasts while its service has errors, slowness or a worse instance.
+    """
+    troubles = situation.of_kind("error_budget", "service_slow", "instance_worse")
+    troubles = [it for it in troubles if it.service == step.service or it.id in step.problems]
+    began_at = min([step.since, *(it.since for it in troubles)])
+    undone = [
+        it for it in situation.actions if (it.remedy, it.outcome) == (step.remedy, "undone") and it.ended_at > began_at
+    ]
+    tries = [it for it in undone if {*step.releases} <= {*it.releases} and {*step.problems} & {*it.problems}]
+    if step.remedy not in _EXPERIMENTS or not tries:
+        return ""
+    worse = {it.node for it in troubles if it.node} | {it.node for it in undone if it.service == step.service}
+    if len(tries) < _tries_max(step, tries[-1], worse_instances=len(worse) if step.remedy == "eject" else 0):
+        return ""
+    return f"action {tries[-1].number} has tried that in vain: {tries[-1].result}"
+
+
+def _tries_max(step: HealingStep, last: HealingAction, worse_instances: int) -> int:
+    """Return how many tries an experiment deserves in one incident, by the figures of its last try."""
+    one, other = last.with_remedy, last.without_remedy
+    if not (one and other and one.calls and other.calls):  # it was interrupted
+        return _TRIES_MAX
+    if worse_instances > 1:  # the other bad instances go on failing
+        return 1
+    share = (one.bad + other.bad) / (one.calls + other.calls)
+    noise = math.sqrt(share * (1 - share) * (1 / one.calls + 1 / other.calls))
+    if abs(one.bad / one.calls - other.bad / other.calls) > _DEVIATIONS * noise:  # an effect, or another trouble
+        return _TRIES_MAX
+    if share >= _NEARLY_ALL:  # an outage may have hidden the effect, and its end need not show
+        figure = "median_s" if "median_s" in last.numbers else "error_share"
+        has_eased = step.numbers.get(figure, math.inf) < _EASED * last.numbers.get(figure, 0.0)
+        return _TRIES_MAX if has_eased else 2
+    return 2 if worse_instances else 1  # its siblings are evidence against the only worse instance
+
+
 def _pause(step: HealingStep, situation: Situation, settings: HealingSettings) -> str:
     earlier = situation.taken(settings.window_s, step.remedy, step.target)
     if step.remedy == "rollback" and earlier and earlier[0].outcome == "stopped" and earlier[0].basis != step.basis:
@@ -176,7 +247,7 @@ def _pause(step: HealingStep, situation: Situation, settings: HealingSettings) -
     if not earlier:
         return ""
     repeats = min(len(earlier) - 1, 20)
-    is_unproven = step.remedy in ("rollback", "eject") and earlier[-1].outcome != "helped"
+    is_unproven = step.remedy in _EXPERIMENTS and earlier[-1].outcome != "helped"
     factor = 3**repeats / 6 if is_unproven else 2**repeats  # an outage may have spoilt the experiment
     left_s = earlier[-1].ended_at + settings.pause_s * factor - situation.now
     return f"action {earlier[-1].number} did the same; the pause ends in {rough_duration(left_s)}" if left_s > 0 else ""

@@ -74,6 +74,7 @@ class HealingStep(msgspec.Struct, frozen=True, kw_only=True):
         work: The user's code that holds the loop of a hung node, if it is known.
         is_stopped: Whether the obstacle is a limit of the healer, or a cause that only an operator can end.
         releases: The releases that `rollback` suspects, newest first. After `helped`, those that it has taken back.
+        command: The command line of a step that the healer leaves to an operator; otherwise empty.
     """
 
     remedy: str
@@ -97,6 +98,7 @@ class HealingStep(msgspec.Struct, frozen=True, kw_only=True):
     work: str = ""
     is_stopped: bool = False
     releases: tuple[int, ...] = ()
+    command: str = ""
 
 
 class HealingAction(HealingStep, frozen=True, kw_only=True):
@@ -150,8 +152,9 @@ class HealingPlan(msgspec.Struct, frozen=True):
         policy: The enabled remedies.
         running: The action whose effect the healer is checking.
         stopped: Why the healer begins no action at all; empty if it may.
-        budget_left: The number of actions that the budget still allows.
+        budget_left: The lowest of the `budgets`.
         healer: The name of the member that decides; empty without one.
+        budgets: For each remedy, the number of actions that its budget still allows.
     """
 
     steps: list[HealingStep] = []
@@ -160,6 +163,14 @@ class HealingPlan(msgspec.Struct, frozen=True):
     stopped: str = ""
     budget_left: int = 0
     healer: str = ""
+    budgets: dict[str, int] = {}
+
+    @property
+    def budget_text(self) -> str:
+        """The budgets in words, such as `10 more actions of each remedy, but 6 of eject`."""
+        most = max(self.budgets.values(), default=self.budget_left)
+        fewer = ", ".join(f"{left} of {kind}" for kind, left in self.budgets.items() if left < most)
+        return f"{most} more actions{' of each remedy' * bool(self.budgets)}{', but ' * bool(fewer)}{fewer}"
 
     def __iter__(self) -> Iterator[HealingStep]:
         return iter(self.steps)
@@ -195,7 +206,7 @@ class NodeFindings(msgspec.Struct, frozen=True):
         work: The user's code that holds the event loop of a wedged node.
         may_be_long: Whether no caller waits for that work.
         reads: For each service, the asked paths that it has read.
-        marked: The asked paths whose field has `never_take_back`.
+        marked: The asked paths whose field has `never_take_back`. Only a healer of 0.3.0 reads them.
         callers: For each asked service, the member's services that have called it.
         calls: The totals of the asked services since the start of `process`, by `in SERVICE` and `out SERVICE`.
     """

@@ -3,10 +3,8 @@
 import abc
 import asyncio
 import functools
-import itertools
-import math
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
@@ -14,15 +12,17 @@ from fdn.errors import Conflict, Error
 from fdn.messages.offers import decode_offers
 from fdn.problems import Problem
 from fdn.runtime.parts.trends import rough_duration
+from fdn.services.config.history import ReleaseHistory
 from fdn.services.config.model import StoredRelease, path_of
 from fdn.services.config.requests import FixConfig, RollbackConfig
-from fdn.services.config.take_back import TakeBack, values_without
+from fdn.services.config.take_back import TakeBack
 from fdn.services.healing.evidence import Explanation, lasted
-from fdn.services.healing.experiment import CallGauge, Readings, RemedyExperiment, Unproven
+from fdn.services.healing.experiment import CallGauge, Readings, RemedyExperiment, Unproven, slow_limit_s
 from fdn.services.healing.planning import Situation
 from fdn.services.healing.remedy import AUTHOR, Remedy
 from fdn.services.healing.requests import CarryOut, ComparedCalls, HealingAction, HealingStep, NodeFindings
 from fdn.services.healing.settings import HealingSettings
+from fdn.services.healing.suspects import RecentReleases, ReleaseSuspects
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -31,7 +31,6 @@ __all__ = ("ComparingRemedy", "DriftRemedy", "EjectRemedy", "RollbackRemedy")
 
 _CONFIRM_S: Final = 5.0
 _DOUBLINGS_MAX: Final = 4
-_HIDDEN_REPEATS_MAX: Final = 2
 _SPREAD_S: Final = 0.5  # until the callers know of an ejection
 _ROUNDS: Final = 2  # in which the bad calls must return and end again
 _DATING_S: Final = 3.0  # by which the start of a problem is uncertain
@@ -74,6 +73,7 @@ class ComparingRemedy(Remedy):
             await experiment.prove(rounds)
         except Unproven as reason:
             action = replace(action, outcome="undoing", result=str(reason))
+            await experiment.measure_without()
         else:
             guilty = tuple(it for it in action.releases if it in experiment.suspects)
             action = replace(action, outcome="helped", result="the bad calls followed every switch", releases=guilty)
@@ -142,7 +142,7 @@ class EjectRemedy(ComparingRemedy):
         numbers, siblings = action.numbers, self._instances(action.service)[1] - 1
         calls = numbers["total_calls"] * _MARGIN * (1 + siblings / (numbers.get("load_ratio") or 1.0))
         known = ComparedCalls(calls=round(calls), bad=round(numbers["total_calls"] * numbers.get("error_share", 1.0)))
-        gauge = CallGauge(action.service, ("in", "out"), tuple(sorted(situation.members)), _slow_s(numbers), known)
+        gauge = CallGauge(action.service, ("in", "out"), tuple(sorted(situation.members)), slow_limit_s(numbers), known)
         return await self._run(action, [gauge], switch, {0: 1})  # its siblings are the control group
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
@@ -165,7 +165,7 @@ class EjectRemedy(ComparingRemedy):
         suffering = {it.service: it for it in situation.of_kind(*_REGRESSIONS) if _goes_on(it, situation)}
         for action in situation.taken(self.settings.blame_s):
             tries = situation.taken(self.settings.window_s, self.KIND, action.target)
-            is_open = tries[-1:] == [action] and action.outcome == "undone" and len(tries) <= _HIDDEN_REPEATS_MAX
+            is_open = tries[-1:] == [action] and action.outcome == "undone"
             if is_open and (whole := suffering.get(action.service)) and action.problems[0] not in situation.problems:
                 yield replace(
                     whole,
@@ -218,14 +218,6 @@ class _ConfigRemedy(Remedy):
         return config
 
 
-class _Blame(NamedTuple):
-    """The suspected releases, newest first, and the gauges of the services that read them or call with them."""
-
-    suspects: list[StoredRelease]
-    gauges: list[CallGauge]
-    marked: set[str]
-
-
 class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
     """Takes back the recent releases that a regression follows. All changes are one trial until the verdict."""
 
@@ -234,13 +226,29 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
     async def precondition(self, situation: Situation) -> list[HealingStep]:
         regressions = [it for it in situation.of_kind(*_REGRESSIONS) if _goes_on(it, situation)]
         try:
-            suspects, gauges, _ = await self._blame(regressions)
+            if (recent := await self._recent(regressions)) is None:
+                return []
         except Error:
             return []
-        if not suspects:
-            return []
-        blamed = [it for it in regressions if any(gauge.service == it.service for gauge in gauges)] or regressions
-        fields, trial = _naming(suspects), self._config.head.trial
+        steps = [self._step(it, situation) for it in recent.experiments(regressions)]
+        proposals = [self._proposal(it, recent.history, situation) for it in recent.proposals(regressions)]
+        released_at = {it.number: it.by.at for it in recent.releases}
+        return steps + sorted(proposals, key=lambda it: abs(_onset(it) - released_at[it.releases[0]]))
+
+    def _proposal(self, found: ReleaseSuspects, history: ReleaseHistory, situation: Situation) -> HealingStep:
+        """Return a step that never runs. It asks for an operator when an experiment would have begun."""
+        (release,) = found.releases
+        step = self._step(found, situation)
+        command = history.command_without(release)
+        rule = "a secret" if history.changes_secret(release) else "text, a list or a map for slowness"
+        obstacle = f"only an operator takes back {rule}; if {step.target} is a mistake, run `{command}`"
+        return replace(step, command=command, obstacle=step.obstacle or obstacle, is_stopped=not step.obstacle, undo="")
+
+    def _step(self, found: ReleaseSuspects, situation: Situation) -> HealingStep:
+        suspects, blamed, gauges = found
+        fields = _naming(suspects)
+        stable, trial = self._config.head.stable, self._config.head.trial
+        newest = stable if stable.is_rollback else suspects[0]
         fact = (
             f"{blamed[0].service} or a caller has read"
             if gauges
@@ -250,9 +258,9 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
         obstacle = "" if of_one_node else _ejection_first(situation)
         if trial is not None and trial.experiment is None:
             obstacle = f"release {trial.release.number} is on trial"
-        elif situation.now - min(it.evidence_age_s for it in blamed) < suspects[0].by.at + _DATING_S:
-            obstacle = f"release {suspects[0].number} may have mended it"
-        step = self.step(
+        elif situation.now - min(it.evidence_age_s for it in blamed) < newest.by.at + _DATING_S:
+            obstacle = f"release {newest.number} may have mended it"
+        return self.step(
             blamed,
             situation,
             _CONFIRM_S,
@@ -267,7 +275,6 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
             obstacle=obstacle,
             **fields,
         )
-        return [step]
 
     async def act(self, action: HealingAction) -> None:
         """Only confirm that the order is in force. The experiment makes the changes."""
@@ -299,21 +306,25 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
         await in_force()
         await config.end("a new healer begins the experiment again")
         regressions = [situation.problems[key] for key in action.problems if key in situation.problems]
-        (suspects, gauges, marked), releases = await self._blame(regressions), await config.releases()
+        stopped = replace(action, outcome="stopped", result="its problem or its release is gone")
+        if (recent := await self._recent(regressions)) is None:
+            return stopped
+        history = recent.history
+        suspects, _, gauges = recent.to_try(regressions)
         suspects = [it for it in suspects if it.number in action.releases]
         if not suspects or not gauges:
-            return replace(action, outcome="stopped", result="its problem or its release is gone")
+            return stopped
 
         async def switch(numbers: Sequence[int], nodes: Collection[str]) -> None:
             await in_force()
             why, lease_s = f"action {action.number}: {action.why}"[:400], 2 * self.settings.check_s
-            await config.run(values_without(releases, numbers, marked), nodes, base=base, why=why, lease_s=lease_s)
+            await config.run(history, numbers, nodes, base=base, why=why, lease_s=lease_s)
 
         # Good calls under a release count for it, and so do errors that began before it.
         tries = [it for it in situation.taken(self.settings.blame_s) if it.service == action.service]
         began_at = next(_onset(it) for it in (*tries, action) if it.remedy == self.KIND and it.outcome != "helped")
         gaps_s = sorted((abs(began_at - it.by.at), it.number) for it in suspects)
-        gaps_s.sort(key=lambda it: not values_without(releases, [it[1]], marked))  # a later release has replaced it
+        gaps_s.sort(key=lambda it: not history.values_without([it[1]]))  # a later release has replaced it
         rounds = {number: _ROUNDS + (gap_s > _DATING_S) for gap_s, number in gaps_s}
         action = await self._run(action, gauges, switch, rounds)
         if action.outcome != "helped":
@@ -322,34 +333,18 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
         await config.keep(base, f"with this release {action.with_remedy}, and without it {action.without_remedy}")
         return replace(action, **_naming([it for it in suspects if it.number in action.releases]))
 
-    async def _blame(self, regressions: Sequence[Problem]) -> _Blame:
-        """Return the recent releases that the failing services or their callers read, or else all recent releases."""
-        blame_s, now = self.settings.blame_s, self.kernel.wall()
-        releases = await self._config.releases() if regressions else []
-        moments = [now, *(it.since for it in regressions)]
-        recent = [it for it in releases if any(abs(moment - it.by.at) <= blame_s for moment in moments)]
-        numbers = [it.number for it in recent]
-        if not (paths := sorted({path_of(key) for key in values_without(releases, numbers, ())})):
-            return _Blame([], [], set())
+    async def _recent(self, regressions: Sequence[Problem]) -> RecentReleases | None:
+        """Return the releases near the start of a regression or near the present, if one of them could go."""
+        blame_s = self.settings.blame_s
+        moments = [self.kernel.wall(), *(it.since for it in regressions)]
+        if not regressions or self._config.head.stable.by.at < min(moments) - blame_s:
+            return None
+        history = await self._config.history()
+        recent = [it for it in history.stable if any(abs(moment - it.by.at) <= blame_s for moment in moments)]
+        if not (paths := sorted({path_of(key) for key in history.values_without([it.number for it in recent])})):
+            return None
         found = await self._examine_all([it.service for it in regressions[:_ASKED_MAX]], paths)
-        marked = {path for it in found.values() for path in it.marked}
-        gauges, read = [], set[str]()
-        for direction, problem in itertools.product(("in", "out"), regressions):
-            service = problem.service
-            reads = {}
-            for node, it in found.items():
-                readers = it.callers.get(service, ()) if direction == "out" else [service]
-                reads[node] = {path for reader in readers for path in it.reads.get(reader, ())} - marked
-            if nodes := tuple(node for node in reads if reads[node]):
-                gauges.append(CallGauge(service, (direction,), nodes, _slow_s(problem.numbers)))
-                read.update(*reads.values())
-
-        def matters(release: StoredRelease) -> bool:
-            others = values_without(releases, {*numbers} - {release.number}, marked)
-            own = values_without(releases, numbers, marked).items()
-            return any(path_of(key) in (read or paths) and (key, value) not in others.items() for key, value in own)
-
-        return _Blame([it for it in recent if matters(it)], gauges, marked)
+        return RecentReleases(history, recent, found)
 
 
 class DriftRemedy(_ConfigRemedy):
@@ -361,6 +356,10 @@ class DriftRemedy(_ConfigRemedy):
         by_path: dict[str, list[Problem]] = {}
         for problem in situation.of_kind("config_drift"):
             by_path.setdefault(problem.subject.rpartition("@")[0], []).append(problem)
+        try:
+            history = await self._config.history() if by_path else ReleaseHistory([], [])
+        except Error:
+            return []
         return [
             self.step(
                 problems,
@@ -375,13 +374,15 @@ class DriftRemedy(_ConfigRemedy):
                 expect=f"all nodes run the expected value of {path}",
                 undo="take that release back",
                 obstacle=""
-                if all(it.numbers.get("mendable") for it in problems)
+                if all(it.numbers.get("mendable") for it in problems) and not history.has_revoked_usual_value(path)
                 else "an operator must choose the value",
             )
             for path, problems in by_path.items()
         ]
 
     async def act(self, action: HealingAction) -> None:
+        if (await self._config.history()).has_revoked_usual_value(action.path):  # a new healer repeats the order
+            raise Conflict(f"an operator has revoked the value that most nodes have for {action.path}")
         await self.ask(FixConfig(path=action.path, author=AUTHOR, why=f"action {action.number}: {action.why}"[:400]))
 
 
@@ -400,15 +401,9 @@ def _ejection_first(situation: Situation) -> str:
     return ""
 
 
-def _onset(action: HealingAction) -> float:
+def _onset(action: HealingStep) -> float:
     """Return when the bad calls began. A median rises only when the slow calls fill most of its window."""
     return action.since - _SLOW_SHARE * action.numbers.get("window_s", 0.0) * ("usual_s" in action.numbers)
-
-
-def _slow_s(numbers: Mapping[str, float]) -> float:
-    """Return the duration that separates the slow calls of a problem from the usual ones; 0 for a problem of errors."""
-    usual_s = numbers.get("usual_s", numbers.get("siblings_median_s"))
-    return 0.0 if usual_s is None else max(math.sqrt(usual_s * numbers["median_s"]), numbers["median_s"] / 4)
 
 
 def _naming(releases: Sequence[StoredRelease]) -> dict[str, Any]:

@@ -39,7 +39,7 @@ class HealingSettings:
     enable: tuple[str, ...] = ()
     # Seconds between two looks at the list of problems.
     interval_s: Seconds = duration(2.0, 0.1, 60.0)
-    # Number of actions that the healer may begin within `window_s`.
+    # Number of actions that each remedy may begin within `window_s`.
     actions_max: int = within(10, 0, 200)
     # Seconds for which an action counts against the budget, and as a repeat.
     window_s: Seconds = duration(3600.0, 1.0, 7 * 86_400.0)

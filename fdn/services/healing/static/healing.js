@@ -17,7 +17,8 @@ const LEVELS = { helped: "ok", right: "ok", failed: "bad", undone: "bad" };
 const inOrder = (a, b) => a.order - b.order;
 const below = (text, detail) => [text, detail && [h("br"), ui.quiet(detail)]];
 const evidence = (text, { why, ruled_out }) => [below(text, why), ruled_out.map((it) => below("", `Not ${it}`))];
-const side = (label, it) => it && below("", `${label} the remedy: ${it.bad} of ${it.calls} calls failed or were slow`);
+const side = (label, it) =>
+  it?.calls > 0 && below("", `${label} the remedy: ${it.bad} of ${it.calls} calls failed or were slow`);
 const toggle = (enabled, { name }) =>
   enabled
     ? action("Disable", "healing.disable", { kind: name }, { about: name, effect: "The dry run goes on." })
@@ -43,13 +44,13 @@ const ACTIONS = [
   ui.prose("Result", "result", (text, row) => [text, side("With", row.with_remedy), side("Without", row.without_remedy)]),
 ];
 
-function draw({ remedies, steps, actions, summary, watching, stopped, budget_left, healer }) {
+function draw({ remedies, steps, actions, summary, watching, stopped, budget, healer }) {
   const theSwitch = watching
     ? action("Turn everything off", "healing.disable", {}, { effect: "No remedy runs, and ejected instances return." })
     : action("Start the dry run", "healing.enable", {}, { effect: "The healer records what it would do." });
   const facts = ui.facts({
     Healer: watching ? ui.nodeLink(healer) || "none" : "off",
-    Budget: `${budget_left} more actions`,
+    Budget: budget,
     Record: summary,
   });
   return [

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from fdn.problems import Problem
 from fdn.services.healing.evidence import BlockedNode, hang_explanations, leak_explanations
 from fdn.services.healing.planning import Situation, halt_problem, plan_of
-from fdn.services.healing.requests import HealingAction, HealingPolicy, HealingStep
+from fdn.services.healing.requests import ComparedCalls, HealingAction, HealingPolicy, HealingStep
 from fdn.services.healing.settings import REMEDY_KINDS, HealingSettings
 
 SETTINGS = HealingSettings()
@@ -83,3 +83,35 @@ def test_only_outages_of_many_nodes_stop_the_healer(kind, acts):
     situation = replace(NOW, problems={it.id: it for it in (problem(kind, name) for name in NOW.members)})
     plan = plan_of([HealingStep(remedy="restart", target="n1", **TEXTS)], situation, SETTINGS)
     assert (not plan.steps[0].obstacle, not plan.stopped, halt_problem(plan) is None) == (acts,) * 3
+
+
+def test_a_remedy_spends_only_its_own_budget():
+    steps = [HealingStep(remedy=it, target="new", **TEXTS) for it in ("eject", "rollback")]
+    plan = plan_of(steps, replace(NOW, actions=[done("eject", "old", 100)] * 10), SETTINGS)
+    assert [it.obstacle for it in plan] == ["the budget of 10 actions in 1h is spent for eject", ""]
+    assert (plan.stopped, plan.budget_text) == ("", "10 more actions of each remedy, but 0 of eject")
+
+
+@pytest.mark.parametrize(
+    ("remedy", "bad", "worse", "changed", "tries"),
+    [
+        pytest.param("rollback", (9, 11), [], {}, 1, id="no effect"),
+        pytest.param("rollback", (9, 11), [], {"releases": (2,)}, 1, id="fewer suspects"),
+        pytest.param("rollback", (9, 11), [], {"releases": (3, 2)}, 5, id="a new suspect"),
+        pytest.param("rollback", (9, 11), [], {"since": 900}, 5, id="a new incident"),
+        pytest.param("rollback", (30, 30), [], {}, 2, id="a full outage"),
+        pytest.param("rollback", (30, 30), [], {"numbers": {"error_share": 0.5}}, 3, id="that outage has ended"),
+        pytest.param("rollback", (12, 30), [], {}, 3, id="some effect"),
+        pytest.param("rollback", (), [], {}, 3, id="interrupted"),
+        pytest.param("eject", (9, 11), ["n2"], {}, 2, id="the only worse instance"),
+        pytest.param("eject", (9, 20), ["n2", "n3"], {"since": 900}, 1, id="two worse instances"),
+    ],
+)
+def test_an_undone_experiment_is_repeated_only_if_it_can_show_more(remedy, bad, worse, changed, tries):
+    fields = {"problems": ("its problem",), "releases": (2, 1), "service": "pay", "node": "n2"}
+    sides = dict(zip(("with_remedy", "without_remedy"), (ComparedCalls((), 30, it) for it in bad), strict=False))
+    undone = done(remedy, "it", 100, outcome="undone", numbers={"error_share": 1}, **fields, **sides)
+    step = HealingStep(remedy=remedy, target="it", **TEXTS, **fields | changed)
+    problems = {it: problem("instance_worse", f"pay@{it}", service="pay") for it in worse}
+    plans = [plan_of([step], replace(NOW, problems=problems, actions=[undone] * it), SETTINGS) for it in range(5)]
+    assert sum(not it.steps[0].obstacle for it in plans) == tries
