@@ -59,6 +59,7 @@ def summarize(runs: Sequence[Played]) -> dict[str, Any]:
         "played": len(runs),
         "failed": sum(bool(it.verdict.violations) for it in runs),
         "lasting_wrong_actions": sum(len(it.verdict.lasting_wrong_actions) for it in runs),
+        "revoked_values_in_force": sum(len(it.verdict.revoked_values_in_force) for it in runs),
         "wrongly_praised": sum(len(it.verdict.wrongly_praised) for it in runs),
         "other_breaches": sum(len(it.verdict.breaches) for it in runs),
         "faults_with_a_remedy": len(times_s),
@@ -88,7 +89,7 @@ def summarize(runs: Sequence[Played]) -> dict[str, Any]:
 
 def misses(summary: dict[str, Any]) -> list[str]:
     """Name the targets that a summary misses."""
-    counts = ("lasting_wrong_actions", "wrongly_praised", "other_breaches")
+    counts = ("lasting_wrong_actions", "revoked_values_in_force", "wrongly_praised", "other_breaches")
     missed = [f"{name} is {summary[name]}; expected 0" for name in counts if summary[name]]
     if (share := summary["healed_share"]) is not None and share < _HEALED_SHARE_MIN:
         missed.append(f"healed_share is {share:.3f}; expected at least {_HEALED_SHARE_MIN}")

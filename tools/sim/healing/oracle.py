@@ -13,7 +13,7 @@ from typing import Final
 import fdn
 from fdn.types import HealingAction
 from tools.sim.healing.shop import Shop, Site, value_of
-from tools.sim.healing.story import Release, Story, Value
+from tools.sim.healing.story import WAYS, Release, Story, Value
 
 __all__ = (
     "HEALED_WITHIN_S",
@@ -39,6 +39,9 @@ RARE: Final = (
     "a good release was taken back, and returned",
     "an operator repeated a release",
     "an operator released during a trial",
+    *(f"an experiment followed {it}" for it in WAYS),
+    "an operator revoked a value during a trial",
+    "the healer proposed to undo a slow move",
 )
 
 
@@ -56,6 +59,9 @@ class Record:
         actions: The healer's actions, oldest first.
         history: All releases, also the healer's.
         breaches: The broken promises that showed at once.
+        revoked_at_s: The time at which the cluster confirmed the revocation of the story's mistake.
+        wrong_prices: The time and the node of each snapshot with the wrong price that was in force after that.
+        proposals: The commands in the healer's last plan.
     """
 
     story: Story
@@ -71,6 +77,10 @@ class Record:
     actions: list[HealingAction] = dataclasses.field(default_factory=list)
     history: list[fdn.ConfigRelease] = dataclasses.field(default_factory=list)
     breaches: list[str] = dataclasses.field(default_factory=list)
+    revoked_at_s: float = math.inf
+    revoked_in_trial: bool = False
+    wrong_prices: list[tuple[float, str]] = dataclasses.field(default_factory=list)
+    proposals: list[str] = dataclasses.field(default_factory=list)
 
     def last_release(self, path: str) -> Release:
         """Return the operator's last release of a released path."""
@@ -90,6 +100,7 @@ class Verdict:
     """
 
     lasting_wrong_actions: list[str]
+    revoked_values_in_force: list[str]
     wrongly_praised: list[str]
     breaches: list[str]
     healed_after_s: float | None
@@ -99,7 +110,7 @@ class Verdict:
     @property
     def violations(self) -> list[str]:
         """All that fails the seed. A late healing counts only towards the share of a whole run."""
-        return [*self.lasting_wrong_actions, *self.wrongly_praised, *self.breaches]
+        return [*self.revoked_values_in_force, *self.lasting_wrong_actions, *self.wrongly_praised, *self.breaches]
 
 
 def judge(record: Record) -> Verdict:
@@ -108,6 +119,9 @@ def judge(record: Record) -> Verdict:
     is_healed = healed_after_s is not None and healed_after_s <= HEALED_WITHIN_S
     return Verdict(
         lasting_wrong_actions=lasting_wrong_actions(record),
+        revoked_values_in_force=[
+            f"a revoked value is in force again on {node} at {at_s:.1f} s" for at_s, node in record.wrong_prices
+        ],
         wrongly_praised=wrongly_praised(record),
         breaches=[*record.breaches, *_breaches(record)],
         healed_after_s=healed_after_s,
@@ -141,6 +155,7 @@ def is_healing_decided(record: Record) -> bool:
     """Return whether the run has lasted long enough to tell if the guilty fault was healed in time."""
     is_late = record.now_s > record.story.guilty_at_s + HEALED_WITHIN_S + _UNHURT_S
     is_meant = any(it.is_guilty for it in record.repeats)
+    is_meant |= record.story.guilt == "slow move" and record.now_s > record.story.guilty_at_s + HEALED_WITHIN_S
     return is_late or record.story.guilt == "nothing" or is_meant or math.isfinite(_healed_after_s(record))
 
 
@@ -150,7 +165,7 @@ def _allowed_values(record: Record, path: str) -> list[Value]:
     for release in reversed(record.made):
         if release.path == path:
             allowed.append(release.value)
-            if not release.is_guilty or release in record.repeats:
+            if not release.is_guilty or release in record.repeats or record.story.guilt == "slow move":
                 return allowed
     return [*allowed, value_of(Site(), path)]
 
@@ -159,7 +174,7 @@ def _is_on_guilty(record: Record, action: HealingAction) -> bool:
     bad, guilty = record.story.bad_instance, record.story.guilty_release
     if action.remedy == "eject":
         return bad is not None and action.target == f"{bad.service}@{bad.node}"
-    if action.remedy != "rollback" or guilty is None:
+    if action.remedy != "rollback" or guilty is None or record.story.guilt == "slow move":
         return False
     if action.at - record.began_at > record.repeats.get(guilty, math.inf):
         return False
@@ -185,6 +200,10 @@ def _breaches(record: Record) -> Iterator[str]:
     for release, repeated_s in record.repeats.items():
         if any(it is release and nodes and at_s > repeated_s for at_s, it, nodes in record.losses):
             yield f"an operator is overruled: the repeated release of {release.path} was taken back"
+    failed_s = min(record.shop.failed, default=math.inf)
+    for at_s, release, nodes in record.losses if story.guilt != "short timeout" else ():
+        if nodes and isinstance(release.value, str) and at_s < failed_s:
+            yield f"text is taken back although no call has failed: {release.path}"
     for action in record.actions:
         if action.outcome in ("running", "undoing"):
             yield f"an action has no outcome: {action.remedy} {action.target}"
@@ -201,6 +220,7 @@ def _counts(record: Record) -> dict[str, int]:
     during = [is_good for at_s, is_good in record.shop.calls if any(one <= at_s < other for one, other in spans)]
     return {
         "actions": len(record.actions),
+        "revocations": int(math.isfinite(record.revoked_at_s)),
         "helped": sum(it.outcome == "helped" for it in record.actions),
         "praise_withdrawn": sum(bool(it.revised_at) for it in record.actions),
         "undone_experiments": len(undone),
@@ -240,6 +260,13 @@ def _reached(record: Record) -> Iterator[str]:
         yield "an operator repeated a release"
     if record.released_in_trial:
         yield "an operator released during a trial"
+    if record.revoked_in_trial:
+        yield "an operator revoked a value during a trial"
+    starts_s = [it.at - record.began_at for it in record.actions if it.remedy == "rollback"]
+    if record.story.mistake and max(starts_s, default=0.0) > record.revoked_at_s:
+        yield f"an experiment followed {record.story.mistake.way}"
+    if record.story.guilt == "slow move" and record.proposals:
+        yield "the healer proposed to undo a slow move"
 
 
 def _reached_by_healing(story: Story) -> Iterator[str]:

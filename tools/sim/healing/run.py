@@ -5,6 +5,7 @@ import contextlib
 import dataclasses
 import hashlib
 import logging
+import math
 import time
 import traceback
 from typing import Any, Final
@@ -16,7 +17,7 @@ from fdn.testing.trials import repeatable
 from tools.sim.healing import oracle
 from tools.sim.healing.oracle import Record, Verdict
 from tools.sim.healing.shop import Shop, Site, value_of
-from tools.sim.healing.story import Release, Story, draw
+from tools.sim.healing.story import Mistake, Release, Story, draw
 
 __all__ = ("Played", "play")
 
@@ -36,6 +37,7 @@ _CALM_S: Final = 15.0  # after the last change, for a late action to begin
 _REPEAT_S: Final = 45.0  # after a repeated release; longer than `healing.pause_s`
 _PATIENCE_S: Final = 90.0  # for the healer to correct itself; longer than `healing.check_s`
 _OPEN_S_MAX: Final = 240.0
+_WRONG_CENTS: Final = 10
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,6 +93,8 @@ class _Run:
         self._began_at = 0.0
         self._notes: list[tuple[float, str]] = []
         self._due = [(it.at_s, it) for it in story.releases]
+        self._mistake = story.mistake  # until it is revoked
+        self._mistake_number = 0  # of its release
 
     async def play(self) -> None:
         story = self._story
@@ -103,12 +107,16 @@ class _Run:
             await cluster[story.operator].healing.enable("all")
             self._began_at = asyncio.get_running_loop().time()
             self.record.began_at = cluster.now.timestamp()
-            calling = asyncio.create_task(self.record.shop.call(cluster[story.caller]))
+            tasks = [asyncio.create_task(self.record.shop.call(cluster[story.caller]))]
+            if story.mistake is not None:
+                tasks += [asyncio.create_task(self._watch_price(it, story.mistake.path)) for it in cluster.nodes]
             try:
                 await self._operate()
+                assert not any(it.done() for it in tasks), tasks
             finally:
-                calling.cancel()
-                await asyncio.wait([calling])
+                for task in tasks:
+                    task.cancel()
+                await asyncio.wait(tasks)
 
     def events(self) -> list[tuple[float, str]]:
         """Return what the operator and the healer did, in the order of time."""
@@ -131,7 +139,11 @@ class _Run:
             for due in [it for it in self._due if it[0] <= self._now() + 1e-6]:
                 self._due.remove(due)
                 await self._release(due[1])
-            calm_at_s = max([self._story.last_change_s + _CALM_S, *(it + _REPEAT_S for it in record.repeats.values())])
+            if self._mistake is not None:
+                await self._go_on_with(self._mistake)
+                continue
+            changed_s = max(self._story.last_change_s, record.revoked_at_s if self._story.mistake else 0.0)
+            calm_at_s = max([changed_s + _CALM_S, *(it + _REPEAT_S for it in record.repeats.values())])
             if self._due or record.now_s < max(calm_at_s, asks_at_s) or not oracle.is_healing_decided(record):
                 continue
             asks_at_s = record.now_s + _ASK_S
@@ -143,6 +155,53 @@ class _Run:
         self._notes.append((record.now_s, "the end"))
         for step in await self._cluster[self._story.operator].healing.plan():
             self._notes.append((record.now_s, f"the plan has {step.remedy} {step.target}: {step.obstacle}"))
+            if step.command:
+                record.proposals.append(step.command)
+
+    async def _go_on_with(self, mistake: Mistake) -> None:
+        """Release the wrong price or revoke it, if that is due."""
+        record, config = self.record, self._cluster[self._story.operator].config(Site)
+        prices = {value_of(it.config(Site).now, mistake.path) for it in self._cluster.nodes}
+        is_in_trial = any(record.lost_on.values()) or prices != {_WRONG_CENTS}
+        if not self._mistake_number:
+            if record.now_s >= mistake.at_s:
+                made = await config.set({mistake.path: _WRONG_CENTS}, never_take_back=mistake.is_settled)
+                self._mistake_number = made.number
+                self._notes.append((self._now(), f"OPERATOR release {self._mistake_number}: a wrong {mistake.path}"))
+        elif record.now_s >= mistake.at_s + mistake.lasts_s or (mistake.ends_in_trial and is_in_trial):
+            await self._revoke(mistake)
+            record.revoked_at_s = self._now()
+            record.revoked_in_trial = is_in_trial
+            self._mistake = None
+            self._notes.append((self._now(), f"OPERATOR has revoked the wrong {mistake.path} by {mistake.way}"))
+            if mistake.next_after_s is not None:
+                at_s = self._now() + mistake.next_after_s
+                self._due.append((at_s, Release(at_s=at_s, path=mistake.path, value=1200)))
+
+    async def _revoke(self, mistake: Mistake) -> None:
+        config = self._cluster[self._story.operator].config(Site)
+        price = value_of(Site(), mistake.path)
+        if mistake.way == "a rollback":
+            newest = next(it for it in await config.history() if it.state == "stable")
+            if newest.number != self._mistake_number:  # a rollback to the right price would end the later releases too
+                await config.set({mistake.path: (price := 900)})
+                await config.set({mistake.path: _WRONG_CENTS}, never_take_back=mistake.is_settled)
+            await config.rollback()
+        elif mistake.way == "an unset":
+            await config.set(unset=[mistake.path])
+        elif mistake.way == "the earlier value":
+            await config.set({mistake.path: price})
+        else:
+            await config.set({mistake.path: (price := 900)})
+            await config.set({mistake.path: _WRONG_CENTS}, first=0.5)
+            await config.rollback()
+        self.record.made.append(Release(at_s=self._now(), path=mistake.path, value=price))
+
+    async def _watch_price(self, node: fdn.Node, path: str) -> None:
+        """See each snapshot of a node, also one that lasts for less than a look."""
+        async for site in node.config(Site).watch():
+            if value_of(site, path) == _WRONG_CENTS and math.isfinite(self.record.revoked_at_s):
+                self.record.wrong_prices.append((self._now(), node.name))
 
     async def _release(self, release: Release) -> None:
         record = self.record

@@ -26,6 +26,8 @@ class Knobs(fdn.Config):
     failing_share: float = 0.0
     delay_s: float = 0.0
     is_on: bool = True
+    cents: int = 1000
+    database: str = "near"
 
 
 class Site(fdn.Config):
@@ -49,6 +51,7 @@ class Shop:
 
     Attributes:
         calls: The start of each ordinary call from the outside, and whether it succeeded.
+        failed: The time of each failure of a handler.
         served: The times of the ordinary requests, by service and node.
         hurt: The time and the node of each request that the guilty fault has failed or slowed.
     """
@@ -56,6 +59,7 @@ class Shop:
     story: Story
     now: Callable[[], float]
     calls: list[tuple[float, bool]] = dataclasses.field(default_factory=list)
+    failed: list[float] = dataclasses.field(default_factory=list)
     served: dict[tuple[str, str], list[float]] = dataclasses.field(default_factory=dict)
     hurt: list[tuple[float, str]] = dataclasses.field(default_factory=list)
 
@@ -98,8 +102,9 @@ class Shop:
     def _handler(self, service: Service, rng: random.Random) -> Callable[[str, fdn.Node], Awaitable[str]]:
         async def handle(request: str, node: fdn.Node) -> str:
             knobs: Knobs = getattr(node.config(Site).now, service.name)
-            answer = f"{knobs.banner} {knobs.colour}"
+            answer = f"{knobs.banner} {knobs.colour} {knobs.cents}"
             if request == "malformed requests":
+                self.failed.append(self.now())
                 raise ValueError("the request is malformed")
             if request == "ordinary":
                 self.served[service.name, node.name].append(self.now())
@@ -113,6 +118,7 @@ class Shop:
             delay_s += _SLOW_S * (request == "big requests")
             await asyncio.sleep(service.work_s * rng.uniform(0.8, 1.3) + delay_s)
             if fails:
+                self.failed.append(self.now())
                 raise RuntimeError("the request has failed")  # one error for all causes, so that its text tells nothing
             return answer
 
@@ -121,7 +127,7 @@ class Shop:
     def _guilty_harm(self, service: Service, node: str, knobs: Knobs, rng: random.Random) -> tuple[bool, float]:
         """Return whether the guilty fault fails this request, and the delay that it adds."""
         failing_share = max(knobs.failing_share, not knobs.is_on)
-        delay_s = knobs.delay_s
+        delay_s = knobs.delay_s + _SLOW_S * (knobs.database == "far")
         bad = self.story.bad_instance
         if bad is not None and (bad.service, bad.node) == (service.name, node) and self.now() >= bad.at_s:
             failing_share = bad.failing_share

@@ -9,7 +9,7 @@ import random
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, Literal
 
-__all__ = ("BadInstance", "Release", "Service", "Story", "Trouble", "Value", "draw")
+__all__ = ("WAYS", "BadInstance", "Mistake", "Release", "Service", "Story", "Trouble", "Value", "draw")
 
 Value = float | str | bool
 
@@ -31,6 +31,7 @@ _GUILT: Final = {
     "slow instance": 10,
 }
 _TROUBLES: Final = {"outage": 4, "slow database": 2, "malformed requests": 2, "big requests": 2, "many requests": 1}
+WAYS: Final = ("a rollback", "an unset", "the earlier value", "an aborted trial")
 _WARM_S: Final = 20.0  # of good calls, from which the nodes learn the usual latency
 _TROUBLE_S_MAX: Final = 80.0  # unless the trouble never ends
 
@@ -58,6 +59,27 @@ class Release:
     value: Value
     is_guilty: bool = False
     repeats_after_s: float | None = None
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Mistake:
+    """A wrong price, which hurts no call, and the operator's way to revoke it.
+
+    Attributes:
+        way: An entry of `WAYS`. An aborted trial stages the wrong price again, after a release has replaced it.
+        lasts_s: The time until the revocation.
+        ends_in_trial: Whether the operator revokes the price sooner, when the healer has begun a trial.
+        next_after_s: The time from the revocation to the release of a new price. None is never.
+        is_settled: Whether the wrong price is no suspect itself, as if it were old. Its release is marked.
+    """
+
+    at_s: float
+    path: str
+    way: str
+    lasts_s: float
+    ends_in_trial: bool
+    next_after_s: float | None
+    is_settled: bool
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,7 +122,7 @@ class Story:
     """All that happens to a cluster.
 
     Attributes:
-        guilt: A key of `_GUILT`.
+        guilt: A key of `_GUILT`, or `slow move`: the release of a slower database.
         guilty_at_s: The start of the guilty fault, if there is one.
         caller: The node that makes the outside's calls.
         operator: The node through which the operator releases.
@@ -117,6 +139,7 @@ class Story:
     releases: Sequence[Release]
     bad_instance: BadInstance | None
     troubles: Sequence[Trouble]
+    mistake: Mistake | None = None
 
     @property
     def guilty_release(self) -> Release | None:
@@ -125,10 +148,10 @@ class Story:
 
     @property
     def has_remedy(self) -> bool:
-        """Whether the healer must end the guilty fault. A kill switch is meant, and a last instance must stay."""
+        """Whether the healer must end the guilty fault. A kill switch, a move and a last instance must stay."""
         if self.bad_instance is not None:
             return len(self.services[self.bad_instance.service].nodes) > 1
-        return self.guilt not in ("nothing", "kill switch")
+        return self.guilt not in ("nothing", "kill switch", "slow move")
 
     @property
     def last_change_s(self) -> float:
@@ -139,7 +162,7 @@ class Story:
     def lines(self) -> Iterator[str]:
         """Describe the story."""
         yield f"seed {self.seed}: guilty is {self.guilt}; {self.caller} calls web {self.calls_per_s:g} times a second"
-        for it in (*self.services.values(), *self.releases, self.bad_instance, *self.troubles):
+        for it in (*self.services.values(), *self.releases, self.mistake, self.bad_instance, *self.troubles):
             if it is not None:
                 yield f"  {it}"
 
@@ -156,6 +179,9 @@ def draw(seed: int) -> Story:
     }
     at_s = round(_WARM_S + rng.choice((0, 0, 0, 10, 40)) + rng.uniform(0, 4), 2)
     victim = rng.choice([it for it in services.values() if it.callees or guilt != "short timeout"])
+    operator_rng = random.Random(f"{seed} operator")  # of its own, so that it changes nothing else in a story
+    mistake = _mistake(operator_rng, at_s, victim, len(nodes)) if operator_rng.random() < 0.5 else None
+    is_move = guilt == "nothing" and operator_rng.random() < 0.25
     guilty = _guilty_release(rng, guilt, at_s, victim)
     is_innocent = guilt == "nothing"
     releases = _harmless_releases(rng, rng.choice((1, 1, 2, 3) if is_innocent else (0, 1, 1, 2, 3)), at_s, victim)
@@ -165,6 +191,10 @@ def draw(seed: int) -> Story:
         _trouble(rng, at_s, rng.choice([victim, *services.values()]))
         for _ in range(rng.choice((1, 1, 2, 3) if is_innocent else (0, 0, 0, 1, 1, 2)))
     ]
+    if is_move:
+        guilt = "slow move"
+        troubles = operator_rng.choice(([], troubles))  # most troubles fail calls, which permits an experiment
+        releases.append(Release(at_s=at_s, path=f"{victim.name}.database", value="far", is_guilty=True))
     return Story(
         seed=seed,
         nodes=nodes,
@@ -177,6 +207,7 @@ def draw(seed: int) -> Story:
         releases=sorted(releases, key=lambda it: it.at_s),
         bad_instance=_bad_instance(rng, guilt, at_s, victim),
         troubles=sorted(troubles, key=lambda it: it.at_s),
+        mistake=mistake,
     )
 
 
@@ -219,6 +250,19 @@ def _harmless_releases(rng: random.Random, count: int, near_s: float, victim: Se
         )
         releases.append(release)
     return releases
+
+
+def _mistake(rng: random.Random, near_s: float, victim: Service, nodes: int) -> Mistake:
+    ends_in_trial = rng.random() < 0.25
+    return Mistake(
+        at_s=round(rng.uniform(2, near_s), 2),
+        path=f"{victim.name}.cents",
+        way=rng.choice((WAYS[0], *(WAYS if nodes > 1 else WAYS[:-1]))),  # a trial needs two nodes
+        lasts_s=round(near_s + 15 if ends_in_trial else rng.uniform(1, 10), 2),
+        ends_in_trial=ends_in_trial,
+        next_after_s=rng.choice((None, None, 2.0)),
+        is_settled=rng.random() < 0.7,
+    )
 
 
 def _bad_instance(rng: random.Random, guilt: str, at_s: float, victim: Service) -> BadInstance | None:
