@@ -18,6 +18,9 @@ class SoldOut(fdn.Conflict):
 
 
 class Passing(fdn.Interceptor):
+    async def on_send(self, outgoing, proceed):
+        return await proceed(outgoing)
+
     async def on_dispatch(self, incoming, proceed):
         return await proceed(incoming)
 
@@ -137,6 +140,7 @@ async def test_an_error_counts_against_the_handler_from_whose_own_call_it_escape
             ("served", lambda way: client.call("served", way)),
             ("streamed", lambda way: drained(node.stream("streamed", way))),
             ("cart", lambda way: node.actor(Cart, str(way).replace(" ", "")).add(way)),
+            ("cart", lambda way: client.actor(Cart, "7").add(way)),  # some of these calls are forwarded
         ]:
             for way, counts in WAYS.items():
                 before = counted(cluster, service)
