@@ -216,7 +216,7 @@ class StreamCatalog:
             if not self._is_present(known.get(name) or StreamRow(name)):  # the read may be the older one
                 self.learn([row], is_stored=True)
                 self._doubt(name)
-            elif ahead := reinstated(row, self.row(name), wall_ms()):
+            elif ahead := reinstated(row, self.row(name), wall_ms(), has_copy=name in self.held):
                 missing.append(ahead)
                 self._doubt(name)
             else:

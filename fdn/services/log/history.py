@@ -1,6 +1,6 @@
 """Tells two histories of one log apart, by their rows. Pure.
 
-After a restore from disk snapshots, consensus hands out versions and epochs a second time. A `Leadership` cannot
+After a restore from disk snapshots, consensus hands out versions and epochs a second time. A `LogLeadership` cannot
 repeat, because it holds the random `boot` of its leader. Each row therefore lists the latest leaderships of its name.
 
 - A copy stores a row before any batch of that row's leader. So the row says which history the copy's log belongs to.
@@ -15,12 +15,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fdn.services.log.records import Leadership, RowHistory, StreamRow
+from fdn.services.log.records import LogLeadership, RowHistory, StreamRow
 
 __all__ = ("descends", "is_fork", "last_leadership", "new_leaderships", "recorded", "reinstated", "shared_index")
 
 _LEADERSHIPS_MAX: Final = 16
-_ROOT: Final = Leadership("", 0, 0, 0)  # begins a list that lacks no leadership
+_ROOT: Final = LogLeadership("", 0, 0, 0)  # begins a list that lacks no leadership
 
 
 def recorded(former: StreamRow, row: StreamRow, now_ms: int, *, is_declaration: bool = False) -> StreamRow:
@@ -38,7 +38,7 @@ def recorded(former: StreamRow, row: StreamRow, now_ms: int, *, is_declaration: 
     return replace(row, history=history)
 
 
-def last_leadership(row: StreamRow) -> Leadership | None:
+def last_leadership(row: StreamRow) -> LogLeadership | None:
     """Return the identity of a row's history, or None if an earlier release has dropped it."""
     return next(reversed(_leaderships(row)), None)
 
@@ -62,7 +62,7 @@ def is_fork(former: StreamRow, row: StreamRow) -> bool:
     return row.version < former.version or (row.uid == former.uid and row.epoch < former.epoch)
 
 
-def new_leaderships(former: StreamRow, row: StreamRow) -> list[Leadership]:
+def new_leaderships(former: StreamRow, row: StreamRow) -> list[LogLeadership]:
     """Return the leaderships of the log of `row` that have followed the rows' common history, the oldest first."""
     listed, known = _leaderships(row), _leaderships(former)
     if common := [place for place, it in enumerate(listed) if it in known]:
@@ -79,12 +79,14 @@ def shared_index(former: StreamRow, row: StreamRow) -> int:
     return min((it.sealed for it in new_leaderships(former, row) + new_leaderships(row, former)), default=0)
 
 
-def reinstated(stored: StreamRow, known: StreamRow, now_ms: int) -> StreamRow | None:
+def reinstated(stored: StreamRow, known: StreamRow, now_ms: int, *, has_copy: bool = False) -> StreamRow | None:
     """Return the row that brings consensus from `stored` up to a node's row `known`, or None if `stored` holds.
 
     The node must have had `known` before the read of `stored` began. The result ends the epochs of both rows.
+    The only copy of a log keeps its history, because no other copy could refill it.
     """
-    if not _is_ahead(known, stored):
+    is_only_copy = has_copy and len(known.holders) == 1 and (stored.uid, stored.copies) == (known.uid, known.copies)
+    if not (_is_ahead(known, stored) or (is_only_copy and is_fork(known, stored))):
         return None
     if stored.history.declared_ms > known.history.declared_ms:  # an operator has changed it after the restore
         if stored.uid != known.uid:
@@ -100,17 +102,17 @@ def reinstated(stored: StreamRow, known: StreamRow, now_ms: int) -> StreamRow | 
 def _is_ahead(known: StreamRow, stored: StreamRow) -> bool:
     """Return whether consensus has gone back in time, and no leader has gone on from there."""
     is_descendant = descends(known, stored)
-    if is_descendant is None:
-        return known.version > stored.version and known.history.led_ms >= stored.history.led_ms
-    if not is_descendant or not (known.version > stored.version or descends(stored, known) is False):
+    if is_descendant is False or not (known.version > stored.version or descends(stored, known) is False):
         return False
+    if is_descendant is None:
+        return known.history.led_ms >= stored.history.led_ms
     # A leader that has outlived the restore may never have heard of its successors.
     return known.uid != stored.uid or all(stored.committed[1] <= it.sealed for it in new_leaderships(stored, known))
 
 
-def _leaderships(row: StreamRow) -> tuple[Leadership, ...]:
+def _leaderships(row: StreamRow) -> tuple[LogLeadership, ...]:
     return (row.history.leaderships or _current(row)) if row.version else (_ROOT,)
 
 
-def _current(row: StreamRow) -> tuple[Leadership, ...]:
-    return (Leadership(row.uid, row.epoch, row.boot, row.sealed),) if row.leader else ()
+def _current(row: StreamRow) -> tuple[LogLeadership, ...]:
+    return (LogLeadership(row.uid, row.epoch, row.boot, row.sealed),) if row.leader else ()

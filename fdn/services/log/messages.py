@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from fdn.services.log.records import EventBatch, Leadership, LogBase, NewEvent, StreamRow
+from fdn.services.log.records import EventBatch, LogBase, LogLeadership, NewEvent, StreamRow
 
 __all__ = (
     "CopyMessage",
@@ -42,7 +42,7 @@ class SealedLog(_BetweenCopies, tag=2, frozen=True):
     boot: int
     trust: int = 0  # a `fdn.consensus.storage.mark.Trust`
     is_unchecked: bool = False  # whether the copy has restarted, and no leader has looked at it since
-    follows: Leadership | None = None  # the last one in the copy's row
+    follows: LogLeadership | None = None  # the last one in the copy's row
     forked_epoch: int = 0  # the copy has discarded its log, and had acknowledged nothing from this epoch on
 
 

@@ -11,8 +11,8 @@ __all__ = (
     "EventBatch",
     "EventPage",
     "Incident",
-    "Leadership",
     "LogBase",
+    "LogLeadership",
     "NewEvent",
     "RowHistory",
     "StoredEvent",
@@ -95,6 +95,7 @@ class Incident(msgspec.Struct, frozen=True):
         kind: `diverged` if a copy has discarded another history; `rolled_back` if no majority of copies was intact.
         after: The index up to which the copy's batches are not in question.
         text: What is known of the loss. The store words it.
+        is_exact: Whether the other history is known to lack every batch after the index `after`.
     """
 
     stream: str
@@ -102,6 +103,7 @@ class Incident(msgspec.Struct, frozen=True):
     epoch: int
     after: int
     text: str = ""
+    is_exact: bool = False
 
 
 class StreamPolicy(msgspec.Struct, frozen=True):
@@ -123,7 +125,7 @@ class AppDeclaration(msgspec.Struct, frozen=True):
     options: tuple[tuple[str, int | float], ...] = ()
 
 
-class Leadership(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class LogLeadership(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The fields of a row that has named a leader. `boot` is random, so no other history has the same values."""
 
     uid: str
@@ -142,7 +144,7 @@ class RowHistory(msgspec.Struct, array_like=True, frozen=True):
         declared_ms: The time of the last change by an operator or an app.
     """
 
-    leaderships: tuple[Leadership, ...] = ()
+    leaderships: tuple[LogLeadership, ...] = ()
     written_ms: int = 0
     led_ms: int = 0
     declared_ms: int = 0

@@ -196,7 +196,7 @@ class StreamCopy:
         else:
             shared, held = min((it.sealed for it in later), default=self.last), self._proven_commit()
         if shared < held:
-            self._discard(shared, later[0].epoch if later else 0)
+            self._discard(shared, later[0].epoch if later else 0, is_exact=shared > 0 or row.uid != self.row.uid)
 
     def on_emptied(self, forked_epoch: int) -> None:
         """Note that another history has cost this copy its batches. A log that reaches `forked_epoch` has them all."""
@@ -350,7 +350,7 @@ class StreamCopy:
         spans = () if self.row.restoring else itertools.pairwise([0, *self._ends.values()])
         return max([self.commit, *(end - 1 for before, end in spans if end - 1 > before)])
 
-    def _discard(self, after: int, forked_epoch: int = 0) -> None:
+    def _discard(self, after: int, forked_epoch: int = 0, *, is_exact: bool = False) -> None:
         """Record the batches after an index, and empty the log: its state may have folded them."""
         self._truncate(0)
         self._ends = {0: 0}
@@ -358,7 +358,7 @@ class StreamCopy:
         self._boot += 1  # no answer for the former log may make this copy the leader
         self._replies.clear()
         self.on_emptied(forked_epoch)
-        incident = Incident(self.row.name, "diverged", self.row.epoch, after)
+        incident = Incident(self.row.name, "diverged", self.row.epoch, after, is_exact=is_exact)
         self._write(LogWrite(self.row.uid, [], base=LogBase(EventBatch(), 0, {}), incident=incident))
 
     def _write(self, write: LogWrite | StreamRow) -> None:

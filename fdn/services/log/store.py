@@ -461,6 +461,8 @@ class StreamStore:
             since, until = (utc_text(self._batches.header(log, it).time) for it in (incident.after + 1, last))
             span = f"from {since} to {until}" if incident.after >= log.base.index else f"up to {until}"
             text = f"{name} has gone on with another history, and this copy has put aside its writes {span}: {summary}"
+            if not incident.is_exact:
+                text += f"; the {self.NOUN} may still have the earlier ones"
             write_incident(self.path, replace(incident, text=text), records)
 
     def _discarded(self, log: LogRecord, after: int, last: int) -> tuple[str, Iterable[Mapping[str, Any]]]:

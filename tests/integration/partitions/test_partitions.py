@@ -36,9 +36,7 @@ async def test_rows_and_their_outbox_survive_a_failover_within_two_seconds():
     async with Cluster(3, expect=3) as cluster:
         assert not await (await part_of(cluster[0])).exists()
         await ask(cluster[0], 1, "put", {"a": b"1", "b": b"2"})
-        await cluster.advance(3)  # the rows reach the table
-        while len({it.leader for it in await listing(cluster[0])}) < 3:  # a node may lose the race for its first ones
-            await cluster.advance(10)
+        await cluster.advance(15)  # the rows reach the table, and a node gets the leaderships that it lost in a race
         await ask(cluster[0], 1, "put", {"a": None, "c": b"3"})
         found = await listing(cluster[0])
         assert sorted(collections.Counter(it.leader for it in found).values()) == [2, 3, 3]

@@ -38,6 +38,7 @@ RESTORED = led(EARLY, boot=4, at=100)
         (EARLY, LATE, True),
         (sealing(EARLY), LATE, True),
         (released(EARLY), released(LATE), True),
+        (sealing(released(EARLY)).changed(), released(TWIN), True),
         (EARLY.changed(committed=(1, 9)), LATE, False),
         (LATE, EARLY, False),
         (released(LATE), EARLY, False),
@@ -84,6 +85,12 @@ def test_a_member_cannot_replace_a_copys_history(known, offered, held, is_taken)
 def test_a_copy_discards_only_committed_or_foreign_batches(row, ends, commit, discarded_after):
     StreamCopy(host := Mock(), "a", 7, row, ends, commit).check_history(RESTORED)
     assert [it.args[1].incident.after for it in host.write.call_args_list] == discarded_after
+
+
+@pytest.mark.parametrize("has_copy", [False, True])
+def test_the_only_copy_keeps_its_history(has_copy):
+    stored, known = (replace(it, copies=("b",)) for it in (RESTORED, LATE))
+    assert (reinstated(stored, known, 0, has_copy=has_copy) is not None) == has_copy
 
 
 def test_a_copy_ignores_the_same_epoch_of_another_history():

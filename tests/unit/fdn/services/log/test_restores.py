@@ -215,3 +215,16 @@ async def test_a_stream_that_has_waited_for_the_latecomer_keeps_its_events_and_i
         assert await payloads(cluster[0]) == ["late"]
         assert (await cluster["n3"].streams.info("s")).events_max == 77
         assert incidents(cluster, "streaming") == []
+
+
+@virtual
+async def test_a_worker_that_has_outlived_the_restore_follows_the_new_history():
+    async with Cluster(3, expect=3) as cluster:
+        await cluster[0].streams.create("s", "s")
+        worker = await cluster.start("w", stateless=True, expect=0)
+        early = await snapshots(cluster, *NAMES)
+        await fail_over(cluster, "streaming", 6)
+        await restore(cluster, early)
+        await fail_over(cluster, "streaming", 1)
+        await publish(worker, "next")
+        assert (await worker.streams.info("s")).epoch == (await cluster[0].streams.info("s")).epoch
