@@ -50,7 +50,7 @@ def check_subscription(wish: DeclaredSubscription) -> None:
     with annotations.unless_undefined():
         signature = signature_of(f"of {wish.pattern}", given(wish.handler, _givens(wish.handler)))
         if wish.ordered_by is not None and not wish.durability:
-            key_function(wish.ordered_by, signature, wish.pattern)
+            key_function(wish.ordered_by, signature, wish.pattern, lambda *_: None)
 
 
 def check_timer(timer: DeclaredTimer) -> None:

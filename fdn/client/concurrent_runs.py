@@ -18,6 +18,7 @@ from fdn.events.key_order import KeyOrder
 
 if TYPE_CHECKING:
     from fdn.client.event_reader import EventReader
+    from fdn.warnings.kinds import Warn
 
 __all__ = ("ConcurrentRuns",)
 
@@ -32,11 +33,14 @@ class ConcurrentRuns:
         order: The keys that are being handled, and the events that they hold back.
     """
 
-    def __init__(self, reader: "EventReader[Any]", concurrency: int, ordered_by: OrderedBy | None) -> None:
+    def __init__(
+        self, reader: "EventReader[Any]", concurrency: int, ordered_by: OrderedBy | None, warn: "Warn"
+    ) -> None:
         self.order: KeyOrder[_Taken] = KeyOrder(_HELD_MAX)
         self._reader = reader
         self._concurrency = concurrency
         self._ordered_by = ordered_by
+        self._warn = warn
         self._running = 0
         self._lock = threading.Lock()
         self._changed = reader._new_flag()
@@ -71,7 +75,7 @@ class ConcurrentRuns:
         if self._ordered_by is None or not hasattr(event, "payload"):  # a gap has none
             return object()
         if isinstance(self._ordered_by, str):
-            return field_of(self._ordered_by, event.payload)
+            return field_of(self._ordered_by, self._reader.pattern, self._warn, event.payload)
         return self._ordered_by(event)
 
     async def _run(self, key: Hashable, taken: _Taken | None) -> None:

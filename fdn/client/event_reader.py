@@ -70,14 +70,19 @@ class EventReader(Generic[_Event]):
         report_new_loop(warnings, self.pattern, is_repeated=is_repeated)
 
     def _begin_handling(
-        self, handler: Callable[[Any], Any] | None, retries: int, concurrency: int, ordered_by: OrderedBy | None
+        self,
+        handler: Callable[[Any], Any] | None,
+        retries: int,
+        concurrency: int,
+        ordered_by: OrderedBy | None,
+        warnings: "Callable[[], WarningLog]",
     ) -> None:
         if handler is None:
             return
         if concurrency > 1:
             from fdn.client.concurrent_runs import ConcurrentRuns
 
-            self._runs = ConcurrentRuns(self, concurrency, ordered_by)
+            self._runs = ConcurrentRuns(self, concurrency, ordered_by, warnings().warn)
         self._handler = handler
         self._retries = retries
         self._ended = self._new_flag()

@@ -200,7 +200,7 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         self._client = client
         self._convert = convert
         self._inbox = inbox
-        self._begin_handling(handler, retries, concurrency, ordered_by)
+        self._begin_handling(handler, retries, concurrency, ordered_by, lambda: client._warnings)
 
     def __repr__(self) -> str:
         return f"<subscription {self.pattern!r} queue={self.queue!r} pending={self.pending}>"

@@ -2,10 +2,13 @@
 
 from collections.abc import Callable, Hashable, Mapping
 from contextvars import ContextVar
-from typing import Final, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Final, TypeAlias, TypedDict
 
 from fdn.errors import ConfigError
 from fdn.values.durations import Duration
+
+if TYPE_CHECKING:
+    from fdn.warnings.kinds import Warn
 
 __all__ = ("OrderedBy", "SubscribeOptions", "check_concurrency", "field_of", "own_subscription_var")
 
@@ -35,7 +38,11 @@ def check_concurrency(handler: object, concurrency: int, ordered_by: OrderedBy |
         raise ConfigError(f"concurrency={concurrency}", hint="expected at least 1")
 
 
-def field_of(name: str, payload: object = None) -> Hashable:
+def field_of(name: str, pattern: str, warn: "Warn", payload: object = None) -> Hashable:
     """Return the key of a payload under `ordered_by=name`. Maps without that field share one key."""
+    if isinstance(payload, Mapping) and name not in payload:
+        from fdn.warnings.messages import ORDER_FIELD_MISSING  # here, so that a client's import stays light
+
+        warn(ORDER_FIELD_MISSING, f"the subscription to {pattern}", f"events without {name!r} run one at a time")
     key: Hashable = payload.get(name) if isinstance(payload, Mapping) else getattr(payload, name)
     return key

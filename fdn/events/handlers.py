@@ -32,6 +32,7 @@ from fdn.messages.receipt import attempt_of
 from fdn.runtime.data.data_plane import Ticket
 from fdn.scopes.context import Context, Scope, scope_var
 from fdn.transports.wire.envelope import Envelope
+from fdn.warnings.kinds import Warn
 
 __all__ = ("HandledSubscription", "OrderedBy", "key_function")
 
@@ -139,7 +140,8 @@ class HandledSubscription(Subscription[Any]):
         self._retries = retries
         if retries and not is_coroutine and intercept is None:
             self._intercept = _call  # a plain function waits for its retries on a worker
-        self._key_of = None if ordered_by is None else key_function(ordered_by, self._signature, pattern)
+        warn = self._warnings.warn
+        self._key_of = None if ordered_by is None else key_function(ordered_by, self._signature, pattern, warn)
         self._order: KeyOrder[_Turn] | None = None
         if self._key_of is not None and concurrency > 1:
             self._order = KeyOrder(events_max)
@@ -456,7 +458,7 @@ async def _awaited(intercept: Dispatch, incoming: Incoming) -> Any:
     return await intercept(incoming)  # a coroutine, whatever an interceptor returns
 
 
-def key_function(ordered_by: OrderedBy, signature: Signature, pattern: str) -> Callable[..., Hashable]:
+def key_function(ordered_by: OrderedBy, signature: Signature, pattern: str, warn: Warn) -> Callable[..., Hashable]:
     """Return the function that finds an event's key in its handler's arguments, or raise `ConfigError`."""
     if not isinstance(ordered_by, str):
         return ordered_by
@@ -468,4 +470,4 @@ def key_function(ordered_by: OrderedBy, signature: Signature, pattern: str) -> C
                 hint="name one of its parameters, or give a function of them",
             )
         return lambda *arguments: arguments[signature.names.index(name)]
-    return functools.partial(field_of, name)
+    return functools.partial(field_of, name, pattern, warn)

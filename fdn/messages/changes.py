@@ -11,6 +11,7 @@ import enum
 import itertools
 import pathlib
 import re
+import sys
 import uuid
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
@@ -24,9 +25,9 @@ from fdn.messages.payloads import decoder_for
 from fdn.messages.unset_fields import is_model_instance
 from fdn.values.unset_marks import SCALARS
 from fdn.warnings.kinds import Warn, WarningKind
-from fdn.warnings.values import MODEL_CHANGES, OFFSET_LOST, TYPE_LOST
+from fdn.warnings.values import MODEL_CHANGES, OFFSET_LOST, TYPE_LOST, UNSET_FIELDS_LOST
 
-__all__ = ("has_timestamp", "may_differ", "report_changes")
+__all__ = ("has_timestamp", "may_differ", "report_changes", "stored_changes")
 
 _TEXTS: Final = (decimal.Decimal, uuid.UUID, datetime.date, datetime.time, datetime.timedelta, pathlib.PurePath)
 _ITEMS_MAX: Final = 100  # of one container, whose items are mostly alike
@@ -56,10 +57,50 @@ def report_changes(warn: Warn, place: str, value: Any, kind: kinds.Type | None, 
         warn(warning, place, detail)
 
 
+def stored_changes(value: Any, holder: str) -> list[tuple[WarningKind, str, str]]:
+    """Return the arguments of `warn` for the models in a key or in a child's arguments.
+
+    Both are compared byte for byte with what earlier releases have stored, so they cannot mark unset fields.
+    """
+    found = []
+    with contextlib.suppress(Exception):  # the encoder reports a value that cannot be stored
+        for model in itertools.islice(_models_in(value), _ITEMS_MAX) if "pydantic" in sys.modules else ():
+            place = f"{type(model).__name__} in {holder}"
+            if detail := _model_change(model):
+                found.append((MODEL_CHANGES, place, detail))
+            if _is_partial_update(model):
+                found.append((UNSET_FIELDS_LOST, place, "its unset fields come back as set"))
+    return found
+
+
+def _models_in(value: Any) -> Iterator[Any]:
+    if is_model_instance(value):
+        yield value
+        value = vars(value)
+    if isinstance(value, dict):
+        value = value.values()
+    elif not isinstance(value, list | tuple | set | frozenset):
+        value = [getattr(value, it, None) for it in _fields_of(value)]
+    for item in itertools.islice(value, _ITEMS_MAX):
+        if type(item) not in SCALARS:
+            yield from _models_in(item)
+
+
+def _is_partial_update(model: Any) -> bool:
+    """Most models merely use their defaults. A partial update requires no field, and an unset None would erase one."""
+    fields = model.__class__.model_fields
+    is_optional = not any(it.is_required() for it in fields.values())
+    return is_optional and any(fields[it].default is None for it in fields.keys() - model.model_fields_set)
+
+
+def _fields_of(value: Any) -> Any:
+    return getattr(value, "__struct_fields__", None) or getattr(value, "__dataclass_fields__", ())
+
+
 def _changes(value: Any, kind: Any, is_reply: bool) -> Iterator[tuple[WarningKind, str]]:
     kind = bare_type(kind)
     name = type(value).__name__
-    fields = getattr(value, "__struct_fields__", None) or getattr(value, "__dataclass_fields__", ())
+    fields = _fields_of(value)
     is_untyped = isinstance(kind, kinds.AnyType) or getattr(kind, "cls", None) is object
     parts: Iterable[tuple[Any, Any]] = ()
     if isinstance(value, datetime.datetime) and value.tzinfo is not None:

@@ -8,19 +8,24 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest
+from fdn.messages.changes import stored_changes
 from fdn.messages.completion import completing
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.models import decodable, dump_model, is_model, is_path, load_stored
 from fdn.values.arrays import plain_scalar
 from fdn.values.raw_values import bytes_of
+from fdn.warnings.kinds import Warn
 
 __all__ = ("encode_row", "row_decoder")
 
 _MISFITS: Final = (TypeError, ValueError, OverflowError, RecursionError)
 
 
-def encode_row(value: Any, kind: Any) -> bytes:
+def encode_row(value: Any, kind: Any, warn: Warn | None = None) -> bytes:
     """Return the bytes of a value. They are decoded once as `kind`, so that no writer stores what no reader accepts.
+
+    Args:
+        warn: Gets a warning for each model that a reader does not get back unchanged.
 
     Raises:
         BadRequest: The value cannot be stored as `kind`.
@@ -36,6 +41,9 @@ def encode_row(value: Any, kind: Any) -> bytes:
             f"a {type(value).__name__} cannot be stored as {_name(kind)}: {error}",
             hint="store a value that fits the annotations; JSON holds no NaN and no infinity",
         ) from error
+    if warn is not None:
+        for change in stored_changes(value, "a key"):
+            warn(*change)
     return data
 
 

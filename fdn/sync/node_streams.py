@@ -73,7 +73,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         self._receipt: Receipt | None = None  # of the event that the reader has taken last
         self._receipts: dict[Receipt, None] = {}  # of all fetched, unhandled events; belongs to the loop
         self._was_closed = False
-        self._begin_handling(handler, retries, concurrency, ordered_by)
+        self._begin_handling(handler, retries, concurrency, ordered_by, lambda: subscription._warnings)
 
     def __repr__(self) -> str:
         return f"<blocking {self._subscription!r}>"

@@ -10,6 +10,7 @@ __all__ = (
     "DELIVERY_ENDS_EARLY",
     "HEADERS_NOT_FORWARDED",
     "MESSAGE_OPTION_IGNORED",
+    "ORDER_FIELD_MISSING",
     "PUBLISHED_WHILE_CUT_OFF",
     "UNKNOWN_ARGUMENT",
     "WRONG_PLAIN_TYPE",
@@ -64,4 +65,9 @@ PUBLISHED_WHILE_CUT_OFF: Final = WarningKind(
     harm="A client publishes through a node that has lost its leader, or at least half of the members. "
     "Subscribers on the lost members miss the event, and the client stays at that node.",
     remedy="store the subject in a durable stream, or connect the client to another node",
+)
+ORDER_FIELD_MISSING: Final = WarningKind(
+    id="order_field_missing",
+    harm="Events lack the field of `ordered_by`, so they run one at a time.",
+    remedy="correct ordered_by=, or pass a function",
 )

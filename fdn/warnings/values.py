@@ -12,6 +12,7 @@ __all__ = (
     "PUT_WITHOUT_VALUE",
     "SECRET_IN_ANSWER",
     "TYPE_LOST",
+    "UNSET_FIELDS_LOST",
     "VALIDATOR_RESULT_UNUSED",
 )
 
@@ -31,8 +32,8 @@ OFFSET_LOST: Final = WarningKind(
 )
 MODEL_CHANGES: Final = WarningKind(
     id="model_changes",
-    harm="A pydantic model in an argument or a step's result does not arrive equal. A field is excluded, a serializer "
-    "rewrites it, or a validator converts it again. `strict` refuses only a task's submission.",
+    harm="A pydantic model in an argument, a key or a step's result does not arrive equal. A field is excluded, "
+    "a serializer rewrites it, or a validator converts it again. `strict` refuses only a task's submission.",
     remedy='use SecretStr instead of exclude=True, give a serializer when_used="json", and make validators idempotent',
     is_refused=True,
 )
@@ -63,4 +64,9 @@ PUT_WITHOUT_VALUE: Final = WarningKind(
     harm="A `put` in a transaction is a map without `value`. It replaces the key's value by empty text.",
     remedy='add the value, or write "value": "" for empty text',
     is_refused=True,
+)
+UNSET_FIELDS_LOST: Final = WarningKind(
+    id="unset_fields_lost",
+    harm="A key or a child's argument holds a partial update. Its unset fields come back as set.",
+    remedy="dump the model with exclude_unset=True, as JSON for a key, or set each field",
 )

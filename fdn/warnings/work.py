@@ -8,11 +8,13 @@ __all__ = (
     "ALARM_REPLACED",
     "AWAIT_DROPPED",
     "CANCELLED_STEP_RUNS",
+    "DELAY_UNCONFIRMED",
     "DJANGO_IMPORT_FAILED",
     "DUE_RUN_DROPPED",
     "EXPIRED_TASK_RETRIED",
     "KEYWORD_WITHHELD",
     "LATE_CHANGE_DROPPED",
+    "LATE_CHANGE_IN_DOUBT",
     "LOCK_OVER_WAIT",
     "MERGE_IGNORES_OPTION",
     "PRIORITY_IGNORED",
@@ -151,4 +153,14 @@ WORKFLOW_CONCURRENCY: Final = WarningKind(
     id="workflow_concurrency",
     harm="More workflows are under way than `concurrency=` admits, because a wait frees a share that has no `per=`.",
     remedy="add per= with a parameter that is equal in all calls, or limit only the running code with slots=",
+)
+DELAY_UNCONFIRMED: Final = WarningKind(
+    id="delay_unconfirmed",
+    harm="On a node's loop, outside tasks and steps, `delay` returns before the commit. A crash loses the task.",
+    remedy="await node.submit; in an actor, use me.submit",
+)
+LATE_CHANGE_IN_DOUBT: Final = WarningKind(
+    id="late_change_in_doubt",
+    harm="After an actor's failed call, a thread without a context uses `state`. A later call saves its changes.",
+    remedy="start threads with asyncio.to_thread",
 )

@@ -52,8 +52,8 @@ class _Model(Protocol):
 Storable: TypeAlias = bytes | bytearray | memoryview | str | _Struct | _Dataclass | _Model
 
 
-def stored(value: Any) -> bytes:
-    """Return the bytes of a row's value.
+def stored(value: Any, warnings: "Callable[[], WarningLog] | None" = None) -> bytes:
+    """Return the bytes of a row's value. A write passes `warnings`, and a comparison does not.
 
     Raises:
         BadRequest: The value is not `Storable`, or does not fit its own annotations.
@@ -62,7 +62,7 @@ def stored(value: Any) -> bytes:
     if kind not in (bytes, str) and not hasattr(kind, "__bytes__") and any(hasattr(kind, mark) for mark in _TYPED):
         from fdn.messages.row_codec import encode_row  # a script with plain values does not load msgspec
 
-        return encode_row(value, kind)
+        return encode_row(value, kind, None if warnings is None else warnings().warn)
     return bytes_of(
         value, "expected bytes, a string, a dataclass, a msgspec.Struct or a pydantic model; or pass json.dumps(value)"
     )
@@ -105,9 +105,10 @@ def condition_maps(given: Iterable[Any]) -> list[dict[str, Any]]:
     return [_checked(it if isinstance(it, Mapping) else _condition(it)) for it in _steps("when", given)]
 
 
-def operation_maps(given: Iterable[Any]) -> list[dict[str, Any]]:
+def operation_maps(given: Iterable[Any], warnings: "Callable[[], WarningLog]") -> list[dict[str, Any]]:
     """Return `fdn.Put`, `fdn.Delete`, `fdn.Get`, `fdn.Add` and maps as the maps of `fdn.kv.txn`."""
-    return [_checked(it if isinstance(it, Mapping) else _operation(it)) for it in _steps("then or otherwise", given)]
+    steps = _steps("then or otherwise", given)
+    return [_checked(it if isinstance(it, Mapping) else _operation(it), warnings) for it in steps]
 
 
 def warn_of_ignored_fields(branches: Iterable[Any], warnings: "Callable[[], WarningLog]") -> None:
@@ -143,12 +144,12 @@ def _steps(name: str, given: Any) -> Iterable[Any]:
     return given
 
 
-def _checked(step: Mapping[str, Any]) -> dict[str, Any]:
+def _checked(step: Mapping[str, Any], warnings: "Callable[[], WarningLog] | None" = None) -> dict[str, Any]:
     fields = dict(step)
     if "key" in fields:
         valid_text("the key", fields["key"])
     if "value" in fields and ("op" in fields or fields["value"] is not None):
-        fields["value"] = stored(fields["value"])
+        fields["value"] = stored(fields["value"], warnings)
     return fields
 
 

@@ -90,7 +90,8 @@ class Updates:
             while turn.is_set() and (left_s := began_at + timeout_s - self._clock()) > 0:
                 row = row or await self._kv.get(key, timeout=left_s if conflicts else timeout_s)
                 current = initial if row is None else row.value
-                data = encode_row(await self._new(function, None if current is None else decode(key, current)), kind)
+                new = await self._new(function, None if current is None else decode(key, current))
+                data = encode_row(new, kind, self._warnings.warn)
                 if row is not None:
                     data = with_unknown_fields(row.value, data, kind, lambda: self._warn_of_fields(function))
                 sent_at = self._clock()

@@ -222,7 +222,8 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         if ephemeral:
             self._own.note(valid_text("the key", key))
         try:
-            result = await self._put(valid_text("the key", key), stored(value), bool(ephemeral), ttl, guard, timeout)
+            data = stored(value, lambda: self._port.warnings)
+            result = await self._put(valid_text("the key", key), data, bool(ephemeral), ttl, guard, timeout)
         except BadRequest as error:
             result = _oversized_result(error)
         return int(result.revision)
@@ -378,7 +379,11 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
             Conflict: `guard` was lost.
             BadRequest: A key or value has a wrong type, or is too large.
         """
-        steps = {"when": condition_maps(when), "then": operation_maps(then), "otherwise": operation_maps(otherwise)}
+        steps = {
+            "when": condition_maps(when),
+            "then": operation_maps(then, lambda: self._port.warnings),
+            "otherwise": operation_maps(otherwise, lambda: self._port.warnings),
+        }
         warn_of_ignored_fields(steps.values(), lambda: self._port.warnings)
         for step in steps["then"] + steps["otherwise"]:
             if step.get("op") == "add" and ttl is None and step.get("key") in self._own:

@@ -34,7 +34,7 @@ from fdn.services.actors.messages import (
 )
 from fdn.services.actors.replies import KeptReplies
 from fdn.values.backoff import Backoff
-from fdn.warnings.work import ALARM_REPLACED, LATE_CHANGE_DROPPED
+from fdn.warnings.work import ALARM_REPLACED, LATE_CHANGE_DROPPED, LATE_CHANGE_IN_DOUBT
 
 if TYPE_CHECKING:
     from fdn.services.actors.host import ActorHost
@@ -435,6 +435,9 @@ class Activation:
         if effects.has_late_change:
             detail = "a task or a thread has changed the state after a failed call, and that change is not saved"
             self._host.peers.warnings.warn(LATE_CHANGE_DROPPED, f"actor {self._host.declared.name}", detail)
+        if effects.has_doubtful_change:
+            detail = "a thread that may belong to a failed call has used the state, and its changes are saved"
+            self._host.peers.warnings.warn(LATE_CHANGE_IN_DOUBT, f"actor {self._host.declared.name}", detail)
         return effects
 
     def _apply(self, effects: TurnEffects, fired: str) -> None:

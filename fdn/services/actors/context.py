@@ -36,6 +36,7 @@ class TurnEffects(msgspec.Struct):
         unnamed: For each name in `alarms` that the call first set without `name=`, that first alarm.
         replaced: The method of an alarm without `name=` that has replaced another alarm of this call, or empty.
         has_late_change: Whether what a failed call has left running has changed its copy of the state.
+        has_doubtful_change: Whether a thread of a failed call may have made the change of the state.
         outbox: Requests to other tenants, each as partition, tenant and request.
         warnings: Problems of the state, each as its kind and detail.
         began_at: The start of the call, in monotonic time.
@@ -55,6 +56,7 @@ class TurnEffects(msgspec.Struct):
     unnamed: dict[str, ActorAlarm] = {}
     replaced: str = ""
     has_late_change: bool = False
+    has_doubtful_change: bool = False
 
     def time(self) -> float:
         """Return the present seconds since 1970. A delay counts from the line that asks for it."""

@@ -33,6 +33,8 @@ class StateFence:
         load: Returns a copy of the saved state.
         copy: The state that the leftovers have used since the last call, or None.
         is_in_call: Whether a method runs.
+        is_in_doubt: Whether a thread without a context has used the state during this call. That thread may
+            belong to this call or to a failed one, so it gets the real state.
     """
 
     def __init__(self, target: object, load: Callable[[], LoadedState]) -> None:
@@ -40,6 +42,7 @@ class StateFence:
         self.load = load
         self.copy: LoadedState | None = None
         self.is_in_call = True
+        self.is_in_doubt = False
         _fences[id(target)] = self
         kind: Any = type(target)
         if not isinstance(declared := inspect.getattr_static(kind, "state", _ABSENT), _FencedState):
@@ -76,7 +79,9 @@ def _copy_for(target: object) -> LoadedState | None:
     if (fence := _fences.get(id(target))) is None:
         return None
     if (fences := fences_var.get()) is None:
-        is_leftover = not fence.is_in_call and asyncio._get_running_loop() is None
+        is_thread = asyncio._get_running_loop() is None
+        is_leftover = is_thread and not fence.is_in_call
+        fence.is_in_doubt |= is_thread and fence.is_in_call
     else:
         is_leftover = fence in fences
     if is_leftover and fence.copy is None:

@@ -97,6 +97,7 @@ class ActorInstance:
                 self._object.state = self._state.value
             if self._fence is not None:
                 self._fence.is_in_call = True
+                self._fence.is_in_doubt = False
         for name, kind in method.injected.items():
             arguments[name] = turn.context if kind is Context else self._injected[kind]
         chain_var.set(turn.chain)
@@ -135,6 +136,7 @@ class ActorInstance:
             self._loaded = saved or stored
             if (fence := self._fence) is not None:
                 effects.has_late_change = fence.copy is not None and self._is_changed(fence.copy)
+                effects.has_doubtful_change = fence.is_in_doubt and saved is not None
                 fence.load = self._loader(*self._loaded, declared.version if saved else turn.version)
                 fence.copy = None
                 fence.is_in_call = False

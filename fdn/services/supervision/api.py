@@ -8,6 +8,7 @@ import msgspec
 from fdn.errors import UNANSWERED, BadRequest, Conflict, DeadlineExceeded, Overloaded
 from fdn.handle import Handle
 from fdn.messages.attachments import TooLarge, encode_rest
+from fdn.messages.changes import stored_changes
 from fdn.port import A, Port, Request, plain
 from fdn.scopes.context import get_scope
 from fdn.services.supervision.call_types import ChildSupplied
@@ -28,6 +29,7 @@ from fdn.services.supervision.requests import (
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bytes
 from fdn.values.unset_marks import without_marks
+from fdn.warnings import WarningKind
 
 __all__ = ("Child", "ChildTree", "Children", "Supervisor", "spawn")
 
@@ -86,6 +88,7 @@ class Child:
         if declared is not None:
             declared.arguments(arguments)
         self._spec = _checked(ChildSpec(name or function, restart, count, function, arguments, on, match))
+        self._changes = stored_changes([args, kwargs], f"the arguments of the child {function}")
 
 
 class Supervisor:
@@ -121,12 +124,13 @@ class Supervisor:
     ) -> None:
         if type(name) is not str or not children:
             raise BadRequest("a supervisor needs a name and a child", hint='write fdn.Supervisor("name", child, ...)')
-        specs = tuple((it if isinstance(it, Child | Supervisor) else Child(it))._spec for it in children)
+        members = [it if isinstance(it, Child | Supervisor) else Child(it) for it in children]
+        self._changes: list[tuple[WarningKind, str, str]] = [it for member in members for it in member._changes]
         self._spec: ChildSpec = _checked(
             ChildSpec(
                 name,
                 restart,
-                children=specs,
+                children=tuple(it._spec for it in members),
                 strategy=strategy,
                 restarts_max=restarts_max,
                 within_s=to_seconds("within", within),
@@ -134,6 +138,10 @@ class Supervisor:
                 backoff_max_s=to_seconds("backoff_max", backoff_max),
             )
         )
+
+    def _warn_of_changes(self, port: Port) -> None:
+        for change in self._changes:
+            port.warnings.warn(*change)
 
 
 class ChildTree(Handle):
@@ -220,6 +228,7 @@ class ChildTree(Handle):
         if Supervisor not in type(supervisor).__mro__ or supervisor._spec.name != self.name:
             hint = f"pass fdn.Supervisor({self.name!r}, ...)"
             raise BadRequest(f"the tree {self.name} needs a supervisor of its own name", hint=hint)
+        supervisor._warn_of_changes(self._port)
         await self._ask(ChangeTree(supervisor._spec))
 
     async def stop(self, timeout: Duration = "1m") -> None:
@@ -344,6 +353,7 @@ async def spawn(  # type: ignore[misc]  # mypy does not match `*args: Any` with 
         raise BadRequest("spawn takes these options only with a function", hint="give them to Child or Supervisor")
     if isinstance(child, Child):
         child = Supervisor(name or f"{child._spec.function}-{token[:8]}", child)
+    child._warn_of_changes(port)
     spec = child._spec
     tree = ChildTree(port, spec.name, cluster and f"{cluster}.{spec.leaves()[0].function}")
     scope = get_scope()

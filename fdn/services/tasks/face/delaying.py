@@ -4,6 +4,7 @@ The call checks and encodes its arguments at once, and blocks until the task is 
 own node cannot block, because that loop does the storing. There, the submission goes on in the background:
 
 - The calling task or step succeeds only after its submissions are stored, and fails with a refused one.
+- Any other caller gets a warning, unless it awaits the handle. Its reply or acknowledgement may precede the commit.
 - A stopping node waits for them, and each failure is logged.
 """
 
@@ -31,6 +32,7 @@ from fdn.sync.blocking import run_at_once
 from fdn.transports.offload import OnDemandExecutor
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.entropy import random_bytes, wall_ms
+from fdn.warnings.work import DELAY_UNCONFIRMED
 
 if TYPE_CHECKING:
     from fdn.node import Node
@@ -57,6 +59,7 @@ class AsyncResult(Generic[_R]):
         self._node_id = ""  # of the submitting node, because a process may run nodes of several clusters
         self._eager_run: TaskRun[_R] | None = None
         self._storing: asyncio.Task[None] | None = None
+        self._is_awaited = False
 
     def __repr__(self) -> str:
         return f"<AsyncResult {self.id}>"
@@ -83,6 +86,7 @@ class AsyncResult(Generic[_R]):
         if self._eager_run is not None or (node := _node_of_loop(self._node_id)) is None:
             return await asyncio.get_running_loop().run_in_executor(_WAITERS, lambda: self.get(timeout))
         if self._storing is not None:
+            self._is_awaited = True
             await asyncio.shield(self._storing)
         return await TaskRun[_R](node._port, self._function, self.id).result(timeout)
 
@@ -90,6 +94,11 @@ class AsyncResult(Generic[_R]):
     def state(self) -> str:
         """`PENDING`, `STARTED`, `SUCCESS`, `FAILURE` or `REVOKED`."""
         return _STATES.get(run_at_once(self._run().status), "PENDING")
+
+    @property
+    def status(self) -> str:
+        """Celery's other name for `state`."""
+        return self.state
 
     @property
     def result(self) -> _R | Exception | None:
@@ -189,6 +198,9 @@ def _store_in_background(node: "Node", handle: AsyncResult[Any], name: str, new:
     unstored = set() if (run := current_run_var.get()) is None else run.unstored
 
     def on_ended(storing: asyncio.Task[None]) -> None:
+        if run is None and not handle._is_awaited:
+            detail = "delay or apply_async returns before the commit on a node's loop, so a crash can lose the task"
+            node._port.warnings.warn(DELAY_UNCONFIRMED, f"task {name}", detail)
         if failure := "its node has stopped" if storing.cancelled() else storing.exception():
             _log.error("the submission of task %s %s has failed: %s", name, new.id, failure, extra={"task": name})
         else:

@@ -35,6 +35,7 @@ class ShopTests(TestCase):
         eta = timezone.now() + datetime.timedelta(hours=1)
         handle = charge.apply_async(kwargs={"id": Order.objects.create(cents=7).pk}, eta=eta, task_id="once")
         assert (handle.id, handle.get(), handle.result, handle.state) == ("once", 7, 7, "SUCCESS")
+        assert handle.status == "SUCCESS"
 
     def test_only_the_handle_raises_the_error(self):
         handle = charge.delay(404)
