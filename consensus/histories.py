@@ -137,15 +137,19 @@ def distrusts(mine: LogSummary, candidate: LogSummary, everyone: Collection[LogS
     if not index or candidate.leader or candidate.last_entry < mine.last_entry or mine.lineage[-1].index < index:
         return False
     lacking = {it.node for it in everyone if first_difference(mine, it)}
-    is_later = _began_later(mine, candidate, _CLOCK_SLACK_MS) or _has_left(mine, candidate, index)
+    is_later = _may_be_later(mine, candidate, index, _CLOCK_SLACK_MS)
     return is_later and mine.is_majority(mine.voters - lacking)
 
 
 # -- which history goes on
 
 
-def gives_way(mine: LogSummary, other: LogSummary) -> bool:
-    """Whether a member discards its log for the history of another member. If neither does, both wait."""
+def gives_way(mine: LogSummary, other: LogSummary, *, has_kept_lead: bool = False) -> bool:
+    """Whether a member discards its log for the history of another member. If neither does, both wait.
+
+    A leader that was frozen during a restore still claims to lead. So a leader of the earlier history wins only with
+    `has_kept_lead`: it has led for longer than it could without a majority.
+    """
     index = fork_of(mine, other)
     if not index or _has_missed_voters(other, mine, index):
         return False
@@ -154,12 +158,16 @@ def gives_way(mine: LogSummary, other: LogSummary) -> bool:
     if mine.leader:  # two leaders need different voters; the history that began at the restore wins
         ours, theirs = mine.tenure_at(index), other.tenure_at(index)
         return other.leader == other.node and (theirs.began_ms, theirs.nonce) > (ours.began_ms, ours.nonce)
-    if other.leader == other.node:
+    if other.leader == other.node and (has_kept_lead or not _may_be_later(mine, other, index)):
         return True
     shared = other.tenure_at(index - 1)
     has_no_own_leader = shared.index < index and shared.term == mine.last_entry[0]
     is_earlier = has_no_own_leader or (_began_later(other, mine) and _has_left(other, mine, index))
     return is_earlier and other.committed >= index
+
+
+def _may_be_later(one: LogSummary, other: LogSummary, index: int, slack_ms: int = 0) -> bool:
+    return _began_later(one, other, slack_ms) or _has_left(one, other, index)
 
 
 def _has_missed_voters(lone: LogSummary, other: LogSummary, index: int) -> bool:

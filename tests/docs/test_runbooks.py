@@ -162,6 +162,34 @@ def test_upgrade(shop: Shop):
 
 
 @pytest.mark.long
+def test_disk_snapshots(shop: Shop):
+    def take_snapshots(hosts: str) -> None:
+        steps = (
+            "kill -STOP $(cat $host/pid)",
+            "cp -a $host/var/lib/fdn $host/var/lib/snapshot",
+            "kill -CONT $(cat $host/pid)",
+        )
+        for step in steps:
+            shop.run(f"for host in {hosts}; do {step}; done")
+
+    page = PAGES / "disk-snapshots.md"
+    take_snapshots("n1 n2")
+    shop.run("fdn kv put price/tea 4")
+    shop.look("fdn raft verify", "n3")
+    take_snapshots("n3")
+    shop.follow(page, "Steps", "Check")
+    shop.run("fdn kv get price/tea", "4")
+
+    shop.names = {"ssh n3 systemctl start shop && until fdn raft status n3; do sleep 1; done": "true"}
+    shop.follow(page, "Steps")
+    shop.run("fdn kv put price/milk 2")
+    shop.run("ssh n3 systemctl start shop")
+    shop.follow(page, "Symptom", "After a late start", "Check")
+    shop.run("fdn kv get price/milk", "2")
+    shop.settle()
+
+
+@pytest.mark.long
 def test_lost_majority(shop: Shop):
     shop.lose("n2")
     shop.lose("n3")

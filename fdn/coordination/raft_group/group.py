@@ -75,10 +75,10 @@ from fdn.coordination.raft_group.storage_driver import GroupStorage, StorageDriv
 from fdn.coordination.requests.errors import closed, error_of, unknown
 from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotLeader
 
-__all__ = ("Group", "GroupStorage", "state_of")
+__all__ = ("STARVED_PATIENCE_S", "Group", "GroupStorage", "state_of")
 
 _log = logging.getLogger("fdn.coordination.group")
-_STARVED_PATIENCE_S: Final = 5.0  # on a machine without processors, each election would only add to the load
+STARVED_PATIENCE_S: Final = 5.0  # on a machine without processors, each election would only add to the load
 _LATE_S: Final = 0.02  # a loop that is turned later than this was held up
 _JUMP_S: Final = 0.005  # of a machine that slept, or was paused with its clock; less than a lease allows for drift
 _LOOKS_AT_CLOCKS: Final = 3  # this thread may have been stopped between the one and the other
@@ -628,7 +628,7 @@ class Group:
             self._requests += 1
             self._expiring[self._requests] = expired
             self._give(Propose((Proposal(self._requests, encode_command(ExpireSessions(expired))),)))
-        self._raft.bear_silence(_STARVED_PATIENCE_S if self._is_starved() else 0.0)
+        self._raft.bear_silence(STARVED_PATIENCE_S if self._is_starved() else 0.0)
         due = self._raft.next_deadline()
         if due is not None and due <= now:
             late_s = now - due

@@ -99,8 +99,11 @@ class Remains:
             return ""
         summary = newest([it.stored.summary for it in with_data])
         best = next(it for it in with_data if it.stored.summary is summary)
-        advice = "" if self.best else f"; start {best.identity.name} first, or the others may go on without its writes"
-        return f"{best.identity.name} has the newest log: its data reaches up to {best.stored.written_at}{advice}"
+        is_order_open = self.best is None and len(with_data) > 1
+        advice = f"; start {best.identity.name} first, or the others may go on without its writes"
+        return (
+            f"the log of {best.identity.name} reaches up to {best.stored.written_at}{advice if is_order_open else ''}"
+        )
 
     def others(self) -> list[NodeIdentity]:
         """Return the directories beside the chosen one, also those without a log.

@@ -23,7 +23,7 @@ from fdn.consensus.histories import NO_ENTRY, Count, LogSummary, distrusts, fork
 from fdn.consensus.identity import NodeId
 from fdn.consensus.raft.lineage import Tenure, identity_of
 from fdn.consensus.raft.messages import Message, PreVote, RequestVote
-from fdn.coordination.raft_group.group import Group
+from fdn.coordination.raft_group.group import STARVED_PATIENCE_S, Group
 from fdn.coordination.raft_group.holder_facts import (
     HolderFacts,
     Reached,
@@ -101,6 +101,7 @@ class RollbackGuard:
         self._answers: dict[str, LogSummary] = {}  # those that came while this log was in doubt
         self._told: dict[str, int] = {}  # the identity of this log in the latest summary for each peer
         self._asked_at: dict[str, float] = {}
+        self._lead: tuple[str, int, float] = ("", 0, 0.0)  # a peer, its term, and when it first claimed to lead
         self._waits_until = math.inf
         self._lost_entry: tuple[int, int] = NO_ENTRY  # acknowledged here, and missing in the whole group
         self._has_forked = False
@@ -157,7 +158,7 @@ class RollbackGuard:
         self._summaries[sender] = told
         self._sample()
         mine = self.summary()
-        if not self._group.is_stopped and gives_way(mine, told):
+        if not self._group.is_stopped and gives_way(mine, told, has_kept_lead=self._has_kept_lead(told)):
             index = fork_of(mine, told)
             gave_way = None if self._is_witness() else (index, told.tenure_at(max(index, told.committed)))
             self._stand_aside(index, told, HolderFacts(self._starts, {}, gave_way=gave_way))
@@ -233,6 +234,15 @@ class RollbackGuard:
             self._request(node)
 
     # -- another history
+
+    def _has_kept_lead(self, told: LogSummary) -> bool:
+        if told.leader != told.node or told.node not in self.rivals:
+            return False
+        now = self._loop.time()
+        if self._lead[:2] != (told.node, told.term):
+            self._lead = (told.node, told.term, now)
+        patience_s = _PATIENCE_ELECTIONS * self._consensus.settings.consensus.election_timeout_s
+        return now - self._lead[2] > patience_s + STARVED_PATIENCE_S
 
     def _introduce(self, peer: str) -> None:
         if self._told.get(peer) != self._group.log.identity:

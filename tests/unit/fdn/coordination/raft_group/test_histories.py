@@ -130,6 +130,20 @@ async def test_two_latecomers_of_five_follow_also_after_a_second_restore(tmp_pat
 
 
 @virtual
+async def test_a_latecomer_follows_when_it_alone_is_restored_again(tmp_path):
+    async with Cluster(3, expect=3) as cluster:
+        await take_snapshots(cluster, tmp_path, 1)
+        await put_back(cluster, tmp_path, "n1", "n2")
+        for new in (1, 2):
+            await put(cluster["n1"], "new", new)
+            await cluster.start("n3")
+            await check_that_it_follows(cluster, "n3", new)
+            await cluster.advance(1.5)
+            await crash(cluster, cluster["n3"])
+            restore(cluster["n3"], tmp_path)
+
+
+@virtual
 async def test_the_loss_outlasts_a_crash_and_a_restart_until_its_file_is_removed(tmp_path):
     async with Cluster(3, expect=3) as cluster:
         await take_snapshots(cluster, tmp_path, 1)
