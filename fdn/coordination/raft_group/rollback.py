@@ -208,9 +208,11 @@ class RollbackGuard:
         if contact:
             self._waits_until = min(self._waits_until, now + _PATIENCE_ELECTIONS * settings.election_timeout_s)
         silent = [node for node in self._holders(contact) if node not in self._answers]
-        if now >= self._waits_until or (self._answers and not silent):
+        ahead = self._ahead()
+        if now >= self._waits_until or (self._answers and not silent and not ahead):
             self._admit()
             return
+        self._group.electable = () if silent else ahead
         for node in silent:
             self._request(node)
 
@@ -273,6 +275,17 @@ class RollbackGuard:
         )
 
     # -- an old log
+
+    def _ahead(self) -> tuple[str, ...]:
+        """The members that get the first chance to lead, because this log lacks their committed entries.
+
+        The facts lag by a tick, so a majority of old logs may not know that they are old.
+        """
+        peers = [it for it in self._answers.values() if it.node not in self.rivals]
+        committed = max((it.committed for it in peers), default=0)
+        if committed <= self._group.log.last_index or self._group.has_followed or any(it.leader for it in peers):
+            return ()
+        return tuple(it.node for it in peers if it.last_entry[1] >= committed)
 
     def _judge(self, mine: Reached) -> None:
         if self.evidence or self._has_forked or self._is_witness() or self._timer.cancelled():

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import shutil
 from pathlib import Path
 from unittest import mock
 
@@ -141,6 +142,18 @@ async def test_a_latecomer_follows_when_it_alone_is_restored_again(tmp_path):
             await cluster.advance(1.5)
             await crash(cluster, cluster["n3"])
             restore(cluster["n3"], tmp_path)
+
+
+@pytest.mark.parametrize("seed", range(3))
+@virtual
+async def test_the_newest_snapshot_wins_if_it_starts_first_although_its_facts_lag(tmp_path, seed):
+    async with Cluster(3, expect=3, seed=seed) as cluster:
+        await take_snapshots(cluster, tmp_path)
+        shutil.copy(tmp_path / "n1/consensus/acknowledged.json", tmp_path / "n3/consensus")
+        await put_back(cluster, tmp_path, "n3")
+        await cluster.advance(3)
+        await asyncio.gather(cluster.start("n1"), cluster.start("n2"))
+        assert len(await cluster["n1"].kv.list("late/")) == 5
 
 
 @virtual
