@@ -20,6 +20,7 @@ import msgspec
 from msgspec import UNSET
 
 from fdn.keys.sealed import is_sealed
+from fdn.runtime.diagnostics.redaction import redacted
 from fdn.services.config.model import HEALER, StoredRelease, ValueChange, path_of
 
 __all__ = ("ReleaseHistory",)
@@ -129,7 +130,7 @@ class ReleaseHistory:
             if value is UNSET:
                 commands.setdefault(("unset", node), []).append(path)
             else:
-                text = _FROM_STDIN if self._is_secret(key, value) else _argument(value)
+                text = _FROM_STDIN if self._is_secret(key, value) else _argument(path, value)
                 commands.setdefault(("set", node), []).append(f"{path}={text}")
         return " && ".join(
             shlex.join(["fdn", "config", verb, *words, *(["--node", node] if node else [])])
@@ -184,7 +185,9 @@ def _local(row: Mapping[str, Any]) -> Any:
     return next((it["value"] for it in (row, *row["below"]) if it["layer"] in _LOCAL_LAYERS), UNSET)
 
 
-def _argument(value: Any) -> str:
+def _argument(path: str, value: Any) -> str:
     """Return a value as `fdn config set` reads it. The command asks for a value that suits no command line."""
     text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
+    if redacted(f"{path}={text}") != f"{path}={text}":  # such as a URL with a password, which alerts would mask
+        return _FROM_STDIN
     return text if len(text) <= _INLINE_CHARS_MAX and text.isprintable() and not text.startswith('"') else _FROM_STDIN

@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from fdn.problems import Problem
+from fdn.runtime.diagnostics.redaction import redacted
 from fdn.runtime.membership.view import Member
 from fdn.runtime.parts.trends import rough_duration
 from fdn.services.alerts.requests import NEWS
@@ -131,9 +132,12 @@ def halt_problem(plan: HealingPlan) -> Problem | None:
     held = sorted((it for it in plan if it.enabled and it.is_stopped), key=lambda it: bool(it.command))
     if not held:
         return None
+    obstacle, command = held[0].obstacle, held[0].command
+    if redacted(command) != command:  # the list would mask `token=-`, and an operator would release that mask
+        obstacle = obstacle.replace(command, "fdn heal plan")
     return Problem(
         kind="healing_stopped",
-        sentence=f"the healer {'needs a decision' if held[0].command else 'has stopped'}: {held[0].obstacle}",
+        sentence=f"the healer {'needs a decision' if command else 'has stopped'}: {obstacle}",
         reason=f"it would {held[0].action}",
         look=shlex.join(["fdn", "heal", "plan"]),
         numbers={"waiting_steps": len(held)},

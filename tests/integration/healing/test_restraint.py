@@ -19,8 +19,9 @@ class Store(fdn.Config):
 
 @dataclasses.dataclass
 class World:
-    """The share of the calls that fail on each node, and the values that calls have met."""
+    """The cluster, the share of the calls that fail on each node, and the values that calls have met."""
 
+    cluster: Cluster | None = None
     failing: dict[str, float] = dataclasses.field(default_factory=dict)
     seen: set[tuple[int, str, str]] = dataclasses.field(default_factory=set)
 
@@ -45,6 +46,7 @@ async def store(count, remedy="rollback"):
 
     async with Cluster(count, app=app) as cluster, asyncio.TaskGroup() as group:
         await cluster[0].healing.enable(remedy)
+        world.cluster = cluster
         calling = group.create_task(call())
         yield cluster[0], cluster[0].config(Store), world
         calling.cancel()
@@ -65,6 +67,27 @@ async def test_an_outage_gets_one_experiment_and_no_revoked_price():
         assert {cents for cents, _, _ in world.seen} == {1100, 1200}
         assert [it.outcome for it in await node.healing.history()] == ["undone"]
         assert "in vain" in (await node.healing.plan()).steps[0].obstacle
+
+
+@pytest.mark.long
+@virtual
+async def test_a_new_healer_knows_the_revoked_price():
+    async with store(3) as (node, config, world), asyncio.timeout(120):
+        await config.set(cents=10, never_take_back=True)
+        await config.set(cents=1000)
+        await config.set(cents=1200)
+        world.seen.clear()
+        world.failing.update(n1=0.5, n2=0.5, n3=0.5)
+        while len(world.seen) < 2:
+            await world.cluster.advance(0.5)
+        former = (await node.healing.plan()).healer
+        world.cluster.partition([former], [it for it in world.failing if it != former])
+        await asyncio.sleep(6)
+        world.cluster.heal()
+        await asyncio.sleep(40)
+        assert (await node.healing.plan()).healer != former
+        assert {cents for cents, _, _ in world.seen} == {1000, 1200}
+        assert config.now.cents == 1200
 
 
 @pytest.mark.parametrize("values", [{"host": "far", "cents": 5}, {"host": "typo", "token": "second"}])

@@ -115,3 +115,9 @@ def test_an_undone_experiment_is_repeated_only_if_it_can_show_more(remedy, bad, 
     problems = {it: problem("instance_worse", f"pay@{it}", service="pay") for it in worse}
     plans = [plan_of([step], replace(NOW, problems=problems, actions=[undone] * it), SETTINGS) for it in range(5)]
     assert sum(not it.steps[0].obstacle for it in plans) == tries
+
+
+def test_a_problem_proposes_no_command_that_the_list_would_mask():
+    command = "fdn config set shop.token=-"
+    step = HealingStep(remedy="rollback", target="", command=command, obstacle=command, is_stopped=True, **TEXTS)
+    assert halt_problem(plan_of([step], NOW, SETTINGS)).sentence == "the healer needs a decision: fdn heal plan"

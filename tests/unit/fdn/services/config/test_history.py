@@ -97,6 +97,7 @@ async def test_a_trial_that_is_aborted_before_the_first_switch_ends_the_experime
         ("20 host:null", "text", "rollback 1"),
         ("20 cents+host:10+new is_new:on", "text", "set till.cents=20 && fdn config unset till.host"),
         ("host:a;b@n1 host:c@n1 20", "text", "set 'till.host=a;b' --node n1"),
+        ("host:db?password=hunter2 host:c 20", "text", "set till.host=-"),
         ("blocked:1,2 blocked:3 20", "text", "set 'till.blocked=[1,2]'"),
         ("20 limits:{}", "text", "rollback 1"),
         ("10 cents+host:1000+new", "text", "unset till.host"),  # a rollback would restore the revoked price
