@@ -313,15 +313,7 @@ class StreamCopy:
         return self.row.name, self.row.uid, self.row.epoch, self.me
 
     def _is_current(self, message: CopyMessage) -> bool:
-        """Return whether a message belongs to this epoch, and not to its namesake in another history."""
-        row = self.row
-        if message.epoch != row.epoch or message.uid != row.uid:
-            return False
-        if isinstance(message, Replicate):
-            return message.sender == row.leader and message.boot in (row.boot, 0)
-        if isinstance(message, SealedLog) and message.follows is not None:
-            return last_leadership(row) in (message.follows, None)
-        return True
+        return message.epoch == self.row.epoch and message.uid == self.row.uid
 
     def _is_named(self, row: StreamRow) -> bool:
         return row.leader == self.me and row.boot == self._boot
@@ -387,6 +379,8 @@ class StreamCopy:
         row = self.row
         if not self.has_current_row:  # this copy may have promised to refuse this leader
             return
+        if message.sender != row.leader or message.boot not in (row.boot, 0):
+            return  # another history has an epoch with the same number
         places = [message.after, *((batch.epoch, batch.index) for batch in message.batches)]
         if message.after[1] <= self.commit and (found := next((it for it in places if self._contradicts(*it)), None)):
             self.on_contradiction(found[1])
@@ -474,6 +468,8 @@ class StreamCopy:
 
     def _on_sealed(self, message: SealedLog, now: float) -> None:
         """Give each fit copy time to answer, because a sealed one may have gone back in time unknowingly."""
+        if message.follows is not None and last_leadership(self.row) not in (message.follows, None):
+            return  # the sender's log belongs to another history
         if not self._seals:
             self._first_seal_at = now
         has_waited, self._seals[message.sender] = message.sender in self._seals, message
