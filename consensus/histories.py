@@ -147,8 +147,8 @@ def distrusts(mine: LogSummary, candidate: LogSummary, everyone: Collection[LogS
 def gives_way(mine: LogSummary, other: LogSummary, *, has_kept_lead: bool = False) -> bool:
     """Whether a member discards its log for the history of another member. If neither does, both wait.
 
-    A leader that was frozen during a restore still claims to lead. So a leader of the earlier history wins only with
-    `has_kept_lead`: it has led for longer than it could without a majority.
+    A leader that was frozen during a restore still claims to lead. So a leader whose history may be the earlier one
+    wins only with `has_kept_lead`: it has led for longer than it could without a majority.
     """
     index = fork_of(mine, other)
     if not index or _has_missed_voters(other, mine, index):
@@ -157,7 +157,8 @@ def gives_way(mine: LogSummary, other: LogSummary, *, has_kept_lead: bool = Fals
         return True
     if mine.leader:  # two leaders need different voters; the history that began at the restore wins
         ours, theirs = mine.tenure_at(index), other.tenure_at(index)
-        return other.leader == other.node and (theirs.began_ms, theirs.nonce) > (ours.began_ms, ours.nonce)
+        is_sure = has_kept_lead or (_has_left(other, mine, index) and not _has_left(mine, other, index))
+        return is_sure and other.leader == other.node and (theirs.began_ms, theirs.nonce) > (ours.began_ms, ours.nonce)
     if other.leader == other.node and (has_kept_lead or not _may_be_later(mine, other, index)):
         return True
     shared = other.tenure_at(index - 1)

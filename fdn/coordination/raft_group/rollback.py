@@ -155,6 +155,7 @@ class RollbackGuard:
         )
         if told.node != sender:
             raise ValueError("the summary is of another member's log")
+        is_after_election = self._summaries.get(sender, told).lineage != told.lineage
         self._summaries[sender] = told
         self._sample()
         mine = self.summary()
@@ -172,7 +173,8 @@ class RollbackGuard:
         if message.summary is None and leads_alone and self.evidence and told.voters - {self._me}:
             self._has_forked = True  # an older release tells no lineage, and would take this log for its own
             self._group.give_up()
-        self._save_soon()
+        if self.evidence or not is_after_election:  # a sync would delay the first commit, and the next tick saves
+            self._save_soon()
         if message.wants_answer:
             self._tell(sender, wants_answer=False)
         if message.is_rolled_back and self._group.known_leader == self._me:

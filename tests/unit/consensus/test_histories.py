@@ -49,6 +49,13 @@ def test_a_thawed_leader_of_the_earlier_history_does_not_win():
     assert not gives_way(log("a", FIRST, AFTER, committed=20), log("c", FIRST, BEFORE, committed=20, leader="c"))
 
 
+def test_of_two_lasting_leaders_the_later_one_wins():
+    later, earlier = log("a", FIRST, AFTER, committed=20, leader="a"), log("c", FIRST, BEFORE, committed=20, leader="c")
+    assert not gives_way(earlier, later)
+    assert gives_way(earlier, later, has_kept_lead=True)
+    assert not gives_way(later, earlier, has_kept_lead=True)
+
+
 def test_a_voter_defends_a_later_tail_while_a_majority_may_hold_it():
     voter, candidate = log("a", FIRST, AFTER), log("c", FIRST, BEFORE, committed=20)
     assert distrusts(voter, candidate, [candidate])
