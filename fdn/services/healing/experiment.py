@@ -61,6 +61,7 @@ class RemedyExperiment:
 
     Attributes:
         suspects: The suspects that are left: first the one that was tried alone, then the others from the newest on.
+        recoveries: The number of switches after which the calls were good.
     """
 
     def __init__(
@@ -83,6 +84,7 @@ class RemedyExperiment:
         self._usual: dict[CallGauge, float] = {}  # the share of bad calls without the remedy
         self._lag_s = 0.0
         self.suspects: list[int] = []
+        self.recoveries = 0
 
     def sides(self, gauge: CallGauge | None = None) -> tuple[ComparedCalls, ComparedCalls]:
         """Return the calls with the remedy, and those without it."""
@@ -181,6 +183,7 @@ class RemedyExperiment:
             best = max(self._gauges, key=lambda it: (self._worth(it, span), self._usual[it]))
             if worth := self._worth(best, span):
                 self._gauges = [best]
+                self.recoveries += 1
                 self._lag_s = self._settings.effect_s if is_late else self._lag_s
                 return worth
             if not is_decided(span, 0.0):

@@ -235,8 +235,8 @@ def _tries_max(step: HealingStep, last: HealingAction, worse_instances: int) -> 
         return 1
     share = (one.bad + other.bad) / (one.calls + other.calls)
     noise = math.sqrt(share * (1 - share) * (1 / one.calls + 1 / other.calls))
-    if abs(one.bad / one.calls - other.bad / other.calls) > _DEVIATIONS * noise:  # an effect, or another trouble
-        return _TRIES_MAX
+    if last.recoveries or abs(one.bad / one.calls - other.bad / other.calls) > _DEVIATIONS * noise:
+        return _TRIES_MAX  # the remedy has had an effect, or another trouble has come between
     if share >= _NEARLY_ALL:  # an outage may have hidden the effect, and its end need not show
         figure = "median_s" if "median_s" in last.numbers else "error_share"
         has_eased = step.numbers.get(figure, math.inf) < _EASED * last.numbers.get(figure, 0.0)

@@ -115,6 +115,7 @@ class HealingAction(HealingStep, frozen=True, kw_only=True):
         revised_at: The time at which later evidence has cancelled `helped` or `right`; otherwise 0.
         with_remedy: The calls that the experiment of `rollback` or `eject` has measured with the remedy.
         without_remedy: The calls that the experiment has measured without the remedy.
+        recoveries: How often the experiment has seen the calls recover with the remedy.
     """
 
     number: int
@@ -126,6 +127,7 @@ class HealingAction(HealingStep, frozen=True, kw_only=True):
     revised_at: float = 0.0
     with_remedy: ComparedCalls | None = None
     without_remedy: ComparedCalls | None = None
+    recoveries: int = 0
 
 
 class HealingPolicy(msgspec.Struct, frozen=True):

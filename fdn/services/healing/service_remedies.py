@@ -78,7 +78,7 @@ class ComparingRemedy(Remedy):
             guilty = tuple(it for it in action.releases if it in experiment.suspects)
             action = replace(action, outcome="helped", result="the bad calls followed every switch", releases=guilty)
         with_remedy, without_remedy = experiment.sides()
-        return replace(action, with_remedy=with_remedy, without_remedy=without_remedy)
+        return replace(action, with_remedy=with_remedy, without_remedy=without_remedy, recoveries=experiment.recoveries)
 
     async def _examine_all(self, services: Sequence[str], paths: Sequence[str] = ()) -> dict[str, NodeFindings]:
         members = [it for it in self.kernel.control.last_view.members.values() if it.reachable]

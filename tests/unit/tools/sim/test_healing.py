@@ -33,6 +33,7 @@ def test_a_slow_instance_is_healed_and_its_seed_replays(slow_instance):
         pytest.param(870129, id="an outage spoils an ejection, and then hides the broken instance"),
         pytest.param(870175, id="a release that nothing reads stops the experiment"),
         pytest.param(870230, id="the window of the slowness has grown since the first experiment"),
+        pytest.param(947160, id="an outage cancels the effect that the first experiment has seen"),
     ],
 )
 def test_a_fault_is_healed_in_time_although(seed, monkeypatch):
