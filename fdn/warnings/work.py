@@ -98,8 +98,8 @@ SCHEDULE_STOPPED: Final = WarningKind(
 )
 SHARED_LIMIT_DIFFERS: Final = WarningKind(
     id="shared_limit_differs",
-    harm="A worker gives other values to a shared limit. They change no limit of a name that its key may not serve.",
-    remedy="give equal values to all names of the limit, or let the key serve them all",
+    harm="A worker gives other values to a shared limit. They change no limit of a name that it may not serve.",
+    remedy="give equal values to all names of the limit, or let the worker serve them all",
 )
 SIGNAL_ID_REUSED: Final = WarningKind(
     id="signal_id_reused",
