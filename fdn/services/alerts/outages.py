@@ -281,6 +281,9 @@ def consensus_dangers(view: View, why_no_leader: str, hold_s: float) -> Iterator
     if spare > 0 or (spare == 0 and not lost):
         return
     reason = f"of {len(voters)} voters, these are gone: {', '.join(lost)}" if lost else why_no_leader
+    reason = reason or "no living member leads"
+    if spare < 0 and any(it.storage == "disk" for it in standings.values()) and "`fdn raft recover`" not in reason:
+        reason += "; if the missing voters are gone for good, stop all nodes and run `fdn raft recover`"
     has_left = all(view.members[node].status == "left" for node in voters if node in view.members.keys() - living)
     yield Problem(
         kind="consensus",
@@ -289,7 +292,7 @@ def consensus_dangers(view: View, why_no_leader: str, hold_s: float) -> Iterator
         sentence="consensus has no majority: writes, locks and elections fail"
         if spare < 0
         else "consensus fails if one more voter does",
-        reason=reason or "no living member leads",
+        reason=reason,
         look="fdn raft status",
         numbers={"voters": len(voters), "lost_voters": len(lost)} if voters else {},
         hold_s=hold_s * (6 if spare == 0 and has_left else 1),  # a voter that restarts in order is soon back

@@ -24,6 +24,8 @@ async def test_each_alert_is_told_once_while_notifiers_die():
         [last] = set(cluster.nodes) - {first, second}
         assert sorted(hook.told()[2:]) == ["consensus:majority", f"node_gone:{second.name}"]
         assert all("perhaps twice" in body["text"] for _, _, body in hook.requests[2:])
+        reasons = {it.id: it.reason for it in await last.problems.ls()}
+        assert "gone for good, stop all nodes and run `fdn raft recover`" in reasons["consensus:majority"]
         assert (await ask(last, "silence", match="later"))["stored"] is False
 
         await cluster.start(first.name)
