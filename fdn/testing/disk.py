@@ -159,6 +159,14 @@ class SimulatedDisk:
                 path.unlink()
         self._write({path: content for path, content in survivors.items() if path not in kept})
 
+    def _note_renames(self) -> None:
+        """Keep synced content under its new name, because the next file may reuse the temporary name."""
+        contents = list(self.synced.values())
+        for path in {*self._paths()}.difference(self.synced, self._self_syncing):
+            with contextlib.suppress(FileNotFoundError):  # another thread has renamed it
+                if path.stat().st_size in map(len, contents) and (content := path.read_bytes()) in contents:
+                    self.synced[path] = content
+
     def _after_cut(self, path: Path, content: bytes) -> bytes:
         """Return a file after a power cut. Each sector that was written and not synced is old or new."""
         if path in self._self_syncing or content in self.synced.values():  # a synced file may have been renamed
@@ -275,8 +283,10 @@ class _Mounts(device.Device):
             raise OSError(code, os.strerror(code))
         if disk is None or not disk.latency_s:
             super().sync(descriptor)
-        if disk is not None and path not in disk._self_syncing and not path.name.endswith("-wal"):
-            with contextlib.suppress(IsADirectoryError, FileNotFoundError):
+        if disk is not None and path.is_dir():
+            disk._note_renames()
+        elif disk is not None and path not in disk._self_syncing and not path.name.endswith("-wal"):
+            with contextlib.suppress(FileNotFoundError):
                 disk.synced[path] = path.read_bytes()
 
     def connection_class(self, database: Path) -> Any:

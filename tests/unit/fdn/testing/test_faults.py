@@ -37,6 +37,17 @@ async def test_a_crash_keeps_synced_files_and_loses_the_rest():
         assert any(b"lost" in content and b"\0" * 512 in content for content in left)
 
 
+@virtual
+async def test_a_crash_keeps_each_file_that_was_synced_under_one_temporary_name():
+    async with Cluster(1) as cluster:
+        files = {folder_of(cluster[0]) / f"snapshot.{number}": b"%d" % number * 8000 for number in range(3)}
+        for file, content in files.items():
+            replace_file(file, content)
+        cluster.crash(0)
+        await cluster.start(0)
+        assert [file.name for file, content in files.items() if file.read_bytes() != content] == []
+
+
 @pytest.mark.parametrize(("synchronous", "rows"), [(None, [1]), ("OFF", [])])
 @virtual
 async def test_a_crash_tears_the_commit_under_way_and_keeps_only_synced_commits(synchronous, rows, monkeypatch):
