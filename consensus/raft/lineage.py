@@ -45,7 +45,7 @@ Lineage = Annotated[tuple[Tenure, ...], msgspec.Meta(max_length=TENURES_MAX)]
 def identity_of(tenures: Sequence[Tenure]) -> int:
     """Return a number above 0 that names the last tenure. A tenure without a nonce inherits the one before it."""
     nonce = next((it.nonce for it in reversed(tenures[-TENURES_MAX:]) if it.nonce > 0), 0)
-    return 1 + (nonce + (tenures[-1].term if tenures else 0)) % 2**NONCE_BITS
+    return 1 + (nonce + (tenures[-1].term if tenures else 0)) % (1 << NONCE_BITS)
 
 
 def make_stamp(nonce: int, began_ms: int) -> bytes:
