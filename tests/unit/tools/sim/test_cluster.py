@@ -1,6 +1,7 @@
 """`sim cluster`: a few fixed seeds on real nodes. `tools sim mutants` shows that its oracles can fail."""
 
 import asyncio
+import dataclasses
 import json
 import os
 import subprocess
@@ -16,6 +17,7 @@ from tools.sim.mutants import ROOT
 
 pytestmark = pytest.mark.slow
 SEED = 2941  # draws four workloads, three state nodes and a worker, a reset and a restart
+RESTORE_SEED = 33  # the newest copy starts last, after the other nodes have acknowledged writes
 DRAWN = [name for name, workload in WORKLOADS.items() if not issubclass(workload, Drills)]
 _PLAY = "import sys; from tools.sim.command import play; sys.exit(play(sys.argv[1:]))"
 
@@ -41,6 +43,25 @@ def test_each_drill_holds(feature):
     seeds = str(len(WORKLOADS[feature].DRILLS))
     summary, errors = simulate("--seeds", seeds, "--features", feature, "--nodes=1", "--kinds=reset", "--no-shrink")
     assert (summary["failed"], summary["unreached_states"]) == (0, []), errors
+
+
+def test_a_restore_keeps_later_writes_and_tells_of_discarded_ones():
+    summary, errors = simulate("--seed", str(RESTORE_SEED), "--kinds", "restore", "--no-shrink")
+    assert summary["failed"] == 0, errors
+    discards = {f"restore: writes of a {noun} log were discarded" for noun in ("consensus", "stream", "partition")}
+    assert {"restore: a node started after new acknowledgements", *discards} <= {*summary["reached"]}
+
+
+@pytest.mark.parametrize(
+    ("options", "restores"),
+    [({}, 5), ({"kinds": ["restore"]}, 100), ({"is_plain": True}, 0), ({"features": ["keys"]}, 0)],
+)
+def test_a_restore_takes_whole_seeds_and_changes_no_other_seed(options, restores):
+    options = {"features": [*WORKLOADS], "kinds": ["crash", "cut", "restore"]} | options
+    recipes = [Recipe(seed=seed, **options) for seed in range(100)]
+    others = [it for it in recipes if not it.is_restore]
+    assert len(recipes) - len(others) == restores
+    assert all(it.faults() == dataclasses.replace(it, kinds=["crash", "cut"]).faults() for it in others)
 
 
 def test_a_quarter_of_the_seeds_have_no_fault_and_send_events_and_casts():
