@@ -46,6 +46,8 @@ class Shape:
         has_expect: Whether the state nodes found the cluster together. Otherwise n1 founds it.
         workers_store: Whether the workers have a `data_dir`, and so keep their node id.
         is_slow: Whether consensus has longer timers than by default.
+        has_learners: Whether only three state nodes vote.
+        witness: The name of the state node that votes without the keys, if there is one.
     """
 
     state_nodes: int
@@ -54,6 +56,8 @@ class Shape:
     has_expect: bool
     workers_store: bool
     is_slow: bool
+    has_learners: bool = False
+    witness: str = ""
 
 
 def draw_shape(seed: int, state_nodes: int | None, *, is_plain: bool = False) -> Shape:
@@ -95,8 +99,13 @@ class SimCluster(Cluster):
     def settings_of(self, name: str) -> dict[str, Any]:
         """Return the settings of a node's first start."""
         shape, settings = self.shape, _merged([workload.settings() for workload in self.workloads])
-        if shape.is_slow:
-            settings["consensus"] = dataclasses.replace(settings.get("consensus", ConsensusSettings()), **_SLOW_TIMERS)
+        consensus = dict(_SLOW_TIMERS) if shape.is_slow else {}
+        if shape.has_learners:
+            consensus["voters_target"] = 3
+        if name == shape.witness:
+            consensus["witness"] = True
+        if consensus:
+            settings["consensus"] = dataclasses.replace(settings.get("consensus", ConsensusSettings()), **consensus)
         founders = [f"n{number + 1}" for number in range(shape.state_nodes if shape.has_expect else 1)]
         settings["join"] = () if [name] == founders else tuple(f"memory://{it}" for it in founders)
         if name.startswith("w"):

@@ -20,13 +20,16 @@ def draw_restore_shape(seed: int, state_nodes: int | None) -> Shape:
     """Return a seed's shape, with the given number of state nodes if there is one."""
     rng = random.Random(f"{seed} shape of a restore")
     drawn = rng.choices([*_STATE_NODES], [*_STATE_NODES.values()])[0]
+    count = state_nodes or drawn
     return Shape(
-        state_nodes=state_nodes or drawn,
+        state_nodes=count,
         workers=int(rng.random() < 0.25),
         clients=1,
         has_expect=True,
         workers_store=False,
         is_slow=rng.random() < 0.85,
+        has_learners=count > 3 and rng.random() < 0.4,
+        witness="n3" if count == 3 and rng.random() < 0.06 else "",
     )
 
 

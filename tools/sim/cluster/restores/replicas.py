@@ -37,7 +37,8 @@ def _replicas(node: fdn.Node) -> Iterator[tuple[str, Replica]]:
     parts: dict[str, Any] = {noun: node._parts.get(name) for name, noun in _PARTS.items()}
     member = parts["stream"].kernel.consensus.awake
     if member is not None and member.group is not None:
-        yield CONSENSUS, Replica("", b"".join(member.group.machine.dump()))
+        is_witness = node.settings.consensus.witness
+        yield CONSENSUS, Replica("", None if is_witness else b"".join(member.group.machine.dump()))
     for noun, part in parts.items():
         if part is None or part._holder is None:
             continue
