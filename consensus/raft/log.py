@@ -56,6 +56,11 @@ class Log:
         """Return the newest leaderships up to an index."""
         return tuple(it for it in self._tenures if it.index <= last)[-TENURES_MAX:]
 
+    def nonce_at(self, index: int) -> int:
+        """Return the nonce of an entry's leader, or its term if it has none, as a founder. 0 means unknown."""
+        tenure = next((it for it in reversed(self._tenures) if it.index <= index), None)
+        return 0 if tenure is None or tenure.nonce == UNKNOWN else tenure.nonce or tenure.term
+
     def snapshot_at(self, index: LogIndex, size: int, digest: bytes) -> Snapshot:
         """Describe a snapshot at an index that is not compacted away."""
         term, lineage = self.term_at(index), self.lineage(index)

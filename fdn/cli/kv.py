@@ -13,6 +13,7 @@ from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, Output, Printer, note, printable, write_raw
+from fdn.coordination.key_value.cursor import continued, revision_of
 from fdn.coordination.key_value.paging import pages
 from fdn.coordination.key_value.rows import ttl_seconds, warn_of_ignored_fields
 from fdn.errors import BadRequest, Conflict, NotFound, Unreachable
@@ -163,7 +164,7 @@ def watch(invocation: Invocation, /, prefix: str, since: int) -> None:
         wanted = {"key": prefix, "since": since, "wait_s": 0.0}  # the first answer fixes the start for every node
         while True:
             try:
-                changes = ask(client, "fdn.kv.watch", wanted)
+                changes = continued(since, ask(client, "fdn.kv.watch", wanted))
             except Unreachable as lost:
                 if not lost.facts.get("maybe_carried_out"):
                     raise  # no other node is left to ask
@@ -175,7 +176,8 @@ def watch(invocation: Invocation, /, prefix: str, since: int) -> None:
                     hint="watch without --since, and then read the current keys with `fdn kv ls`; "
                     f"changes are kept from revision {changes['compacted']} on",
                 )
-            wanted |= {"since": changes["next"], "wait_s": min(_WAIT_S, invocation.timeout_s / 2)}
+            since = changes["next"]
+            wanted |= {"since": revision_of(since), "wait_s": min(_WAIT_S, invocation.timeout_s / 2)}
             rows = [
                 {
                     "revision": it["revision"],

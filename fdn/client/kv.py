@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from fdn.client.port import ClientPort
 from fdn.client.sessions import EphemeralSessions, WriteSessions, asking
+from fdn.coordination.key_value.cursor import continued, revision_of
 from fdn.coordination.key_value.results import RowList
 from fdn.coordination.key_value.rows import guard_of, ttl_seconds
 from fdn.coordination.key_value.verbs import KvVerbs
@@ -99,9 +100,9 @@ class ClientKv(KvVerbs[ClientRow, RowList[ClientRow], ClientChange, ClientTxnRes
         return int((await self._read({"key": key, "prefix": prefix, "limit": 1}, None))["revision"]) + 1
 
     async def _poll(self, key: str, prefix: bool, since: int, wait_s: float) -> AttributeDict:
-        wanted = {"key": key, "prefix": prefix, "since": since, "wait_s": wait_s}
+        wanted = {"key": key, "prefix": prefix, "since": revision_of(since), "wait_s": wait_s}
         timeout_s = max(wait_s * (1 + _ANSWER_SHARE), _POLL_S_MIN)
-        found = await self._finish(asking(self._port, "fdn.kv.watch", wanted, timeout_s, retry=0))
+        found = continued(since, await self._finish(asking(self._port, "fdn.kv.watch", wanted, timeout_s, retry=0)))
         changes = [ClientChange(it, now=_row(it["now"]), before=_row(it["before"])) for it in found["changes"]]
         return AttributeDict(found, changes=changes)
 

@@ -10,6 +10,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
+from fdn.coordination.key_value.cursor import continued, revision_of
 from fdn.coordination.key_value.paging import pages
 from fdn.errors import Error
 
@@ -97,8 +98,8 @@ class DesiredRows:
         """Pass each change after the revision `after` to `take`. Returns if the store has discarded a change."""
         since = after + 1
         while True:
-            wanted = {"key": key, "prefix": prefix, "since": since, "wait_s": _WATCH_S}
-            answer = await self._ask("fdn.kv.watch", _WATCH_S + self._timeout_s, **wanted)
+            wanted = {"key": key, "prefix": prefix, "since": revision_of(since), "wait_s": _WATCH_S}
+            answer = continued(since, await self._ask("fdn.kv.watch", _WATCH_S + self._timeout_s, **wanted))
             if answer["compacted"]:
                 return
             since = answer["next"]

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from fdn.consensus.machine import Get, Guard, KeyChange, KeyValue, Put, Txn, TxnResult
+from fdn.coordination.key_value.cursor import next_cursor, revision_of
 from fdn.coordination.key_value.expiry import without_expiry
 from fdn.coordination.key_value.kv_requests import read_kind, transaction_of
 from fdn.coordination.key_value.own_keys import covers_own_keys, spare_own_keys
@@ -84,7 +85,8 @@ class Kv(KvVerbs[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
         return (await self._bridge.do(operation, timeout_s)).txn_result()
 
     async def _next_revision(self, key: str, prefix: bool) -> int:
-        return int((await super()._next_changes(key, prefix, 0)).next)
+        found: Changes = await super()._next_changes(key, prefix, 0)
+        return found.next
 
     async def _next_changes(self, key: str, prefix: bool, since: int, timeout_s: float = math.inf) -> Changes:
         """Wait for some changes. After an empty answer, the watch shares one poll with the other idle watches."""
@@ -115,9 +117,11 @@ class Kv(KvVerbs[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
         return await self._ask_changes(WatchFor(key, prefix, since, wait_s if since else 0.0))
 
     async def _ask_changes(self, wanted: WatchFor) -> Changes:
-        changes = (await self._bridge.ask(QuestionKind.WATCH, _encode(wanted), 2 * self._WAIT_S)).result
+        question = _encode(msgspec.structs.replace(wanted, since=revision_of(wanted.since)))
+        changes = (await self._bridge.ask(QuestionKind.WATCH, question, 2 * self._WAIT_S)).result
         assert isinstance(changes, Changes)
-        return changes
+        cursor = next_cursor(wanted.since, changes.next, changes.nonces)
+        return OTHER_HISTORY if cursor is None else msgspec.structs.replace(changes, next=cursor)
 
 
 def _guards(guard: Guarding | None) -> tuple[Guard, ...]:

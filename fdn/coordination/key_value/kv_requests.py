@@ -199,7 +199,7 @@ class KvRequests:
         changes = answer.result
         assert isinstance(changes, Changes)
         shown = [_change(each) for each in changes.changes if is_shown(each.key, wanted.key)]
-        return {"changes": shown, "next": changes.next, "compacted": changes.compacted}
+        return {"changes": shown, "next": changes.next, "compacted": changes.compacted, "nonces": changes.nonces}
 
     async def _session(self, name: str, wanted: _Session) -> Any:
         if name == "fdn.session.open":

@@ -53,7 +53,7 @@ _TICK_S: Final = 0.0001  # a timer may fire this early
 
 
 class Compacted(Error):
-    """A watch asked for changes that the store has discarded.
+    """A watch asked for changes that the store has discarded, or has outlived a restore.
 
     Call `kv.list`, and watch from the listing's `revision` plus 1.
     `facts["oldest"]` is the oldest revision that a watch can start from.

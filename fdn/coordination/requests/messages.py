@@ -84,12 +84,14 @@ class Changes(msgspec.Struct, frozen=True, array_like=True, tag=True):
     Attributes:
         compacted: The oldest revision that is still known, if that asked for is not any more; else 0.
         is_of_set: Whether these are the changes for `WatchFor.instead`.
+        nonces: Identify the history before the question's `since`, and before `next`; see `key_value.cursor`.
     """
 
     changes: tuple[KeyChange, ...]
     next: int
     compacted: int = 0
     is_of_set: bool = False
+    nonces: tuple[int, int] = (0, 0)
 
 
 OTHER_HISTORY: Final = Changes((), next=0, compacted=1)  # the watch's revision belongs to a discarded history

@@ -14,6 +14,7 @@ from fdn.consensus.machine import Compacted, ExpireSessions, Get, KeyChange, Res
 from fdn.consensus.machine.commands import CutRows
 from fdn.consensus.raft import RaftRole
 from fdn.coordination.key_value.copying import copied
+from fdn.coordination.key_value.cursor import UNREACHED
 from fdn.coordination.key_value.watchers import Watchers
 from fdn.coordination.locks.claim_waits import ClaimWaits
 from fdn.coordination.raft_group.group import Group
@@ -36,6 +37,7 @@ from fdn.errors import BadRequest, Error, NotLeader, Overloaded, to_wire
 __all__ = ("Responder", "cut")
 
 _CONFIRM_S: Final = 5.0
+_WATCH_CONFIRM_S: Final = 0.5  # a watch's answer is due, and waits only this long for a majority
 _WAIT_MAX_S: Final = 60.0  # of a watch; it asks again
 _WAITING_MAX: Final = 16_384  # reads and watches under way
 _CHANGES_MAX: Final = 1000  # in one answer
@@ -152,8 +154,21 @@ class Responder:
         return LogIndex(int(self._group.renew(handle)))
 
     async def _watch(self, wanted: WatchFor) -> Changes:
+        since = wanted.since or self._group.machine.index + 1
+        found = await self._changes(wanted, since)
+        if found.compacted:
+            return found
+        try:
+            before = UNREACHED if await self._is_ahead(since - 1, _WATCH_CONFIRM_S) else self._nonce_at(since - 1)
+        except Error:  # without a majority, this node may only be behind
+            return found
+        return msgspec.structs.replace(found, nonces=(before, self._nonce_at(found.next - 1)))
+
+    def _nonce_at(self, revision: int) -> int:
+        return self._group.log.nonce_at(revision) if revision <= self._group.machine.index else 0
+
+    async def _changes(self, wanted: WatchFor, since: int) -> Changes:
         machine = self._group.machine
-        since = wanted.since or machine.index + 1
         if wanted.instead is not None:
             return await self._watch_set(wanted.instead, since)
         if wanted.key.startswith("fdn.") and await self._is_ahead(since - 1):  # a program may await a future revision
@@ -172,10 +187,10 @@ class Responder:
                 return Changes((), since)
             since = max(since, await self._watchers.wait(wanted.key, not wanted.prefix, left))
 
-    async def _is_ahead(self, revision: int) -> bool:
+    async def _is_ahead(self, revision: int, timeout_s: float = _CONFIRM_S) -> bool:
         """Whether the cluster has not reached a revision. A requester that has seen it has outlived a restore."""
         if revision > self._group.machine.index:
-            await self._group.confirm(_CONFIRM_S)
+            await self._group.confirm(timeout_s)
         return revision > self._group.machine.index
 
     async def _watch_set(self, wanted: WatchSet, since: int) -> Changes:

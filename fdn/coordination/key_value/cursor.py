@@ -1,0 +1,44 @@
+"""The position of a watch, which notices a restore from disk snapshots. Pure.
+
+Revisions repeat after a restore, but the nonce of the leader that wrote a revision does not. Each answer to a poll has
+two `nonces`: of the revision before the poll's `since`, and of the revision before the answer's `next`. In one history,
+the first nonce of an answer equals the second nonce of the answer before it.
+
+The watcher compares them, so requests need no field that an earlier release would refuse.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+__all__ = ("UNREACHED", "continued", "next_cursor", "revision_of")
+
+UNREACHED: Final = -1  # the nonce of a revision that the cluster has not reached; 0 is an unknown nonce
+
+
+class _WatchCursor(int):
+    """A revision, with the nonce of the revision before it. `min` and `max` keep the nonce."""
+
+    nonce: int
+
+
+def revision_of(since: int) -> int:
+    """Return a cursor as the plain number that a request can carry."""
+    return int(since) if isinstance(since, _WatchCursor) else since
+
+
+def next_cursor(since: int, next_revision: int, nonces: Sequence[int]) -> int | None:
+    """Return the `since` of the next poll, or None if `since` belongs to another history than the answer."""
+    before, after = nonces
+    if isinstance(since, _WatchCursor) and before not in (0, since.nonce):
+        return None
+    if after <= 0:
+        return since if next_revision == since else next_revision
+    cursor = _WatchCursor(next_revision)
+    cursor.nonce = after
+    return cursor
+
+
+def continued(since: int, answer: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an answer of `fdn.kv.watch` with a cursor as its `next`. Another history counts as `compacted`."""
+    cursor = next_cursor(since, answer["next"], answer.get("nonces", (0, 0)))
+    return {"changes": [], "next": 0, "compacted": 1} if cursor is None else {**answer, "next": cursor}

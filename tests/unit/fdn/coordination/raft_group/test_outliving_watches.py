@@ -1,0 +1,44 @@
+"""The watches of a worker and of a client outlive all voters."""
+
+import asyncio
+
+import pytest
+
+import fdn
+from fdn.testing import Cluster, virtual
+from tests.unit.fdn.coordination.raft_group.test_histories import put, take_snapshots
+from tests.unit.fdn.coordination.raft_group.test_rollback import crash, restore
+
+
+@pytest.mark.parametrize(("is_restored", "idle_s", "new"), [(True, 1, 1), (True, 35, 60), (False, 35, 1)])
+@virtual
+async def test_a_watch_misses_no_change_in_silence(tmp_path, is_restored, idle_s, new):
+    async with Cluster(3, expect=3) as cluster:
+        await take_snapshots(cluster, tmp_path, late=0)
+        voters = list(cluster.nodes)
+        worker = await cluster.start("w1", stateless=True)
+        stores = [worker.kv, cluster.client(*voters).kv]
+        await put(worker, "lost", 30)
+        revision = await worker.kv.put("new/first", "1")
+        watches = [it.watch("new/", since=revision) for it in stores]
+        assert [(await anext(it)).key for it in watches] == ["new/first"] * 2
+        waiting = asyncio.gather(*map(anext, watches), return_exceptions=True)
+        of_future = asyncio.gather(*(anext(it.watch("future/", since=revision + 100)) for it in stores))
+        await cluster.advance(idle_s)
+
+        await crash(cluster, *voters)
+        for node in voters:
+            if is_restored:
+                restore(node, tmp_path)
+            await cluster.start(node.name)
+        await put(cluster["n1"], "new", new)
+
+        found = await asyncio.wait_for(waiting, 60)
+        if is_restored:
+            assert [type(it) for it in found] == [fdn.Compacted] * 2
+            of_future.cancel()
+            await asyncio.gather(of_future, return_exceptions=True)
+        else:
+            assert [it.key for it in found] == ["new/0"] * 2
+            await put(worker, "future", 100)
+            assert [it.revision for it in await of_future] == [revision + 100] * 2
