@@ -155,17 +155,28 @@ class Releaser:
                 head, ended = end_trial(head, False, evidence)
                 if asked.release in (None, head.stable.number):
                     return head, ended
-            target = await self.stored(head.stable.parent if asked.release is None else asked.release, asked.timeout_s)
-            if target.state != "stable":
-                raise Conflict(f"release {target.number} has not passed its trial", hint="name a stable release")
-            changes = {it.path: it.after for it in changes_between(head.stable.values, target.values)}
+            number = head.stable.parent if asked.release is None else asked.release
+            changes = await self._changes_back(head.stable, number, asked.timeout_s)
             await self._check(head, changes, checked, is_stored=True)
-            why = f"{ROLLBACK_TO}{target.number}: {asked.why}".removesuffix(": ")
+            why = f"{ROLLBACK_TO}{number}: {asked.why}".removesuffix(": ")
             changes |= checked.changes(checked.known)
             release = next_release(head, changes, replace(self._by(asked, checked), why=why))
             return replace(head, last=release.number, stable=release), [*ended, release]
 
         return await self._spread((await self.change(step, asked.timeout_s))[1][-1], checked)
+
+    async def _changes_back(self, stable: StoredRelease, number: int, timeout_s: float) -> dict[str, Any]:
+        """Return the changes from the stable release to an earlier one."""
+        try:
+            target = await self.stored(number, timeout_s)
+        except NotFound:
+            if number != stable.parent:
+                raise
+            # A restored store can lack the parent of a release that a node has kept.
+            return {it.path: it.before for it in stable.changes if it.before != it.after}
+        if target.state != "stable":
+            raise Conflict(f"release {number} has not passed its trial", hint="name a stable release")
+        return {it.path: it.after for it in changes_between(stable.values, target.values)}
 
     async def promote(self, asked: ConfigWrite) -> dict[str, Any]:
         """Give the release on trial to all nodes."""
@@ -242,8 +253,10 @@ class Releaser:
                     return after, releases
             # With the wall time in it, a version also outranks those of a store that was lost.
             after = replace(after, version=max(head.version + 1, int(port.wall() * 1000)))
-            rows: dict[str, Any] = {_key(it.number): it for it in releases}
-            for number in (after.last, *(it.number + replica.settings.releases_max for it in releases)):
+            # If the store has lost this head, as in a restore, it may also lack the release in force.
+            written = [head.stable, *releases] if head.stable.number and head != found else releases
+            rows: dict[str, Any] = {_key(it.number): it for it in written}
+            for number in (after.last, *(it.number + replica.settings.releases_max for it in written)):
                 if replica.settings.releases_max < number <= after.last:
                     rows[_key(number - replica.settings.releases_max)] = None
             if await replica.row.replace(after, revision, rows, timeout_s / 2):
