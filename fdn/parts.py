@@ -213,6 +213,7 @@ PARTS: Final = [
             "fdn.coordination.locks.claims",
             "fdn.coordination.locks.ticket",
             "fdn.coordination.locks.decider",
+            "fdn.coordination.key_value.cursor",
             "fdn.coordination.key_value.desired",
             "fdn.coordination.key_value.paging",
             "fdn.coordination.key_value.kv",
