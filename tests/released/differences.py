@@ -26,6 +26,9 @@ DIFFERENCES = {
         "The test's program imports the inner function `fdn.client.scopes.meta_of`.": [
             "test_otel.py::test_a_client_sends_the_current_span",
         ],
+        "The test waits for a restored node to stop its log. The node reports its discarded writes, and follows.": [
+            "test_rollback.py::test_neither_a_restart_nor_a_snapshot_hides_that_a_node_has_led_alone",
+        ],
     },
     "7d94a01a": {
         "The healer judged a release without a control group, and so took coincidence for cause.": [
