@@ -244,6 +244,8 @@ class Replay(Pass):
                 text = f"workflow {self.name} has passed its timeout of {format_duration(self._limit_s)}"
                 error = DeadlineExceeded(text, hint="a retry gets the whole time again")
             elif has_undone and (error is None or not self.history.calls):  # so the first error is unknown
+                if not head.is_cancelling:
+                    await self._record()  # stops a revoked run, which may have loaded a finished cancellation
                 hint = "retry it, which repeats the undone steps"
                 hint = hint if error is None else f"mend the code's {error!r:.200}, and {hint}"
                 error = Error("the workflow had begun its undos before its code changed", hint=hint)

@@ -9,7 +9,9 @@ from typing import Any
 import pytest
 
 import fdn
+from fdn.services.tasks.worker.runner import TaskRunner
 from fdn.services.workflows.checking import HistoryVerdict, check_history, read_export
+from fdn.services.workflows.replay import Replay
 from fdn.testing import Cluster, until, virtual
 
 
@@ -315,6 +317,42 @@ async def test_mended_code_does_not_build_on_an_undone_step(goes_on):
         await run.retry()
         await run.result(30)
         assert shop.calls == ["pack", "charge", "send"][: 2 + goes_on]
+
+
+@virtual
+async def test_a_revoked_run_that_loads_a_cancelled_history_logs_no_failure(monkeypatch, caplog):
+    app, shop, ended = fdn.App(), Shop(), asyncio.Event()
+    late_runs = []
+
+    @app.workflow
+    async def fulfil(flow: fdn.Flow) -> None:
+        await flow.step(shop.charge, undo=shop.refund)
+        await flow.sleep("1m")
+        await flow.signal("never")
+
+    async def load_late(replay: Replay) -> float:
+        monkeypatch.undo()
+        late_runs.append(asyncio.current_task())
+        monkeypatch.setattr(TaskRunner, "_revoke", lambda runner, token: None)  # the revocation is still under way
+        await ended.wait()
+        return await replay._load()
+
+    async with Cluster(1) as cluster:
+        await cluster.start("late", app, stateless=True)
+        run = await cluster[0].submit(fulfil)
+        await rests(run)
+        monkeypatch.setattr(Replay, "_load", load_late)
+        await until(lambda: late_runs, "the workflow wakes", 90)
+        await cluster.start("other", app, stateless=True)
+        cluster.pause("late")
+        await run.cancel()
+        await until(lambda: len(shop.calls) == 2, "the other node refunds", 90)
+        await cluster.advance(1)
+        cluster.resume("late")
+        ended.set()
+        await until(late_runs[0].done, "the late run ends")
+        assert (await run.info()).state == "cancelled"
+        assert "had begun its undos" not in caplog.text
 
 
 async def restock(what: str) -> None:
