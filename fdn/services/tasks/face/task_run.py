@@ -81,6 +81,7 @@ class TaskRun(Handle, Generic[_R]):
 
         Raises:
             RemoteError: The task has failed. An `fdn.Error` that the task raised arrives as itself.
+            Error: The task has failed, because it is blamed for `tasks.crashes_max` crashes.
             Cancelled: The task was cancelled, or has expired.
             DeadlineExceeded: The task has not ended within `timeout`.
             NotFound: No such task is stored.

@@ -4,9 +4,10 @@ Each question names the processes that the result depends on. A fault of any oth
 """
 
 import math
-from collections.abc import Collection, Iterator
-from typing import Final
+from collections.abc import Awaitable, Collection, Iterator
+from typing import Any, Final
 
+import fdn
 from tools.sim.cluster.world import FOUNDED_AT, SEVERING, Injected, Process, World
 
 __all__ = (
@@ -21,6 +22,7 @@ __all__ = (
     "nodes_of",
     "state_nodes",
     "was_silent",
+    "with_blame_as_failure",
 )
 
 _AFTERMATH_S_MIN: Final = 5.0  # the default timeout of a request whose answer a fault has lost
@@ -109,3 +111,13 @@ def deaths_since(world: World, since: float, *, among: Collection[Process]) -> i
 def may_be_blamed(world: World, since: float, error: object) -> bool:
     """reference/tasks.md: a task fails, with an error that says so, after four deaths in a row soon after its start."""
     return " crashed in " in str(error) and deaths_since(world, since, among=nodes_of(world)) >= TASK_CRASHES_MAX
+
+
+async def with_blame_as_failure(world: World, since: float, result: Awaitable[Any]) -> Any:
+    """Await a task's result. The plain `Error` of a blamed task counts as its failure, if the deaths have happened."""
+    try:
+        return await result
+    except fdn.Error as error:
+        if may_be_blamed(world, since, error):
+            raise fdn.RemoteError(error.message) from error
+        raise

@@ -19,6 +19,7 @@ from tools.sim.cluster.workloads._excuses import (
     may_be_blamed,
     may_be_cut_off,
     nodes_of,
+    with_blame_as_failure,
 )
 from tools.sim.cluster.workloads._runs import Planned, Rounds, Runs, insist, wait_until
 from tools.sim.cluster.world import Process, Workload, World
@@ -173,7 +174,13 @@ class Orders(Workload):
     async def _await_end(self, process: Process, batch: _Batch, id: str, state: str) -> None:
         run = process.api.tasks.run(batch.name, id)
         ends = (fdn.RemoteError, fdn.Cancelled)
-        answer = await insist(self.world, process, f"tasks.result {id}", lambda: run.result(timeout=10), ends)
+        answer = await insist(
+            self.world,
+            process,
+            f"tasks.result {id}",
+            lambda: with_blame_as_failure(self.world, batch.asked_at, run.result(timeout=10)),
+            ends,
+        )
         is_right = isinstance(answer.error, fdn.Cancelled if state == "cancelled" else fdn.RemoteError)
         self.world.require(is_right, "orders: an acknowledged order has not acted", (id, state, answer.error))
 

@@ -19,6 +19,7 @@ from tools.sim.cluster.workloads._excuses import (
     may_be_cut_off,
     nodes_of,
     state_nodes,
+    with_blame_as_failure,
 )
 from tools.sim.cluster.workloads._runs import SLACK_S, Planned, Rounds, Run, Runs, crowd, insist
 from tools.sim.cluster.workloads._traffic import LongWork, was_hit
@@ -154,12 +155,14 @@ class Tasks(Workload):
                     self.world.reach("tasks: a running task was cancelled")
         job = rng.choice(jobs)
         ends = (fdn.RemoteError, fdn.Cancelled)
-        answer = await self.world.ask(
-            process, f"tasks.result {job.id}", process.api.tasks.run(job.name, job.id).result(timeout=10), ends
-        )
+        answer = await self.world.ask(process, f"tasks.result {job.id}", self._result(process, job, 10), ends)
         if answer.value is not None:
             job.results.append(answer.value)
         await self._submit(process, job)  # a repetition changes nothing
+
+    async def _result(self, process: Process, job: _Job, timeout_s: float | None) -> Any:
+        result = process.api.tasks.run(job.name, job.id).result(timeout_s)
+        return await with_blame_as_failure(self.world, job.asked_at, result)
 
     async def _ask_cancel(self, process: Process, job: _Job) -> bool | None:
         cancel = process.api.tasks.cancel(job.id, job.name)
@@ -185,7 +188,7 @@ class Tasks(Workload):
             self.world, process, f"tasks.submit {child.id}", lambda: tasks.submit(_FREE, [child.key], id=child.id)
         )
         child.stored_at = min(child.stored_at, self.world.now)
-        result = tasks.run(_FREE, child.id).result
+        result = functools.partial(self._result, process, child, None)
         answer = await insist(self.world, process, f"tasks.result {child.id}", result, (fdn.RemoteError,))
         if answer.value is not None:
             child.results.append(answer.value)

@@ -17,6 +17,7 @@ import fdn
 from tools.sim.cluster.workloads._excuses import (
     may_be_blamed,
     may_be_cut_off,
+    with_blame_as_failure,
 )
 from tools.sim.cluster.workloads._runs import Planned, Run, Runs, insist, paced
 from tools.sim.cluster.workloads._traffic import LongWork
@@ -318,7 +319,13 @@ class Workflows(Workload):
         run = process.api.tasks.run(_FLOW, story.id)
         if story.has_doubt:
             return  # an earlier order may still arrive
-        await insist(world, process, f"run.result {story.id}", lambda: run.result(10), (fdn.RemoteError, fdn.Cancelled))
+        await insist(
+            world,
+            process,
+            f"run.result {story.id}",
+            lambda: with_blame_as_failure(world, story.asked_at, run.result(10)),
+            (fdn.RemoteError, fdn.Cancelled),
+        )
         await self._judge_end(process, story)
         before = story.ends
         story.has_doubt = True
