@@ -62,6 +62,7 @@ def setup(app: Any) -> None:
     from pygments.lexers.special import TextLexer  # type: ignore[import-untyped]
 
     app.add_lexer("hex", TextLexer)
+    app.add_lexer("recipe", TextLexer)
     app.connect("source-read", _name_source_files)
     app.connect("source-read", _add_navigation)
 
