@@ -35,7 +35,7 @@ Count = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 
 
 class LogSummary(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What a member tells of its log. An entry is a term and an index.
+    """A member sends this summary of its log to its peers. An entry is a term and an index.
 
     Attributes:
         halves: The voters that the log names: one list, or two during a change.

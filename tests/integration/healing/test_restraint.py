@@ -1,4 +1,4 @@
-"""What the healer leaves alone, on a virtual clock: revoked values, moves, secrets, and futile experiments."""
+"""The healer restores no revoked value or secret, reverts no slow move, and repeats no futile experiment."""
 
 import asyncio
 import contextlib
