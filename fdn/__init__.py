@@ -260,7 +260,7 @@ __all__ = (
 )
 
 # Read by the build too (setup.cfg), so it stays a plain string.
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 _HOMES: Final = {
     "Add": "fdn.consensus.machine.commands",
