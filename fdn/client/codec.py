@@ -89,6 +89,7 @@ class Meta:
     RETRIES: Final = 27
     MATCH: Final = 28
     EXPIRES_MS: Final = 29
+    LATEST: Final = 30
 
 
 class ReceivedEnvelope(NamedTuple):

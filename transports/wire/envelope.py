@@ -72,6 +72,7 @@ class MetaKey(enum.IntEnum):
     RETRIES = 27
     MATCH = 28
     EXPIRES_MS = 29
+    LATEST = 30
 
 
 class Envelope(msgspec.Struct, array_like=True, gc=False):
