@@ -3,13 +3,12 @@
 import asyncio
 import contextlib
 import contextvars
-import sys
 import threading
 import time
-import traceback
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final
 
+from fdn.metrics.frames import current_frames, frame_attribute
 from fdn.metrics.interpreter import GIL
 from fdn.problems import Problem
 from fdn.values.units import format_duration
@@ -102,13 +101,12 @@ class ThreadRun:
 
     def stack(self) -> str:
         """Return the innermost frames of the call's thread, on one line."""
-        frame = sys._current_frames().get(self._thread)
-        frames = [] if frame is None else list(traceback.walk_stack(frame))
-        shown = [
-            f"{it.f_code.co_qualname} ({it.f_code.co_filename}:{line})"
-            for it, line in frames
-            if not str(it.f_globals.get("__name__")).startswith(("fdn.runner.", "threading"))
-        ]
+        frame = current_frames().get(self._thread)
+        shown = []
+        while frame is not None:
+            if not str(frame.f_globals.get("__name__")).startswith(("fdn.runner.", "threading")):
+                shown.append(f"{frame.f_code.co_qualname} ({frame.f_code.co_filename}:{frame.f_lineno})")
+            frame = frame_attribute(frame, "f_back")
         if len(shown) > _FRAMES_MAX:  # the outermost frames are the user's
             shown[_FRAMES_MAX // 2 : -_FRAMES_MAX // 2] = ["..."]
         return " < ".join(shown)

@@ -12,7 +12,7 @@ import types
 from collections.abc import Iterator
 from typing import Any, Final
 
-from fdn.metrics.frames import current_frames, frame_attribute
+from fdn.metrics.frames import awaited_by, coroutine_of, current_frames, frame_attribute, suspended_local
 
 __all__ = ("FRAMES_MAX", "THREADS_MAX", "await_chain", "loop_state", "outward", "source_lines", "thread_stacks")
 
@@ -65,7 +65,7 @@ def loop_state(loop: asyncio.AbstractEventLoop) -> dict[str, Any]:
 
 
 def _task(task: "asyncio.Task[Any]") -> dict[str, Any]:
-    awaited: Any = task.get_coro()
+    awaited: Any = coroutine_of(task)
     name = getattr(awaited, "__qualname__", "") or type(awaited).__qualname__
     frames = []
     for frame, inner in await_chain(awaited):
@@ -81,18 +81,19 @@ def _task(task: "asyncio.Task[Any]") -> dict[str, Any]:
 
 
 def await_chain(awaited: Any) -> Iterator[tuple[types.FrameType | None, Any]]:
-    """Each frame of a chain of awaits, and what it waits for. `Task.get_stack` shows the outermost alone."""
+    """Yield each frame of a chain of awaits, and what it waits for. The chain ends at a frame that runs."""
     for _ in range(10 * FRAMES_MAX):
         if hasattr(awaited, "cr_code"):
-            frame, awaited = frame_attribute(awaited, "cr_frame"), awaited.cr_await
+            coroutine = getattr(awaited, "__wrapped__", awaited)
+            frame, awaited = frame_attribute(coroutine, "cr_frame"), awaited_by(coroutine)
         elif hasattr(awaited, "gi_code"):
-            frame, awaited = frame_attribute(awaited, "gi_frame"), awaited.gi_yieldfrom
+            frame, awaited = frame_attribute(awaited, "gi_frame"), awaited_by(awaited)
             if awaited is None and frame is not None and frame.f_code.co_name == "__await__":
-                awaited = frame_attribute(frame, "f_locals").get("coroutine")  # a worker drives its handler by hand
+                awaited = suspended_local(frame, "coroutine")  # a worker drives its handler by hand
         elif type(awaited).__name__ in ("async_generator_asend", "coroutine_wrapper"):
             frame, awaited = None, gc.get_referents(awaited)[0]  # these have no attribute for what they run
         elif hasattr(awaited, "ag_code"):
-            frame, awaited = frame_attribute(awaited, "ag_frame"), awaited.ag_await
+            frame, awaited = frame_attribute(awaited, "ag_frame"), awaited_by(awaited)
         else:
             return
         yield frame, awaited

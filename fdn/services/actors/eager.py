@@ -42,6 +42,10 @@ class _BegunWork(Coroutine[Any, Any, None]):
     def __await__(self) -> Generator[Any, Any, None]:
         raise NotImplementedError
 
+    @property
+    def __wrapped__(self) -> Coroutine[Any, Any, None] | None:
+        return self.work
+
     def __getattr__(self, name: str) -> Any:
         return getattr(self.work, name)  # `cr_frame` and its like, for stack dumps
 

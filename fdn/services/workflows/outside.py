@@ -24,6 +24,7 @@ import types
 from collections.abc import Container, Iterator
 from typing import Any, Final, NamedTuple
 
+from fdn.metrics.frames import awaited_by
 from fdn.services.workflows.scheduler import Scheduler
 
 __all__ = ("PATIENCE_S", "OutsideAwait", "OutsideWork")
@@ -37,9 +38,9 @@ _PRIMITIVES: Final = (
 )
 _ANYIO_PRIMITIVES: Final = ("Event.", "Lock.", "Semaphore.", "TaskGroup.", "CapacityLimiter.")
 _SUSPENDABLE: Final = {
-    types.CoroutineType: ("cr_frame", "cr_await"),
-    types.AsyncGeneratorType: ("ag_frame", "ag_await"),
-    types.GeneratorType: ("gi_frame", "gi_yieldfrom"),
+    types.CoroutineType: "cr_frame",
+    types.AsyncGeneratorType: "ag_frame",
+    types.GeneratorType: "gi_frame",
 }
 
 
@@ -135,19 +136,19 @@ def _stack(task: "asyncio.Task[Any]") -> Iterator[tuple[object, types.FrameType]
     """Yield the coroutines and generators of a suspended task with their frames, the outermost first."""
     awaited: object = task.get_coro()
     while awaited is not None:
-        if (names := _SUSPENDABLE.get(type(awaited))) is None:  # a wrapper, as of `__await__` or `__anext__`
+        if (frame_name := _SUSPENDABLE.get(type(awaited))) is None:  # a wrapper, as of `__await__` or `__anext__`
             awaited = next((it for it in gc.get_referents(awaited) if type(it) in _SUSPENDABLE), None)
             continue
-        if (frame := getattr(awaited, names[0])) is not None:
+        if (frame := getattr(awaited, frame_name)) is not None:
             yield awaited, frame
-        awaited = getattr(awaited, names[1])
+        awaited = awaited_by(awaited)
 
 
 def _is_racing(task: "asyncio.Task[Any]") -> bool:
     """Whether a task awaits the branches of a race. This commonest case needs no frames, which are costly to make."""
     awaited: Any = task.get_coro()
     while type(awaited) is types.CoroutineType and awaited.__qualname__ != "Flow.race":
-        awaited = awaited.cr_await
+        awaited = awaited_by(awaited)
     return type(awaited) is types.CoroutineType
 
 

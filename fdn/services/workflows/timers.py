@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Iterable
 from typing import Any
 
+from fdn.metrics.frames import awaited_by
 from fdn.services.workflows.scheduler import owner_var
 
 __all__ = ("has_timer",)
@@ -31,7 +32,7 @@ def _is_timed(coroutine: Any) -> bool:
     if coroutine.cr_code in (asyncio.wait_for.__code__, asyncio.sleep.__code__):
         return True
     held = (it.__self__ if inspect.ismethod(it) else it for it in gc.get_referents(coroutine))
-    return any(map(_is_armed, held)) or _is_timed(coroutine.cr_await)
+    return any(map(_is_armed, held)) or _is_timed(awaited_by(coroutine))
 
 
 def _is_armed(held: object) -> bool:
