@@ -1,11 +1,7 @@
-"""The event gateway: it publishes and subscribes on behalf of clients.
+"""The event gateway: it publishes on behalf of clients. `fdn.events.client_subscriptions` subscribes for them.
 
-A client's events are published by this node, in their order, with the client's expiry and trace. Its subscriptions
-are this node's own, with queues that drop their oldest: a client that does not read must cost bounded memory, and must
-not hold up publishers. What it missed is told with the next event.
-
-Consecutive events without meta travel as runs, from and to the clients that have the feature. A run goes straight to
-each subscribing client whose queue is empty. Anything that cannot take a whole run gets its events singly.
+A client's events are published by this node, in their order, with the client's expiry and trace. Consecutive events
+without meta travel as runs. A receiver that cannot take a whole run gets its events singly.
 
 An event that wants no ACK waits for room without a timeout. It keeps its batch's credit, which slows its client down.
 The deadline of an event for a stream limits only the wait for its ACK, because clients derive it from their timeout.
@@ -13,22 +9,19 @@ The deadline of an event for a stream limits only the wait for its ACK, because 
 
 import asyncio
 import collections
-from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import msgspec
 
 from fdn.background import start_task
 from fdn.calls.client_probe import ClientProbe
-from fdn.errors import BadRequest, Error, Overloaded, to_wire
-from fdn.events.client_receipts import ClientReceipts
+from fdn.errors import Error, Overloaded, to_wire
 from fdn.events.client_runs import ID_REUSED_ACK, ClientRuns, WaitingEvent
+from fdn.events.client_subscriptions import ClientSubscriptions
 from fdn.events.delivery.classes import Promise
 from fdn.events.delivery.courier import Courier
-from fdn.events.delivery.frames import HANDLED, read_message_id
-from fdn.events.queue import Gap, OverflowPolicy
+from fdn.events.delivery.frames import read_message_id
 from fdn.events.service import Events
-from fdn.events.subscriptions import Subscription, meta_to_forward
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.messages.published import ID_REUSED, Published
@@ -39,29 +32,12 @@ from fdn.runtime.links.sessions import Session
 from fdn.scopes.context import forwarded_scope, patient_scope, scope_var
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
-from fdn.transports.wire.runs import EVENT_RUNS, bodies_of, members, split_run
+from fdn.transports.wire.runs import bodies_of, members, split_run
 
-__all__ = ("EventGateway", "Wanted")
+__all__ = ("EventGateway",)
 
 _GIVEN_UP = "a subscriber had no room until the node stopped, or until links.sessions_max departed clients waited"
 _RUN: Final = int(Kind.RUN)  # looking up an enum member costs as much as making an envelope
-_RUN_BYTES_MAX: Final = 16 * 1024  # as in any batch to a client, because `answers_hwm` of them may wait
-_raw = msgspec.msgpack.Decoder(msgspec.Raw)
-
-
-class Wanted(msgspec.Struct, frozen=True):
-    """The body of a client's SUBSCRIBE.
-
-    Attributes:
-        queue: Queue group, or empty.
-        timeout_ms: How long the answer may wait for members to confirm; None takes `events.subscribe_timeout_s`.
-    """
-
-    queue: str = ""
-    timeout_ms: int | None = None
-
-
-_wanted_decoder = msgspec.msgpack.Decoder(Wanted | None)
 
 
 class EventGateway:
@@ -81,23 +57,17 @@ class EventGateway:
         self._publish = observed(events.observer, "event.out", events.publisher.publish)
         self._publish_with = observed(events.observer, "event.out", events.publisher.publish_with)
         self._publish_kept = observed(events.observer, "event.out", events.recorder.timed("event.out", courier.publish))
-        self._probe = probe
-        self._delivery = settings.delivery
-        self._receipts: dict[tuple[Session, int], ClientReceipts] = {}
+        self.subscriptions = ClientSubscriptions(events, probe, node, settings, loop)
+        self.on_subscribe = self.subscriptions.on_subscribe
+        self.on_unsubscribe = self.subscriptions.on_unsubscribe
+        self.judge_again = self.subscriptions.judge_again
         self._node = node
         self._loop = loop
         self._waiting_max = settings.data.credit_messages
-        self._each_max = settings.events.client_subscriptions_max
-        self._owner_max = max(
-            1, settings.events.subscriptions_max // 2
-        )  # a client that connects often leaves room for others
         self._default_timeout_s = settings.calls.timeout_s
         self._no_options = NO_OPTIONS if settings.events.parallelism > 1 else None
         self._publishing: dict[Session, collections.deque[WaitingEvent]] = {}
-        self._forwarding: dict[tuple[Session, int], asyncio.Task[None]] = {}
-        self._subscriptions: dict[tuple[Session, int], Subscription[Any]] = {}  # of what is in `_forwarding`
         self._tasks: set[asyncio.Task[None]] = set()
-        self._draining: set[tuple[Session, int]] = set()
         self._storing = 0
         self._runs = ClientRuns(events, self._default_timeout_s, loop, self._start, self._refuse)
         self._drops = events.recorder.drops
@@ -238,164 +208,23 @@ class EventGateway:
 
     # -- what it wants
 
-    def on_subscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """A SUBSCRIBE came in."""
-        if not isinstance(origin, Session) or not origin.is_client:
-            return
-        key = (origin, envelope.id)
-        if key in self._forwarding:
-            self._fail(origin, envelope.id, BadRequest(f"subscription {envelope.id} exists", hint="choose another id"))
-            return
-        if sum(each.owner == origin.owner for each, _ in self._forwarding) >= self._owner_max:
-            full = Overloaded(
-                f"clients of one name have {self._owner_max} subscriptions, half of `events.subscriptions_max`",
-                hint="subscribe to fewer, wider patterns, or at another node",
-            )
-            self._fail(origin, envelope.id, full)
-            return
-        if sum(each is origin for each, _ in self._forwarding) >= self._each_max:
-            full = Overloaded(
-                f"this client has {self._each_max} subscriptions (events.client_subscriptions_max)",
-                hint="subscribe to fewer, wider patterns",
-            )
-            self._fail(origin, envelope.id, full)
-            return
-        try:
-            wanted = _wanted_decoder.decode(envelope.body) or Wanted()
-            subscription = self._events.add(
-                envelope.to,
-                None,
-                queue=wanted.queue,
-                policy=OverflowPolicy.DROP_OLDEST,
-                queue_max=None,
-                concurrency=1,
-                decoder=_raw,
-            )
-        except Error as error:
-            self._fail(origin, envelope.id, error)
-            return
-        except (ValueError, RecursionError) as error:
-            self._fail(origin, envelope.id, BadRequest(f"SUBSCRIBE cannot be read: {error}"))
-            return
-        timeout_s = None if wanted.timeout_ms is None else max(0.0, wanted.timeout_ms / 1000)
-        task = self._start(self._serve(origin, envelope.id, subscription, timeout_s))
-        self._forwarding[key], self._subscriptions[key] = task, subscription
-        task.add_done_callback(lambda _: self._forget(key, subscription))
-
-    def on_unsubscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """An UNSUBSCRIBE came in."""
-        if not isinstance(origin, Session) or (key := (origin, envelope.id)) not in self._forwarding:
-            return
-        if envelope.to != "drain":
-            self._forwarding[key].cancel()
-        elif key not in self._draining:
-            self._draining.add(key)
-            self._start(self._subscriptions[key].drain())
-
     def on_handled(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """A HANDLED came in. A client reports on a subscription; a node reports to the courier."""
         assert isinstance(origin, Session)
-        if not origin.is_client:
+        if origin.is_client:
+            self.subscriptions.on_handled(origin, envelope)
+        else:
             self._courier.on_handled(origin, envelope)
-        elif (receipts := self._receipts.get((origin, envelope.id))) is not None:
-            receipts.on_handled(envelope.body)
 
     def session_closed(self, session: Session) -> None:
         """A client's session has ended, and with it what it wanted. What it published is still sent."""
-        for key in [key for key in self._forwarding if key[0] is session]:
-            self._forwarding[key].cancel()
+        self.subscriptions.session_closed(session)
         if session in self._publishing:
             self._departed[session] = None
             if len(self._departed) > self._departed_max:
                 oldest = next(iter(self._departed))
                 del self._departed[oldest]
                 self._publishers[oldest].cancel()
-
-    def judge_again(self, object_to: Callable[[str, str, str], Error | None]) -> None:
-        """Other rules are in force now: end what clients may not hear any more."""
-        for (session, number), subscription in list(self._subscriptions.items()):
-            if denied := object_to(session.peer, "subscribe", subscription.pattern):
-                self._forwarding[session, number].cancel()
-                self._fail(session, number, denied)
-
-    def _forget(self, key: tuple[Session, int], subscription: Subscription[Any]) -> None:
-        del self._forwarding[key], self._subscriptions[key]
-        self._draining.discard(key)
-        if not subscription.closed:  # its task was cancelled before the first step
-            self._start(subscription.close())
-
-    async def _serve(
-        self, session: Session, number: int, subscription: Subscription[Any], timeout_s: float | None
-    ) -> None:
-        try:
-            await self._events.announced(subscription, timeout_s)
-            session.answer(Envelope(Kind.REPLY, "", number, 0, None, encode(subscription.unaware)))
-            await self._forward(session, number, subscription)
-            if (session, number) in self._draining:
-                outlet = session.outlet()
-                while not outlet.try_send(Envelope(Kind.END, "", number, 0, None, None)):
-                    await outlet.wait_room()
-                await self._loop.create_future()  # the receipts wait for the client's reports, until it unsubscribes
-        except Error as error:
-            self._fail(session, number, error)
-        finally:
-            if (receipts := self._receipts.pop((session, number), None)) is not None:
-                self._probe.release(session)
-                receipts.give_back()
-            await subscription.close()
-
-    async def _forward(self, session: Session, number: int, subscription: Subscription[Any]) -> None:
-        missed, outlet = 0, session.outlet()
-        reports = subscription.queue and HANDLED in session.hello.features
-        queue, meters = subscription._queue, self._events.recorder.tables["event.in"]
-        takes_runs = EVENT_RUNS in session.hello.features
-        is_waiting = False  # for room, with an event that has left the queue
-
-        def pass_on(subject: str, bodies: Sequence[msgspec.Raw]) -> bool:
-            if len(bodies) == 1 or queue.items or missed or is_waiting or sum(map(len, bodies)) > _RUN_BYTES_MAX:
-                return False
-            if not outlet.try_send(Envelope(_RUN, subject, number, 0, {MetaKey.ORIGIN: self._node}, encode(bodies))):
-                return False
-            meters[subject].untimed += len(bodies)
-            return True
-
-        subscription._pass_on = pass_on if takes_runs else None
-        async for event in subscription:
-            if isinstance(event, Gap):
-                missed += event.count
-                self._drops.report("event", subscription.pattern, "a client reads too slowly", event.count)
-                continue
-            meta: dict[int, Any] = {int(MetaKey.ORIGIN): event.origin, **meta_to_forward(event)}
-            if event.redelivered:
-                meta[int(MetaKey.ATTEMPT)] = event.attempt - 1
-            if reports and (receipt := subscription._take_receipt()) is not None:
-                meta[int(MetaKey.SEQUENCE)] = self._receipts_of(session, number).add(receipt)
-            elif subscription.queue:  # outside a group, no other subscriber could take the event over
-                subscription._warn_of_receipt("a client without the feature `handled`")
-            if missed:
-                meta[int(MetaKey.MISSED)] = missed
-            envelope = Envelope(Kind.EVENT, event.subject, number, 0, meta, event.payload)
-            room = _RUN_BYTES_MAX - len(event.payload)
-            may_run = takes_runs and len(meta) == 1 and type(event.payload) is msgspec.Raw
-            if may_run and (bodies := queue.take_run(event.subject, event.origin, room)):
-                envelope = Envelope(_RUN, event.subject, number, 0, meta, encode([event.payload, *bodies]))
-                meters[event.subject].untimed += len(bodies)
-            is_waiting = True
-            try:
-                while not outlet.try_send(envelope):
-                    await outlet.wait_room()  # what comes meanwhile waits in the subscription's queue, or is dropped
-            except BadRequest as too_large:
-                self._drops.report("event", event.subject, too_large)
-                missed += 1
-            else:
-                missed = 0
-            is_waiting = False
-
-    def _receipts_of(self, session: Session, number: int) -> ClientReceipts:
-        if (session, number) not in self._receipts:
-            self._receipts[session, number] = ClientReceipts(session.peer, self._delivery, self._loop)
-            self._probe.watch(session)
-        return self._receipts[session, number]
 
     # -- the end
 
@@ -406,14 +235,15 @@ class EventGateway:
 
     async def drain(self) -> None:
         """Return when all that clients have published is sent; bound it with a timeout."""
-        while publishing := [task for task in self._tasks if task not in self._forwarding.values()]:
-            await asyncio.wait(publishing)
+        while self._tasks:
+            await asyncio.wait(self._tasks)
 
     async def close(self) -> None:
         """Give up everything under way."""
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
+        await self.subscriptions.close()
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _start(self, coroutine: Any) -> "asyncio.Task[None]":

@@ -1,0 +1,232 @@
+"""The subscriptions of clients: this node subscribes in their stead, and passes the events on.
+
+Their queues drop their oldest events: a client that does not read must cost bounded memory, and must not hold up
+publishers. The next event tells what the client has missed.
+
+Consecutive events without meta travel as runs to the clients that have the feature. A run goes straight to each
+subscribing client whose queue is empty.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from fdn.background import TaskSet, cancel_all, start_task
+from fdn.calls.client_probe import ClientProbe
+from fdn.errors import BadRequest, Error, Overloaded, to_wire
+from fdn.events.client_receipts import ClientReceipts
+from fdn.events.delivery.frames import HANDLED
+from fdn.events.queue import Gap, OverflowPolicy
+from fdn.events.service import Events
+from fdn.events.subscriptions import Subscription, meta_to_forward
+from fdn.messages.payloads import encode
+from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.links.sessions import Session
+from fdn.settings import Settings
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.transports.wire.runs import EVENT_RUNS
+
+__all__ = ("ClientSubscriptions", "Wanted")
+
+_RUN: Final = int(Kind.RUN)  # looking up an enum member costs as much as making an envelope
+_RUN_BYTES_MAX: Final = 16 * 1024  # as in any batch to a client, because `answers_hwm` of them may wait
+_raw = msgspec.msgpack.Decoder(msgspec.Raw)
+
+
+class Wanted(msgspec.Struct, frozen=True):
+    """The body of a client's SUBSCRIBE.
+
+    Attributes:
+        queue: Queue group, or empty.
+        timeout_ms: How long the answer may wait for members to confirm; None takes `events.subscribe_timeout_s`.
+    """
+
+    queue: str = ""
+    timeout_ms: int | None = None
+
+
+_wanted_decoder = msgspec.msgpack.Decoder(Wanted | None)
+
+
+class ClientSubscriptions:
+    """The subscriptions of all clients of one node."""
+
+    def __init__(
+        self, events: Events, probe: ClientProbe, node: str, settings: Settings, loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self._events = events
+        self._probe = probe
+        self._delivery = settings.delivery
+        self._node = node
+        self._loop = loop
+        self._each_max = settings.events.client_subscriptions_max
+        # A client that connects often leaves room for others.
+        self._owner_max = max(1, settings.events.subscriptions_max // 2)
+        self._receipts: dict[tuple[Session, int], ClientReceipts] = {}
+        self._forwarding: dict[tuple[Session, int], asyncio.Task[None]] = {}
+        self._subscriptions: dict[tuple[Session, int], Subscription[Any]] = {}  # of what is in `_forwarding`
+        self._draining: set[tuple[Session, int]] = set()
+        self._drops = events.recorder.drops
+        self._tasks = TaskSet()
+
+    async def close(self) -> None:
+        """End all subscriptions."""
+        await cancel_all(*self._tasks)
+
+    def on_subscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """A SUBSCRIBE came in."""
+        if not isinstance(origin, Session) or not origin.is_client:
+            return
+        key = (origin, envelope.id)
+        if key in self._forwarding:
+            self._fail(origin, envelope.id, BadRequest(f"subscription {envelope.id} exists", hint="choose another id"))
+            return
+        if sum(each.owner == origin.owner for each, _ in self._forwarding) >= self._owner_max:
+            full = Overloaded(
+                f"clients of one name have {self._owner_max} subscriptions, half of `events.subscriptions_max`",
+                hint="subscribe to fewer, wider patterns, or at another node",
+            )
+            self._fail(origin, envelope.id, full)
+            return
+        if sum(each is origin for each, _ in self._forwarding) >= self._each_max:
+            full = Overloaded(
+                f"this client has {self._each_max} subscriptions (events.client_subscriptions_max)",
+                hint="subscribe to fewer, wider patterns",
+            )
+            self._fail(origin, envelope.id, full)
+            return
+        try:
+            wanted = _wanted_decoder.decode(envelope.body) or Wanted()
+            subscription = self._events.add(
+                envelope.to,
+                None,
+                queue=wanted.queue,
+                policy=OverflowPolicy.DROP_OLDEST,
+                queue_max=None,
+                concurrency=1,
+                decoder=_raw,
+            )
+        except Error as error:
+            self._fail(origin, envelope.id, error)
+            return
+        except (ValueError, RecursionError) as error:
+            self._fail(origin, envelope.id, BadRequest(f"SUBSCRIBE cannot be read: {error}"))
+            return
+        timeout_s = None if wanted.timeout_ms is None else max(0.0, wanted.timeout_ms / 1000)
+        task = self._start(self._serve(origin, envelope.id, subscription, timeout_s))
+        self._forwarding[key], self._subscriptions[key] = task, subscription
+        task.add_done_callback(lambda _: self._forget(key, subscription))
+
+    def on_unsubscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """An UNSUBSCRIBE came in."""
+        if not isinstance(origin, Session) or (key := (origin, envelope.id)) not in self._forwarding:
+            return
+        if envelope.to != "drain":
+            self._forwarding[key].cancel()
+        elif key not in self._draining:
+            self._draining.add(key)
+            self._start(self._subscriptions[key].drain())
+
+    def on_handled(self, session: Session, envelope: Envelope) -> None:
+        """A HANDLED came in."""
+        if (receipts := self._receipts.get((session, envelope.id))) is not None:
+            receipts.on_handled(envelope.body)
+
+    def session_closed(self, session: Session) -> None:
+        """End the subscriptions of a client whose session has ended."""
+        for key in [key for key in self._forwarding if key[0] is session]:
+            self._forwarding[key].cancel()
+
+    def judge_again(self, object_to: Callable[[str, str, str], Error | None]) -> None:
+        """Other rules are in force now: end what clients may not hear any more."""
+        for (session, number), subscription in list(self._subscriptions.items()):
+            if denied := object_to(session.peer, "subscribe", subscription.pattern):
+                self._forwarding[session, number].cancel()
+                self._fail(session, number, denied)
+
+    def _forget(self, key: tuple[Session, int], subscription: Subscription[Any]) -> None:
+        del self._forwarding[key], self._subscriptions[key]
+        self._draining.discard(key)
+        if not subscription.closed:  # its task was cancelled before the first step
+            self._start(subscription.close())
+
+    async def _serve(
+        self, session: Session, number: int, subscription: Subscription[Any], timeout_s: float | None
+    ) -> None:
+        try:
+            await self._events.announced(subscription, timeout_s)
+            session.answer(Envelope(Kind.REPLY, "", number, 0, None, encode(subscription.unaware)))
+            await self._forward(session, number, subscription)
+            if (session, number) in self._draining:
+                outlet = session.outlet()
+                while not outlet.try_send(Envelope(Kind.END, "", number, 0, None, None)):
+                    await outlet.wait_room()
+                await self._loop.create_future()  # the receipts wait for the client's reports, until it unsubscribes
+        except Error as error:
+            self._fail(session, number, error)
+        finally:
+            if (receipts := self._receipts.pop((session, number), None)) is not None:
+                self._probe.release(session)
+                receipts.give_back()
+            await subscription.close()
+
+    async def _forward(self, session: Session, number: int, subscription: Subscription[Any]) -> None:
+        missed, outlet = 0, session.outlet()
+        reports = subscription.queue and HANDLED in session.hello.features
+        queue, meters = subscription._queue, self._events.recorder.tables["event.in"]
+        takes_runs = EVENT_RUNS in session.hello.features
+        is_waiting = False  # for room, with an event that has left the queue
+
+        def pass_on(subject: str, bodies: Sequence[msgspec.Raw]) -> bool:
+            if len(bodies) == 1 or queue.items or missed or is_waiting or sum(map(len, bodies)) > _RUN_BYTES_MAX:
+                return False
+            if not outlet.try_send(Envelope(_RUN, subject, number, 0, {MetaKey.ORIGIN: self._node}, encode(bodies))):
+                return False
+            meters[subject].untimed += len(bodies)
+            return True
+
+        subscription._pass_on = pass_on if takes_runs else None
+        async for event in subscription:
+            if isinstance(event, Gap):
+                missed += event.count
+                self._drops.report("event", subscription.pattern, "a client reads too slowly", event.count)
+                continue
+            meta: dict[int, Any] = {int(MetaKey.ORIGIN): event.origin, **meta_to_forward(event)}
+            if event.redelivered:
+                meta[int(MetaKey.ATTEMPT)] = event.attempt - 1
+            if reports and (receipt := subscription._take_receipt()) is not None:
+                meta[int(MetaKey.SEQUENCE)] = self._receipts_of(session, number).add(receipt)
+            elif subscription.queue:  # outside a group, no other subscriber could take the event over
+                subscription._warn_of_receipt("a client without the feature `handled`")
+            if missed:
+                meta[int(MetaKey.MISSED)] = missed
+            envelope = Envelope(Kind.EVENT, event.subject, number, 0, meta, event.payload)
+            room = _RUN_BYTES_MAX - len(event.payload)
+            may_run = takes_runs and len(meta) == 1 and type(event.payload) is msgspec.Raw
+            if may_run and (bodies := queue.take_run(event.subject, event.origin, room)):
+                envelope = Envelope(_RUN, event.subject, number, 0, meta, encode([event.payload, *bodies]))
+                meters[event.subject].untimed += len(bodies)
+            is_waiting = True
+            try:
+                while not outlet.try_send(envelope):
+                    await outlet.wait_room()  # what comes meanwhile waits in the subscription's queue, or is dropped
+            except BadRequest as too_large:
+                self._drops.report("event", event.subject, too_large)
+                missed += 1
+            else:
+                missed = 0
+            is_waiting = False
+
+    def _receipts_of(self, session: Session, number: int) -> ClientReceipts:
+        if (session, number) not in self._receipts:
+            self._receipts[session, number] = ClientReceipts(session.peer, self._delivery, self._loop)
+            self._probe.watch(session)
+        return self._receipts[session, number]
+
+    def _start(self, coroutine: Any) -> "asyncio.Task[None]":
+        return self._tasks.keep(start_task(coroutine, self._loop, name="fdn-event-gateway"))
+
+    def _fail(self, session: Session, number: int, error: Error) -> None:
+        session.answer(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))
