@@ -7,11 +7,11 @@ Wire format: spec 0001, section 4.7.
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.background import TaskSet, cancel_all, start_task
+from fdn.background import TaskSet, cancel, cancel_all, start_task
 from fdn.calls.client_jobs import ClientJobs
 from fdn.calls.client_liveness import ClientLiveness
 from fdn.calls.client_probe import ClientProbe
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 __all__ = ("ClientServices", "Serving")
 
 _log = logging.getLogger("fdn.messaging.client_services")
+_JUDGE_S: Final = 0.25  # between two looks for other instances of a blocked name
 
 
 class Serving(msgspec.Struct, frozen=True):
@@ -96,6 +97,7 @@ class ClientServices:
         self._unannounced: list[tuple[Session, int]] = []  # names that arrive together share one announcement
         self._has_withdrawn = False  # since the last announcement of withdrawals
         self._tasks = TaskSet()
+        self._judging: asyncio.TimerHandle | None = None
 
     def on_subscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """A client wants to serve."""
@@ -152,6 +154,7 @@ class ClientServices:
         """Give up what is under way."""
         for liveness in self._liveness.values():
             liveness.close()
+        cancel(self._judging)
         await cancel_all(*self._tasks)
         if self._workers is not None:
             await self._workers.close()
@@ -166,15 +169,24 @@ class ClientServices:
 
     def _on_liveness(self) -> None:
         """Let waiting calls choose again. While all clients of a name are blocked, callers prefer other members."""
-        is_changed = False
-        for name, served in self._served.items():
+        for served in self._served.values():
             served.wake_all()
-            is_blocked = all(it.liveness.is_blocked for it in served.providers) and self._is_offered_elsewhere(name)
-            trouble = "the event loop of its client is blocked" if is_blocked else ""
+        self._judge_health()
+
+    def _judge_health(self) -> None:
+        """Repeat this while a name is blocked, because other instances come and go."""
+        cancel(self._judging)
+        is_changed = is_any_blocked = False
+        for name, served in self._served.items():
+            is_blocked = all(it.liveness.is_blocked for it in served.providers)
+            is_any_blocked |= is_blocked
+            is_avoided = is_blocked and self._is_offered_elsewhere(name)
+            trouble = "the event loop of its client is blocked" if is_avoided else ""
             is_changed |= trouble != served.service.trouble
             served.service.trouble = trouble
         if is_changed:
             self._start(self._tell_health())
+        self._judging = self._loop.call_later(_JUDGE_S, self._judge_health) if is_any_blocked else None
 
     async def _tell_health(self) -> None:
         try:

@@ -16,7 +16,8 @@ from fdn._dataclass import dataclass
 from fdn.calls.client_liveness import ClientLiveness
 from fdn.calls.relay import relay
 from fdn.calls.stream_calls import OpenCall, StreamCaller
-from fdn.errors import NotFound, Unreachable, to_wire
+from fdn.errors import Unreachable, to_wire
+from fdn.handlers.dispatch import no_longer_served
 from fdn.handlers.jobs import CallJob, Job
 from fdn.handlers.request_items import RequestItems
 from fdn.handlers.services import Service
@@ -137,7 +138,7 @@ class ServingClients:
                 provider = None
         gone = f"no client serves {job.envelope.to!r} any more"
         if job.is_call:
-            raise NotFound(gone, hint="`fdn service ls` shows what is offered")
+            raise no_longer_served(gone)
         self._drops.report("cast", job.envelope.to, gone)
         return None
 

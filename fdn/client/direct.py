@@ -21,7 +21,7 @@ from typing import Any, Final
 from fdn.client.addresses import usable_endpoint
 from fdn.client.pending import Pending
 from fdn.client.verbs import Steps, resolved
-from fdn.errors import Error, Unreachable
+from fdn.errors import Error, NotFound, Unreachable
 from fdn.values.durations import Duration
 
 __all__ = ("DirectCalls",)
@@ -64,7 +64,7 @@ class _Shortcut:
         try:
             if client._BLOCKS or not await client._succeeds(pending):
                 await client._finish(self._answer(pending))
-        except Unreachable as error:
+        except (Unreachable, NotFound) as error:
             is_refused = error.retryable and (error.facts.get("stopping") or error.facts.get("not_begun"))
             if pending.sent and not is_refused:
                 raise

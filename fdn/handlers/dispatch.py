@@ -45,13 +45,21 @@ from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.runs import split_run
 from fdn.warnings.messages import DELIVERY_ENDS_EARLY
 
-__all__ = ("PING", "ClientForwarder", "DispatchStats", "Dispatcher")
+__all__ = ("PING", "ClientForwarder", "DispatchStats", "Dispatcher", "no_longer_served")
 
 # Plain numbers: looking up an enum member costs as much as making an envelope.
 _CAST = int(Kind.CAST)
 _REPLY = int(Kind.REPLY)
 _NO_TICKET = NoTicket()
+_WITHDRAWN_S = 30.0  # for which callers may not have learnt of a withdrawal
 PING = "fdn.node.ping"  # answered by the plane itself, on every channel
+
+
+def no_longer_served(message: str) -> NotFound:
+    """Return the refusal of a call whose instance has gone before it began. The caller tries another instance."""
+    error = NotFound(message, hint="`fdn service ls` shows what is offered", unserved=True, not_begun=True)
+    error.retryable = True
+    return error
 
 
 class ClientForwarder(Protocol):
@@ -101,6 +109,7 @@ class Dispatcher(QueuedJobs):
     ) -> None:
         self._services: dict[str, Service] = {}
         self._methods: dict[str, Method] = {}
+        self._withdrawn_at: dict[str, float] = {}  # of the targets that clients or other clusters have served lately
         self._hints = NameHints()
         self._workers: dict[str, Workers] = {}
         self.workers_of = self._workers.get
@@ -174,8 +183,11 @@ class Dispatcher(QueuedJobs):
         service = self._services.pop(name, None)
         if service is None:
             raise NotFound(f"this node does not serve {name!r}")
+        now = self._now()
+        self._withdrawn_at = {target: at for target, at in self._withdrawn_at.items() if now < at + _WITHDRAWN_S}
         for target in service.methods:
-            del self._methods[target]
+            if self._methods.pop(target).relay is not None:
+                self._withdrawn_at[target] = now
             self._hints.remove(target)
         self._n_calls += service.counts.calls
         self._n_casts += service.counts.casts
@@ -522,6 +534,8 @@ class Dispatcher(QueuedJobs):
         self._n_not_found += 1
         if not self._accepting:
             return Unreachable(f"node {self._node_name!r} is stopping", hint="call another node", not_begun=True)
+        if target in self._withdrawn_at and self._now() < self._withdrawn_at[target] + _WITHDRAWN_S:
+            return no_longer_served(f"node {self._node_name!r} does not serve {target!r} any more")
         close = self._hints.closest(target)
         return NotFound(
             f"node {self._node_name!r} does not serve {target[:200]!r}",
