@@ -8,7 +8,7 @@ from typing import Final, Generic, TypeVar
 import msgspec
 
 from fdn.calls.stream_calls import OpenCall
-from fdn.errors import BadRequest, Error
+from fdn.errors import BadRequest, Cancelled, Error
 from fdn.handlers.handler_tasks import loop_pass
 from fdn.handlers.stream_flow import two_readers
 from fdn.messages.payloads import MISFITS, does_not_fit, open_parcel
@@ -54,6 +54,7 @@ class Stream(Generic[T]):
         self._loop = loop
         self._call: OpenCall | None = None
         self._opening = self._closed = False
+        self._is_cut_short = False  # by a read that has raised, while further items might have come
         self._reads = 0
 
     def __repr__(self) -> str:
@@ -101,6 +102,7 @@ class Stream(Generic[T]):
             return self._decode(body) if type(body) is not Parcel else open_parcel(body, self._decoder)
         except MISFITS as misfit:
             call.close()
+            self._is_cut_short = True
             raise does_not_fit(misfit) from misfit
 
     async def aclose(self) -> None:
@@ -136,10 +138,14 @@ class Stream(Generic[T]):
         except TimeoutError as late:
             if isinstance(late, Error):
                 raise
+            self._is_cut_short = True
             raise call.late(self._timeout_s) from None
         except asyncio.CancelledError:
             call.close()
+            self._is_cut_short = True
             raise
         if body is None:
+            if self._is_cut_short and not self._closed:
+                raise Cancelled(f"an earlier read has aborted the stream of {self.target}", hint="begin it again")
             raise StopAsyncIteration
         return body

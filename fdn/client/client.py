@@ -31,7 +31,7 @@ from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import converter
 from fdn.client.jobs import feed
 from fdn.client.pending import Pending
-from fdn.client.scopes import handling, meta_of, replied, within_deadline
+from fdn.client.scopes import enter, meta_of, replied, within_deadline
 from fdn.client.serving import ClientJob
 from fdn.client.streams import ClientService, ClientStream, ClientSubscription, end_task, load_asyncio, start_task
 from fdn.client.verbs import END, Steps
@@ -527,11 +527,14 @@ class Client(ClientVerbs):
 
                 self._jobs = JobTasks(self)
             self._jobs.start(job)
-            return
+        else:
+            job.service.context.copy().run(self._run_inline, job)
+
+    def _run_inline(self, job: ClientJob) -> None:
         try:
-            with handling(job.meta, job.deadline_at):
-                answer = handler.call(job, None)
-                replied()
+            enter(job.meta, job.deadline_at)
+            answer = job.service.handler.call(job, None)
+            replied()
         except BaseException as error:
             self._core.fail(job, self._failure(error), self._clock())
         else:

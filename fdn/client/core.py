@@ -672,7 +672,7 @@ class Core(Owner):
     def _on_cancel(self, job: ClientJob) -> None:
         if job.service.answers_cancelled:
             job.is_cancelled = True
-            job.signal.fire()
+            job.abort_items()
             self._effects.append(Stop(job))
         else:
             self._stop(self._jobs.pop(job.number))

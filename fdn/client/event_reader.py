@@ -5,6 +5,7 @@ suspends. A failed handler ends neither the loop nor the subscription.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextvars import copy_context
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -13,6 +14,7 @@ from fdn.client.verbs import resolved
 from fdn.errors import Error
 from fdn.events.handler_options import OrderedBy, own_subscription_var
 from fdn.messages.rerun_pauses import rerun_pauses
+from fdn.scopes.stepping import SteppedCoroutine
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -24,7 +26,6 @@ if TYPE_CHECKING:
 __all__ = ("EventReader",)
 
 _Event = TypeVar("_Event")
-_AWAITABLE = (CoroutineType, Awaitable)  # the first spares most handlers the slow check of an abstract class
 
 
 class EventReader(Generic[_Event]):
@@ -95,6 +96,7 @@ class EventReader(Generic[_Event]):
 
     async def _handle_all(self) -> None:
         own_subscription_var.set(self)
+        enter({})  # leaves the trace and the deadline of the code that has subscribed
         handle = self._handle if self._runs is None else self._runs.begin
         take = self._taker()
         try:
@@ -118,28 +120,35 @@ class EventReader(Generic[_Event]):
         self._ended.set()
 
     async def _handle(self, event: _Event) -> None:
-        """Run the handler until it returns, or has used up its retries."""
+        """Run the handler until it returns, or has used up its retries. Its context is a copy of the loop's."""
         pauses = None
-        leave = enter(self._meta_of(event))
-        try:
-            while True:
-                try:
-                    done = self._handler(event)
-                    if not self._BLOCKS and done is not None and isinstance(done, _AWAITABLE):
-                        await done
+        run = copy_context().run
+        if meta := self._meta_of(event):
+            run(enter, meta)
+        while True:
+            try:
+                done = run(self._handler, event)
+                if done is None or self._BLOCKS:
                     return
-                except BaseException as error:  # `sys.exit()` would end the loop, and the subscription with it
-                    if self._ends_task(error):
-                        raise
-                    pauses = pauses or rerun_pauses(self._retries)
-                    if (pause_s := next(pauses, None)) is None:
-                        self._log_failure(error)
+                if type(done) is not CoroutineType:
+                    if not isinstance(done, Awaitable):
                         return
-                await self._pause(pause_s)
-                event = self._retried(event)
-        finally:
-            if leave is not None:
-                leave()
+                    done = resolved(done)
+                try:
+                    waits_for = run(done.send, None)
+                except StopIteration:
+                    return
+                await SteppedCoroutine(done, run, waits_for)
+                return
+            except BaseException as error:  # `sys.exit()` would end the loop, and the subscription with it
+                if self._ends_task(error):
+                    raise
+                pauses = pauses or rerun_pauses(self._retries)
+                if (pause_s := next(pauses, None)) is None:
+                    run(self._log_failure, error)
+                    return
+            await self._pause(pause_s)
+            event = self._retried(event)
 
     def _log_failure(self, error: BaseException) -> None:
         from fdn.failures import log_failure

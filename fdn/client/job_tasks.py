@@ -16,7 +16,6 @@ from fdn.client.jobs import serve_job
 from fdn.client.scopes import needs_scope
 from fdn.client.serving import ClientJob
 from fdn.errors import Error
-from fdn.events.handler_options import own_subscription_var
 from fdn.scopes.context import client_scope, set_scope
 
 if TYPE_CHECKING:
@@ -33,8 +32,6 @@ class JobTasks:
 
     def __init__(self, client: "Client") -> None:
         self._client = client
-        self._context = contextvars.copy_context()  # because a handler's answer may start the next job
-        self._context.run(own_subscription_var.set, None)
         self._queued: collections.deque[ClientJob] = collections.deque()
         self._series: asyncio.Task[None] | None = None  # until its first step has ended
         self._tasks: dict[ClientJob, asyncio.Task[None]] = {}
@@ -44,7 +41,8 @@ class JobTasks:
         self._queued.append(job)
         if self._series is None and (loop := self._client._loop) is not None:
             name = f"fdn-client-{job.service.name}"
-            self._series = start_task(self._serve_series(), loop, name=name, context=self._context.copy())
+            context = job.service.context
+            self._series = start_task(self._serve_series(context), loop, name=name, context=context.copy())
             loop.call_soon(self._end_series)
 
     def stop(self, job: ClientJob) -> None:
@@ -60,12 +58,14 @@ class JobTasks:
         self._end_series()
         return list(self._tasks.values())
 
-    async def _serve_series(self) -> None:
+    async def _serve_series(self, context: contextvars.Context) -> None:
         client, queued, task = self._client, self._queued, asyncio.current_task()
         assert task is not None
         now = client._clock()
         sends_at, ends_at = now + _HOLD_S, now + _SLICE_S
         while queued and self._series is task and not task.cancelling():
+            if queued[0].service.context is not context and _differ(queued[0].service.context, context):
+                return
             job = queued.popleft()
             self._tasks[job] = task
             _enter_scope(job)
@@ -74,10 +74,7 @@ class JobTasks:
                 await serve_job(client, job)
             finally:
                 self._on_done(job)
-            try:
-                if before != contextvars.copy_context():
-                    return
-            except Exception:  # values need not be comparable: one was set, at any rate
+            if _differ(before, contextvars.copy_context()):
                 return
             now = client._clock()
             if now < ends_at and (now >= sends_at if queued else client._core.has_effects):
@@ -90,7 +87,7 @@ class JobTasks:
             self._start_alone(self._queued.popleft())
 
     def _start_alone(self, job: ClientJob) -> None:
-        context = self._context.copy()
+        context = job.service.context.copy()
         context.run(_enter_scope, job)
         task = start_task(serve_job(self._client, job), name=f"fdn-client-{job.service.name}", context=context)
         self._tasks[job] = task
@@ -101,6 +98,13 @@ class JobTasks:
         if not job.done:
             client = self._client
             client._now(client._core.fail, job, Error("the handler was cancelled"), client._clock())
+
+
+def _differ(one: contextvars.Context, other: contextvars.Context) -> bool:
+    try:
+        return one != other
+    except Exception:  # values need not be comparable
+        return True
 
 
 def _enter_scope(job: ClientJob) -> None:

@@ -15,7 +15,6 @@ from fdn.client.scopes import replied
 from fdn.client.serving import ClientJob
 from fdn.client.verbs import Steps, resolved
 from fdn.errors import Error, may_have_run
-from fdn.events.handler_options import own_subscription_var
 
 __all__ = ("Items", "feed", "send_items", "serve_job")
 
@@ -25,7 +24,6 @@ Items: TypeAlias = Iterable[Any] | AsyncIterable[Any]
 async def serve_job(client: Driver, job: ClientJob) -> None:
     """Run the handler of a job, and answer with its result, its items or its error."""
     handler, core = job.service.handler, client._core
-    own_subscription_var.set(None)  # a job inherits the context of whichever code has read the socket
     try:
         answer = handler.call(job, client._requests(job) if handler.takes_items else None)
         if handler.is_generator:

@@ -1,14 +1,17 @@
 """A client's services, and the calls that its node forwards to them. Wire format: section 4.7."""
 
 import collections
+import contextvars
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 
 from fdn.client.codec import Meta, ReceivedEnvelope, pair_of
 from fdn.client.flow import Inflow, Outflow
 from fdn.client.pending import WINDOW_BYTES, WINDOW_ITEMS
+from fdn.client.scopes import enter
 from fdn.client.signals import Signal
-from fdn.errors import BadRequest, ConfigError, Conflict, Denied, Error, NotFound, Overloaded
+from fdn.errors import BadRequest, Cancelled, ConfigError, Conflict, Denied, Error, NotFound, Overloaded
+from fdn.events.handler_options import own_subscription_var
 
 __all__ = ("WAITING_MAX", "ClientJob", "ServedName", "StartJob", "Stop")
 
@@ -76,8 +79,13 @@ class ClientJob:
     def end(self) -> None:
         """No answer is needed any more."""
         self.over = True
-        if self.request is not None:
-            self.request.end()
+        self.abort_items()
+
+    def abort_items(self) -> None:
+        """Let an incomplete request stream raise, so that the handler cannot take it for the whole."""
+        if self.request is not None and not self.request.ended:
+            hint = "the caller has failed or given up, or the connection was lost; discard the items"
+            self.request.end(Cancelled(f"the call of {self.service.name} has ended before its last item", hint=hint))
         self.signal.fire()
 
 
@@ -94,6 +102,7 @@ class ServedName:
         handler: The driver's.
 
     Attributes:
+        context: The context of the code that offers the name, without its trace and deadline.
         confirmed: Whether the node offers it on this connection.
         error: Why it ended, once it has.
         withdrawn: Whether that was this client's wish.
@@ -128,6 +137,9 @@ class ServedName:
         self.concurrency = concurrency
         self.takes_items = takes_items
         self.handler = handler
+        self.context = contextvars.copy_context()
+        self.context.run(enter, {})
+        self.context.run(own_subscription_var.set, None)
         self.confirmed = False
         self.error: Error | None = None
         self.withdrawn = False

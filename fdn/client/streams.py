@@ -14,7 +14,7 @@ from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.serving import ServedName
 from fdn.client.verbs import END, FOREVER, Steps
-from fdn.errors import BadRequest
+from fdn.errors import BadRequest, Cancelled
 from fdn.events.handler_options import OrderedBy
 from fdn.values.durations import Duration, to_seconds
 
@@ -118,6 +118,7 @@ class ClientStream(Generic[Decoded]):
         self._stream: ReplyStream | None = None
         self._feed: asyncio.Task[None] | None = None  # a thread ends by itself with the call
         self._closed = False
+        self._is_cut_short = False  # by a read that has raised, while further items might have come
 
     def __repr__(self) -> str:
         return f"<stream {self.target!r}{' closed' * self._closed}>"
@@ -136,6 +137,8 @@ class ClientStream(Generic[Decoded]):
         client = self._client
         stream = self._stream or await self._begin()
         if self._closed or stream is None:
+            if self._is_cut_short:
+                raise Cancelled(f"an earlier read has aborted the stream of {self.target}", hint="begin it again")
             raise StopAsyncIteration
         if len(stream.reply) and self._convert is None:
             item: Decoded = client._now(client._core.take_item, stream)
@@ -144,8 +147,9 @@ class ClientStream(Generic[Decoded]):
             item = await client._finish(client._verbs.next_item(stream, self._timeout))
             if self._convert is not None and item is not END:
                 return self._convert(item)
-        except BaseException:
+        except BaseException as error:
             await self.aclose()
+            self._is_cut_short = error is not stream.reply.error
             raise
         if item is END:
             await self.aclose()
@@ -160,6 +164,7 @@ class ClientStream(Generic[Decoded]):
     async def aclose(self) -> None:
         """Close the stream, and stop its handler. Repeated calls are harmless."""
         self._closed = True
+        self._is_cut_short = False
         if self._stream is not None:
             self._client._forget(self._stream)
         if self._feed is not None:

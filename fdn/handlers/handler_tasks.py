@@ -31,6 +31,7 @@ from fdn.messages.deadlines import TICK_S, Deadlines
 from fdn.messages.meters import RunTimer
 from fdn.messages.observers import Observer, report_fault
 from fdn.scopes.context import get_scope, scope_var, set_scope
+from fdn.scopes.stepping import SteppedCoroutine
 
 __all__ = ("GRACE_S", "Run", "WorkItem", "Workers", "loop_pass")
 
@@ -473,7 +474,7 @@ class Workers:
         held = self._deadlines.add(waiting, job.deadline_at + GRACE_S) if job.deadline_at else None
         result: Any = None
         failure: BaseException | None = None
-        rest = _Rest(coroutine, context.run, waits_for)
+        rest = SteppedCoroutine(coroutine, context.run, waits_for)
         try:
             result = await rest
         except BaseException as error:  # a handler may raise anything, and none of it may end the worker
@@ -533,30 +534,3 @@ class _Waiting:
     def expire(self) -> None:
         self.expired = True
         self.cancel()
-
-
-class _Rest:
-    """What is left of a coroutine that has begun to wait, stepped in its own context."""
-
-    __slots__ = ("_coroutine", "_run", "_waits_for", "closed")
-
-    def __init__(self, coroutine: Coroutine[Any, Any, Any], run: Callable[..., Any], waits_for: Any) -> None:
-        self._coroutine = coroutine
-        self._run = run
-        self._waits_for = waits_for
-        self.closed = False  # the worker's coroutine is being closed, which is no failure of the handler
-
-    def __await__(self) -> Generator[Any, Any, Any]:
-        coroutine, run, waits_for = self._coroutine, self._run, self._waits_for
-        while True:
-            thrown: BaseException | None = None
-            sent: Any = None
-            try:
-                sent = yield waits_for
-            except BaseException as error:  # thrown in by the task: cancellation, or the future's exception
-                thrown = error
-                self.closed = isinstance(error, GeneratorExit)
-            try:
-                waits_for = run(coroutine.send, sent) if thrown is None else run(coroutine.throw, thrown)
-            except StopIteration as stop:
-                return stop.value

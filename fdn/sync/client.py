@@ -8,6 +8,7 @@ from __future__ import annotations  # evaluating them would slow the start of a 
 
 import atexit
 import collections
+import contextvars
 import functools
 import os
 import sys
@@ -23,7 +24,7 @@ from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import converter
 from fdn.client.jobs import Items, feed, send_items, serve_job
 from fdn.client.pending import Pending, ReplyStream
-from fdn.client.scopes import handling, meta_of, within_deadline
+from fdn.client.scopes import enter, meta_of, within_deadline
 from fdn.client.serving import ClientJob
 from fdn.client.signals import Wait
 from fdn.client.verbs import END, FOREVER, Steps
@@ -417,10 +418,10 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
             self._workers = WorkerThreads(f"fdn-{self.id}")
 
         def serve() -> None:
-            with handling(effect.job.meta, effect.job.deadline_at):
-                run_at_once(lambda: serve_job(self, effect.job))
+            enter(effect.job.meta, effect.job.deadline_at)
+            run_at_once(lambda: serve_job(self, effect.job))
 
-        self._workers.submit(serve)
+        self._workers.submit(functools.partial(contextvars.Context().run, serve))
 
     def _requests(self, job: ClientJob) -> Iterator[Any]:
         while (item := self._do(self._verbs.next_request(job))) is not END:

@@ -1,6 +1,8 @@
 """The options and mended results that the last release lacks. Move each case to its feature after the next release."""
 
+import contextvars
 import json
+from asyncio import sleep
 from contextlib import aclosing, contextmanager, suppress
 from unittest import mock
 
@@ -114,3 +116,28 @@ async def case_a_wrong_plain_type_is_refused_or_warned_of(api, scene):
     with warnings() as warned, suppress(fdn.BadRequest):
         result = await api.call(scene.name, "fifty")
     assert (result, warned) == (("fiftyfifty", ["wrong_plain_type"]) if scene.is_client else (None, []))
+
+
+async def case_each_message_begins_in_a_clean_context(api, scene):
+    tenant = contextvars.ContextVar("tenant", default=None)
+    seen = Inbox()
+
+    def plain(value):
+        found = tenant.get()
+        tenant.set("an earlier message")
+        seen.put(found)
+
+    async def waiting(value):
+        found = tenant.get()
+        tenant.set("an earlier message")
+        await sleep(0)
+        seen.put(found if tenant.get() == "an earlier message" else "the handler has lost its own value")
+
+    in_order = {"concurrency": 2, "ordered_by": lambda _: "one key"}
+    for number, (handler, options) in enumerate([(plain, {}), (waiting, {}), (waiting, in_order)]):
+        name = f"{scene.name}{number}"
+        await resolved(api.serve(name, handler))
+        async with await api.subscribe(name, handler, **options):
+            for send in (api.publish, api.cast, api.call) * 3:
+                await send(name, 1)
+            assert [await seen.get() for _ in range(9)] == [None] * 9
