@@ -28,6 +28,7 @@ from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import StreamCaller
 from fdn.errors import Error, Unreachable
 from fdn.events.delivery.frames import HANDLED
+from fdn.events.receivers import receiver_answers
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.interceptors import Interceptor, sees_messages
 from fdn.messages.meters import Recorder
@@ -578,6 +579,7 @@ class Assembly:
         )
         self._events.gate.attach(self._control, self._host, self._data_greeter, parts.begin_loading)
         self._control.requests.answers |= self._consensus.answers() | parts.answers()
+        self._control.requests.answers |= receiver_answers(self._events, self._directory, self._loop)
         self._control.requests.find_answer = parts.find_answer
         self._closers += [*parts.closers(), lambda: self._host.call(self._consensus.close)]
 

@@ -129,6 +129,10 @@ class Interests:
             routes[subject] = route
         return route
 
+    def groups_elsewhere(self, pattern: str) -> list[str]:
+        """Return the queue group of each other node's interest in exactly this pattern. Empty text is no group."""
+        return [group for wanted, node, group in self._all() if wanted == pattern and node != self._me]
+
     def forget_routes(self) -> None:
         """Empty the caches in place, because the publisher holds on to them."""
         self.routes.clear()

@@ -111,6 +111,10 @@ class LocalSubscriptions:
         """What the cluster is told, sorted."""
         return tuple(self._interests)
 
+    def groups_of(self, pattern: str) -> list[str]:
+        """Return the queue group of each announced subscription to exactly this pattern. Empty text is no group."""
+        return [it.queue for it in self._all if it.pattern == pattern and it not in self._withdrawn]
+
     def of(self, subject: str) -> Local:
         """Return the local subscriptions that match a subject."""
         return self.by_subject.get(subject) or self._match(subject)

@@ -221,6 +221,10 @@ class Events:
         """What the cluster is told, sorted."""
         return () if self._closed else self._here.interests()
 
+    def groups_of(self, pattern: str) -> list[str]:
+        """Return the queue group of each subscription to exactly this pattern. Another node counts once a group."""
+        return self._here.groups_of(pattern) + self._wanted.groups_elsewhere(pattern)
+
     def on_view(self, view: View) -> None:
         """The cluster has changed."""
         self._wanted.on_view(view)

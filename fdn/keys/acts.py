@@ -21,7 +21,7 @@ _UNTYPED: Final = {
     for part in PARTS
     if not isinstance(part.requests, Requests)
     for request, permission in part.requests.items()
-}
+} | {"fdn.node.receivers": (Permission("publish", "<receivers>"), False)}
 _ROWS: Final = {f"fdn.{part.rows}/": part.rows for part in PARTS if part.rows}
 _OF_ONE_KIND: Final = {"fdn.line.push": "queue", "fdn.line.resize": "semaphore"}  # whatever kind they name
 
@@ -53,6 +53,9 @@ def acts_of(request: str, payload: Any) -> Iterator[tuple[str, str]]:
             yield act, _line(fields, _OF_ONE_KIND.get(request))
         case "<object>":
             yield act, _leaderless(request, fields)
+        case "<receivers>":  # the payload's key names the act for which the asking key needs the answer
+            named = [(it, str(fields[it])) for it in ("publish", "subscribe", "call") if it in fields]
+            yield from named or [(act, ">")]
         case "<session>":
             yield act, ">"  # `Permissions` also admits a key that may hold or write anything at all
         case _:

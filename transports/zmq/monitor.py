@@ -33,19 +33,29 @@ class Monitor:
         socket: What to watch; must outlive the monitor.
         channel: The socket's channel, for the turn it gets.
         on_event: Called with libzmq's number of the event and its value: a descriptor, an errno or a protocol error.
+        more_events: Further events to report, as libzmq's mask.
+
+    Attributes:
+        endpoint: The address of the event that is being reported.
 
     Raises:
         zmq.ZMQError: There are too many sockets. The one that was to be watched is closed.
     """
 
     def __init__(
-        self, reactor: Reactor, socket: "zmq.Socket[bytes]", channel: Channel, on_event: Callable[[int, int], None]
+        self,
+        reactor: Reactor,
+        socket: "zmq.Socket[bytes]",
+        channel: Channel,
+        on_event: Callable[[int, int], None],
+        more_events: int = 0,
     ) -> None:
+        self.endpoint = b""
         self._watched = socket
         self._on_event = on_event
         address = f"inproc://monitor-{next(_numbers)}"
         try:
-            socket.monitor(address, _EVENTS)
+            socket.monitor(address, _EVENTS | more_events)
             self._socket = socket.context.socket(zmq.PAIR)
         except zmq.ZMQError:
             socket.close(0)
@@ -72,7 +82,7 @@ class Monitor:
 
     def _read(self) -> None:
         try:
-            head, _ = self._socket.recv_multipart(zmq.NOBLOCK)
+            head, self.endpoint = self._socket.recv_multipart(zmq.NOBLOCK)
         except zmq.Again:
             return
         self._on_event(*_HEAD.unpack(head))

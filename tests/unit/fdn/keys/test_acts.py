@@ -13,6 +13,8 @@ from fdn.parts import Permission
         ("fdn.federation.exports", None, []),
         ("fdn.session.open", None, [("hold", ">")]),
         ("fdn.node.leave", None, [("admin", "node.leave")]),
+        ("fdn.node.receivers", {"subscribe": "jobs.>"}, [("subscribe", "jobs.>")]),
+        ("fdn.node.receivers", {"publish": "a", "call": "b"}, [("publish", "a"), ("call", "b")]),
         ("fdn.topology.set", "hyparview", [("admin", "topology.set")]),
         ("fdn.kv.get", {"key": "a/b"}, [("read", "a/b")]),
         ("fdn.kv.get", {"key": "a/b", "prefix": True}, [("read", "a/>")]),

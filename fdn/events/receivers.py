@@ -1,0 +1,45 @@
+"""Answers `fdn.node.receivers`: how many receivers a subject, a pattern or a service has, as far as this node knows.
+
+A one-way sender asks before it sends, so that it can wait for its receiver. Wire format: spec 0001, section 4.4.
+"""
+
+import asyncio
+import collections
+from typing import Any, Final
+
+from fdn.errors import BadRequest, Error
+from fdn.events.service import Events
+from fdn.messages.directory import Directory
+from fdn.messages.subjects import valid_subject
+from fdn.runtime.loops.loop_call import run_there
+
+__all__ = ("receiver_answers",)
+
+_UNGROUPED: Final = ""
+
+
+def receiver_answers(events: Events, directory: Directory, loop: asyncio.AbstractEventLoop) -> dict[str, Any]:
+    """Return the request's handler, for the control plane. `loop` is the loop of the data plane."""
+
+    async def count(question: Any) -> dict[str, int]:
+        match question:
+            case {"publish": str(subject), **others} if not others:
+                await events.gate.settled()
+                route = events.publisher.route(valid_subject(subject))
+                counts = {group.name: len(group.nodes) for group in route.groups}
+                counts[_UNGROUPED] = len(route.nodes) + events.gate.stores(subject)
+            case {"subscribe": str(pattern), **others} if not others:
+                counts = collections.Counter(events.groups_of(pattern))
+            case {"call": str(target), **others} if not others:
+                try:
+                    counts = {_UNGROUPED: len(directory.route(target).nodes)}
+                except Error:
+                    counts = {}
+            case _:
+                raise BadRequest("expected one name", hint="send a map with one key: publish, subscribe or call")
+        return {group: number for group, number in counts.items() if number}
+
+    async def answer(question: Any) -> dict[str, int]:
+        return await run_there(loop, count(question))
+
+    return {"fdn.node.receivers": answer}
