@@ -7,9 +7,8 @@ gave.
 
 A few transfers are under way at once. The next piece is of the one that has the least left, counted less with a higher
 priority, so that a smaller one is not held up by a huge one, and equal ones are whole one after the other; every fourth
-piece is of the oldest, so that none starves. Those of one stream, or with one partition key, go one after the other,
-and what was sent behind one with the same key waits for it. Through shared memory, the oldest transfers leave whole,
-several in one message.
+piece is of the oldest, so that none starves. `order.py` says which messages must wait for a transfer. Through shared
+memory, the oldest transfers leave whole, several in one message.
 
 The receiver limits the octets that may be begun with a window, which it opens as it consumes messages. The window is
 separate from the connection's credit, so that a handler which is slow with large messages holds up no small ones.
@@ -27,15 +26,12 @@ import msgspec
 from fdn.transports.detours import DETOUR_BYTES_MIN
 from fdn.transports.errors import LocalProtocolError
 from fdn.transports.limits import Limits
+from fdn.transports.order import OnExpired, Ordered, OrderKeys, SendOrder, SendRank
 from fdn.transports.parcel import Buffer, Parcel, lay_out
 from fdn.transports.wire.batch import META_BYTES_MAX, encode_batch, encode_envelope, join_batch
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("Bulk", "OnExpired", "SendRank", "Transfer", "TransferChunk", "is_bulk", "order_key")
-
-OnExpired = Callable[[Envelope], None]
-SendRank = tuple[int, str]  # the priority and the `latest` name of a message that has either
-Follower = tuple[Envelope, float, OnExpired | None, SendRank | None]
+__all__ = ("Bulk", "Transfer", "TransferChunk", "is_bulk")
 
 _PRIORITY_MAX: Final = 4
 _ENDED_MAX: Final = 256  # transfers that are remembered
@@ -54,67 +50,36 @@ def is_bulk(parcel: Parcel, chunk_bytes: int) -> bool:
     return len(parcel) > 2 * chunk_bytes or any(len(part) > chunk_bytes for part in (parcel.body, *parcel.attachments))
 
 
-def order_key(envelope: Envelope, rank: SendRank | None = None) -> object:
-    """Name the order of an envelope: its stream, or its priority with its key or `latest` name. None: it has none."""
-    if envelope.kind in (Kind.ITEM, Kind.END):
-        return envelope.to, envelope.id
-    key = None if envelope.meta is None else envelope.meta.get(MetaKey.PARTITION_KEY)
-    priority, latest = rank or (0, "")
-    if key is None:
-        return (priority, envelope.to, latest) if latest else None
-    return (priority, key) if priority else key
-
-
-class Transfer:
-    """One message that goes in pieces.
+class Transfer(Ordered):
+    """One message that goes in pieces. Its `envelope` is laid out, and its `size` counts its parts.
 
     Attributes:
-        envelope: The message, with its `Parcel`.
-        key: See `order_key`.
-        deadline_at: Loop time after which it is given up, or 0.0.
-        followers: Small messages of the same key that were sent after it.
-        after: The batch of small messages that has to leave before its end does: they have the same key.
-        priority: The class of ranked messages with which it keeps its order.
+        after: The batch of small messages that has to leave before its end does: they may share an order key.
         is_clear: Whether the ranked messages that must precede its end have left.
         sent: Octets of its parts that have left.
         part: The index of the part with the next piece.
         offset: The start of the next piece in that part.
     """
 
-    __slots__ = (
-        "after",
-        "deadline_at",
-        "envelope",
-        "followers",
-        "id",
-        "is_answer",
-        "is_clear",
-        "key",
-        "offset",
-        "on_expired",
-        "part",
-        "parts",
-        "priority",
-        "sent",
-        "size",
-        "weight",
-    )
+    __slots__ = ("after", "id", "is_answer", "is_clear", "offset", "part", "parts", "sent", "weight")
 
-    def __init__(self, transfer_id: int, envelope: Envelope, deadline_at: float, on_expired: OnExpired | None) -> None:
-        meta = envelope.meta or {}
+    def __init__(
+        self,
+        transfer_id: int,
+        envelope: Envelope,
+        keys: OrderKeys,
+        deadline_at: float,
+        on_expired: OnExpired | None,
+        rank: SendRank | None,
+    ) -> None:
         parcel: Parcel = envelope.body
         laid_out, parts = lay_out(envelope)
-        priority = meta.get(MetaKey.PRIORITY, 0)
+        super().__init__(laid_out, len(parcel) - len(parcel.body), keys, deadline_at, on_expired, rank)
+        priority = (envelope.meta or {}).get(MetaKey.PRIORITY, 0)
         self.id = transfer_id
-        self.envelope = laid_out
-        self.key = order_key(envelope)
-        self.deadline_at = deadline_at
-        self.on_expired = on_expired
-        self.followers: list[Follower] = []
-        self.after = self.priority = 0
+        self.after = 0
         self.is_clear: Callable[[], bool] = lambda: True
         self.is_answer = False
-        self.size = len(parcel) - len(parcel.body)
         self.sent = 0
         usual = _PRIORITY_MAX + 1
         self.weight = usual + min(max(priority, -_PRIORITY_MAX), _PRIORITY_MAX) if type(priority) is int else usual
@@ -122,7 +87,7 @@ class Transfer:
         self.part = self.offset = 0
 
     def may_end(self, departed: int) -> bool:
-        """Whether all earlier messages with its key have left."""
+        """Whether all earlier small messages with one of its keys have left."""
         return self.after <= departed and self.is_clear()
 
 
@@ -130,7 +95,7 @@ class TransferChunk(NamedTuple):
     """One ZeroMQ message of a transfer.
 
     Attributes:
-        done: The last transfer that this ends, or None. Earlier ones have no key, and therefore no followers.
+        done: The last transfer that this ends, or None.
         failure: Why its message cannot be encoded, if so: it is given up.
         envelopes: Their number; two for each transfer that is staged whole.
     """
@@ -152,6 +117,7 @@ class Bulk:
         full: Whether a sender should wait before it adds another.
         queued_bytes: Octets that have not left.
         expired: Transfers whose deadline passed.
+        order: The lines of the transfers, and of the small messages behind them.
     """
 
     def __init__(self, limits: Limits) -> None:
@@ -172,6 +138,7 @@ class Bulk:
         self.queued_bytes = 0
         self.queued_answers_bytes = 0
         self.expired = 0
+        self.order = SendOrder()
 
     def __len__(self) -> int:
         """Return the number of open transfers, including aborted ones that the receiver has not been told about."""
@@ -195,9 +162,18 @@ class Bulk:
         self._allowance -= size
         self._ungrouped = _UNGROUPED_TRANSFERS
 
-    def put(self, envelope: Envelope, deadline_at: float, on_expired: OnExpired | None, is_answer: bool) -> Transfer:
+    def put(
+        self,
+        envelope: Envelope,
+        deadline_at: float,
+        on_expired: OnExpired | None,
+        is_answer: bool,
+        keys: OrderKeys = (),
+        rank: SendRank | None = None,
+    ) -> Transfer:
         """Add one. `envelope` has a `Parcel`."""
-        transfer = Transfer(self._next_id, envelope, deadline_at, on_expired)
+        transfer = Transfer(self._next_id, envelope, keys, deadline_at, on_expired, rank)
+        self.order.add(transfer)
         self._next_id += 1
         transfer.is_answer = is_answer
         self._waiting.append(transfer)
@@ -207,15 +183,10 @@ class Bulk:
         self._see_to_full()
         return transfer
 
-    def last_of(self, key: object) -> Transfer | None:
-        """The last transfer with this partition key; None if there is none, or no key."""
-        if key is None:
-            return None
-        found = None
-        for transfer in self:
-            if transfer.key == key:
-                found = transfer
-        return found
+    @property
+    def unbegun(self) -> Iterator[Transfer]:
+        """The transfers of which no piece has left."""
+        return iter(tuple(self._waiting))
 
     def find(self, kinds: Collection[int], message_id: int) -> Transfer | None:
         """The transfer of this message."""
@@ -244,11 +215,13 @@ class Bulk:
                 self._aborted.append(transfer.id)
         else:
             self._waiting.remove(transfer)
+        self.order.remove(transfer)
         self._forget(transfer)
 
     def clear(self) -> int:
-        """Drop everything, at the end of the connection. Returns how many messages that were, followers included."""
-        count = sum(1 + len(each.followers) for each in self)
+        """Drop everything, at the end of the connection. Returns how many transfers that were."""
+        count = len(self._active) + len(self._waiting)
+        self.order = SendOrder()
         self._active.clear()
         self._waiting.clear()
         self._aborted.clear()
@@ -322,9 +295,11 @@ class Bulk:
             is_waiting = len(group) >= len(self._active)
             if (is_waiting and begun >= self._granted) or not transfer.may_end(departed):
                 break
+            if not self.order.is_first(transfer, beside=group):
+                break
             group.append(transfer)
             size, begun = larger, begun + is_waiting * transfer.size
-            if transfer.key is not None or self._ungrouped:  # the followers of a key precede the next transfer
+            if self._ungrouped:
                 break
         if not group or not takes_whole(size):
             return None
@@ -363,6 +338,7 @@ class Bulk:
         if transfer.deadline_at:
             envelope.deadline_ms = max(1, int((transfer.deadline_at - now) * 1000))
         transfer.parts = ()
+        self.order.remove(transfer)
         self._ended[transfer.id] = envelope
         if len(self._ended) > _ENDED_MAX:
             del self._ended[next(iter(self._ended))]
@@ -385,12 +361,7 @@ class Bulk:
         """Return a transfer that may begin."""
         if len(self._active) >= self._limits.transfers_active_max or self._begun >= self._granted:
             return None
-        keys = {each.key for each in self._active}
-        for transfer in self._waiting:
-            if transfer.key is None or transfer.key not in keys:
-                return transfer
-            keys.add(transfer.key)
-        return None
+        return next(filter(self.order.is_first, self._waiting), None)
 
     def _forget(self, transfer: Transfer) -> None:
         left = transfer.size - transfer.sent

@@ -23,13 +23,14 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 
 from fdn.transports.borrowed import owned, owned_parcel
-from fdn.transports.bulk import Bulk, OnExpired, Transfer
+from fdn.transports.bulk import Bulk
 from fdn.transports.credit import SendWindow
 from fdn.transports.detours import StagingBudget, group_credit
 from fdn.transports.errors import LocalProtocolError
 from fdn.transports.intake import Intake
 from fdn.transports.limits import Limits
 from fdn.transports.open_run import CLOSED_RUN
+from fdn.transports.order import OnExpired
 from fdn.transports.packing import Packer
 from fdn.transports.parcel import Buffer, Parcel
 from fdn.transports.ranks import RankedQueue
@@ -146,6 +147,7 @@ class Departures(abc.ABC):
         self._refused = 0  # transfers that the peer would not take
         self._dropped = self._expired = self._unsendable = self._hwm_hits = self._credit_stalls = 0
         self._n_shed = 0
+        self._superseded = 0  # transfers and their followers
         self._dropping = False
         self._share = _SHARE_LEAST  # exempt envelopes that leave without waiting for the end of the pass
         self._sent_before = 0  # messages, at the end of the pass before
@@ -153,6 +155,7 @@ class Departures(abc.ABC):
         self._left_in = 0  # the turn in which a message left by itself
         self._left_at = 0.0
         self.on_dropped: Callable[[Envelope, str], None] = lambda envelope, reason: None
+        self.service_of: Callable[[str], str] = str
         self.full = False
 
     @abc.abstractmethod
@@ -160,7 +163,7 @@ class Departures(abc.ABC):
         """Hand one message to the network, which takes it in any case. Returns whether it would take another."""
 
     @abc.abstractmethod
-    def _after_transfer(self, transfer: Transfer) -> None:
+    def _after_transfer(self) -> None:
         """Queue the messages that waited for a transfer which has ended."""
 
     def _turn(self) -> int:
@@ -225,9 +228,9 @@ class Departures(abc.ABC):
             ranked.attachments = owned(ranked.attachments)
         for transfer in self._transfers:
             transfer.parts = owned(transfer.parts)
-            for follower, *_ in transfer.followers:
-                if type(follower.body) is Parcel:
-                    follower.body = owned_parcel(follower.body)
+        for follower in self._transfers.order.followers:
+            if type(follower.envelope.body) is Parcel:
+                follower.envelope.body = owned_parcel(follower.envelope.body)
 
     def compress(self) -> None:
         """See `Connection.compress`."""
@@ -310,7 +313,7 @@ class Departures(abc.ABC):
             transfers=len(self._transfers),
             transfers_bytes=self._transfers.queued_bytes,
             transfers_refused=self._refused,
-            superseded=0 if self._ranked is None else self._ranked.superseded,
+            superseded=self._superseded + (0 if self._ranked is None else self._ranked.superseded),
             credit_messages=self._window.messages_left,
             shed=self._n_shed,
             packed_bytes_in=0 if self._packer is None else self._packer.bytes_in,
@@ -370,9 +373,8 @@ class Departures(abc.ABC):
             yield from batch.envelopes
         for ranked in self._ranked or ():
             yield ranked.envelope
-        for transfer in self._transfers:
-            yield transfer.envelope
-            yield from (follower[0] for follower in transfer.followers)
+        for message in (*self._transfers, *self._transfers.order.followers):
+            yield message.envelope
 
     def _go_on(self) -> None:
         """Resume sending after a wait for credit, pacing or the network."""
@@ -543,7 +545,7 @@ class Departures(abc.ABC):
         now = self._now()
         for late in bulk.expire(now):
             self._expired += 1
-            self._after_transfer(late)
+            self._after_transfer()
             self.on_dropped(late.envelope, _EXPIRED)
             if late.on_expired is not None:
                 late.on_expired(late.envelope)
@@ -565,16 +567,10 @@ class Departures(abc.ABC):
         if not self._writable:
             self._hwm_hits += 1
         if piece.done is not None or not bulk:
-            self._after_piece(piece.done)
+            self._after_transfer()
         elif was_full and not bulk.full:
             self._wake()
         return True
-
-    def _after_piece(self, done: Transfer | None) -> None:
-        if done is not None:
-            self._after_transfer(done)
-        else:  # the last of them was given up, and the receiver knows
-            self._bulk, self._slow_at = None, self._batch_bytes_max
 
     def _on_pace(self) -> None:
         self._bulk_timer = None

@@ -12,11 +12,12 @@ import logging
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from fdn.transports.bulk import OnExpired, SendRank, Transfer, is_bulk, order_key
+from fdn.transports.bulk import Transfer, is_bulk
 from fdn.transports.departures import Departures, QueuedBatch
 from fdn.transports.detours import STAGED_BATCH_BYTES_MAX
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.open_run import CLOSED_RUN, OpenRun
+from fdn.transports.order import Follower, OnExpired, Ordered, SendRank, order_keys
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Buffer, Parcel, lay_out
 from fdn.transports.ranks import RankedQueue
 from fdn.transports.shm.handles import as_handles, weight
@@ -168,10 +169,15 @@ class Outbox(Departures):
 
     def withdraw(self, kinds: Collection[int], message_id: int) -> None:
         """See `Connection.withdraw`."""
-        if self._bulk is not None:
-            transfer = self._bulk.find(kinds, message_id)
-            if transfer is not None:
-                self._drop_transfer(transfer)
+        if self._bulk is None:
+            return
+        if (transfer := self._bulk.find(kinds, message_id)) is not None:
+            self._drop_transfer(transfer)
+            return
+        for follower in self._bulk.order.followers:
+            if follower.envelope.id == message_id and follower.envelope.kind in kinds:
+                self._drop_follower(follower)
+                return
 
     def on_refused(self, transfer_id: int) -> Envelope | None:
         """See `Connection.on_refused`."""
@@ -222,15 +228,26 @@ class Outbox(Departures):
         """Queue an envelope that has a rank, fills its batch, goes in pieces, or waits behind a transfer."""
         body = envelope.body
         size = _ENVELOPE_BYTES if body is None else len(body) + _ENVELOPE_BYTES
+        if self._bulk is not None and rank is not None and rank[1]:
+            self._supersede(self._bulk.order.named((envelope.to, rank[1])))
         if size > self._batch_bytes_max and self._put_bulk(envelope, deadline_at, on_expired, rank=rank):
             return
-        before = None if self._bulk is None else self._bulk.last_of(order_key(envelope, rank))
-        if before is None:
-            self._append(envelope, size, deadline_at, on_expired, rank)
-        else:
+        order = self._transfers.order
+        if order and order.holds_up(keys := order_keys(envelope, rank, self.service_of)):
             self._fit(envelope, size)  # raises while the sender can still be told
-            before.followers.append((envelope, deadline_at, on_expired, rank))
+            order.add(Follower(envelope, size, keys, deadline_at, on_expired, rank))
             self._count(1, size)
+        else:
+            self._append(envelope, size, deadline_at, on_expired, rank)
+
+    def _supersede(self, older: Ordered | None) -> None:
+        """Drop the older message of a `latest` name, unless it has begun to leave."""
+        if isinstance(older, Follower):
+            self._superseded += 1
+            self._drop_follower(older)
+        elif isinstance(older, Transfer) and older in self._transfers.unbegun:
+            self._superseded += 1
+            self._drop_transfer(older)
 
     def _append(
         self, envelope: Envelope, size: int, deadline_at: float, on_expired: OnExpired | None, rank: SendRank | None
@@ -289,13 +306,12 @@ class Outbox(Departures):
             self._drop_exempt(envelope)
             return True
         fields = (envelope.kind, envelope.to, envelope.id, envelope.deadline_ms, envelope.meta)
-        transfer = transfers.put(Envelope(*fields, body), deadline_at, on_expired, is_answer)
-        if rank is not None:
-            transfer.key, transfer.priority = order_key(envelope, rank), rank[0]
-        if transfer.key is not None:
-            self._hold_end(transfer)
+        keys = order_keys(envelope, rank, self.service_of)
+        transfer = transfers.put(Envelope(*fields, body), deadline_at, on_expired, is_answer, keys, rank)
         self._end_run()
         self._bulk, self._slow_at = transfers, 0
+        if keys:
+            self._hold_end(transfer)
         if not self._deferred:
             self._begin_pass()
         return True
@@ -306,45 +322,50 @@ class Outbox(Departures):
         return 2 * self._bytes_queued >= limits.exempt_bytes_max and len(self._transfers) < limits.outbox_messages_max
 
     def _hold_end(self, transfer: Transfer) -> None:
-        """Keep a transfer's end behind the queued messages of its priority, which may have its key."""
+        """Keep a transfer's end behind the queued messages of its priority, which may share an order key with it."""
+        priority = 0 if transfer.rank is None else transfer.rank[0]
         if self._ranked:
-            transfer.is_clear = functools.partial(self._ranked.has_passed, transfer.priority, self._ranked.last_number)
-        if not transfer.priority:
+            transfer.is_clear = functools.partial(self._ranked.has_passed, priority, self._ranked.last_number)
+        if not priority:
             transfer.after = self._n_sealed + bool(self._open.envelopes)  # first, because sealing may flush
             if self._open.envelopes:
                 self._seal()
 
     def _drop_transfer(self, transfer: Transfer, tell: bool = True) -> None:
         self._transfers.drop(transfer, tell)
-        self._after_transfer(transfer)
+        self._after_transfer()
         if self._writable:
             self._go_on()
 
-    def _after_transfer(self, transfer: Transfer) -> None:
-        """Release the messages that waited for a transfer, however that transfer ended."""
+    def _drop_follower(self, follower: Follower) -> None:
+        self._transfers.order.remove(follower)
+        self._messages_queued -= 1
+        self._bytes_queued -= follower.size
+        self._after_transfer()
+        if self.full:
+            self._make_room()
+        if self._writable:
+            self._go_on()
+
+    def _after_transfer(self) -> None:
+        """Queue the messages that need not wait any longer, however the message ahead of them has ended."""
         self._end_run()
-        same_key = [] if transfer.key is None else [each for each in self._transfers if each.key == transfer.key]
-        if earlier := [each for each in same_key if each.id < transfer.id]:  # it was given up before its turn
-            earlier[-1].followers += transfer.followers
-        else:
+        if released := self._transfers.order.take_released():
             was_flushing, self._flushing = self._flushing, True  # or the next transfer could pass these followers
             try:
-                self._release(transfer)
-                if same_key:
-                    self._hold_end(same_key[0])
+                for each in released:
+                    self._messages_queued -= 1
+                    self._bytes_queued -= each.size
+                    self._append(each.envelope, each.size, each.deadline_at, each.on_expired, each.rank)
+                for transfer in self._transfers.unbegun:
+                    if not transfer.is_answer:
+                        self._hold_end(transfer)
             finally:
                 self._flushing = was_flushing
         if not self._transfers:
             self._bulk, self._slow_at = None, self._batch_bytes_max
         if not self._transfers.full:
             self._wake()
-
-    def _release(self, transfer: Transfer) -> None:
-        for envelope, deadline_at, on_expired, rank in transfer.followers:
-            size = _ENVELOPE_BYTES if envelope.body is None else len(envelope.body) + _ENVELOPE_BYTES
-            self._messages_queued -= 1
-            self._bytes_queued -= size
-            self._append(envelope, size, deadline_at, on_expired, rank)
 
     def _join(self, envelope: Envelope, size: int) -> tuple[Envelope, int] | None:
         """Let a payload of some 100 KiB travel inside the open batch, if it is plain octets. None: nothing was done."""

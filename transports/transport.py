@@ -188,13 +188,15 @@ class Connection(Protocol):
     """A dialled DEALER for one attempt, or its twin. It never reconnects: its owner dials again.
 
     Order: envelopes sent with `send` arrive in that order, those sent with `send_exempt` likewise; between the
-    two nothing is promised.
+    two nothing is promised. A message in chunks keeps its order only as `fdn.transports.order` says.
 
     Attributes:
         on_dropped: Called with each queued envelope that will never leave, and the reason. Must not raise or send.
+        service_of: Returns the service of a call's or cast's address. The methods of one service share an order.
     """
 
     on_dropped: Callable[[Envelope, str], None]
+    service_of: Callable[[str], str]
 
     @property
     def endpoint(self) -> str: ...

@@ -111,6 +111,7 @@ class Caller(PendingCalls):
         self._connector = Connector(node, links, loop, refuses=settings.data.when_full == "refuse")
         super().__init__(node, self._connector, dispatcher, settings, loop, rng)
         self._data_links = links
+        links.service_of = directory.service_of
         self.links = self._links
         self._samples = PayloadSamples()
         self._backlogs = CallBacklogs()
@@ -143,8 +144,6 @@ class Caller(PendingCalls):
 
     def cast(self, target: str, payload: Any = None) -> Awaitable[None]:
         """Send without waiting for an answer. At most once; casts from one task to one node arrive in order.
-
-        Small ones may overtake large ones, which go in pieces.
 
         Sent at once where a link with room is open; the `await` waits while the receiver grants no credit or the link
         is not open.
@@ -338,7 +337,7 @@ class Caller(PendingCalls):
                             meta = options.add_to(meta)
                             meters = meters if options.is_counted else None
                             if connection is not None:
-                                _, sender = await self._connector.lane(node, options, body, deadline_at)
+                                _, sender = await self._connector.lane(node, options, body, deadline_at, route.to)
                         call_id, future = self._ask(route.to, node, sender, meta, body, deadline_at)
                     if route.watch is not None:
                         route.watch(node, future)
@@ -437,7 +436,7 @@ class Caller(PendingCalls):
         if connection is None:
             return Way(route, node, None, self.here.send, lambda: DirectOutlet(self.here.send))
         if options is not None:
-            lane, sender = await self._connector.lane(node, options, None, deadline_at)
+            lane, sender = await self._connector.lane(node, options, None, deadline_at, route.to)
             return Way(route, node, lane, sender.send, lambda: LinkOutlet(lane))
         if connection.full:
             await self._connector.wait_room(connection, node, deadline_at)

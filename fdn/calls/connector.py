@@ -116,8 +116,10 @@ class Connector:
         assert failure is not None
         raise failure
 
-    async def lane(self, node: str, options: SendOptions, body: Any, deadline_at: float) -> tuple[Link, LaneSender]:
-        """The lane for one message, open and with room: send before the next `await`.
+    async def lane(
+        self, node: str, options: SendOptions, body: Any, deadline_at: float, called: str = ""
+    ) -> tuple[Link, LaneSender]:
+        """The lane for one message, open and with room: send before the next `await`. `called` is a call's target.
 
         Raises:
             DeadlineExceeded: There was no room in time.
@@ -126,7 +128,7 @@ class Connector:
         lanes = self._data_links.lanes(node, Channel.DATA)
         try:
             async with asyncio.timeout_at(deadline_at):
-                link, connection = await lanes.reach(options, 0 if body is None else len(body))
+                link, connection = await lanes.reach(options, 0 if body is None else len(body), called)
         except TimeoutError:
             raise self._no_credit(node) from None
         return link, LaneSender(lanes, connection, options)

@@ -99,5 +99,8 @@ class Directory(Protocol):
     def check_ready(self, target: str) -> None:
         """Raise `Unreachable` if only this draining node serves the target, which it does for its own work alone."""
 
+    def service_of(self, target: str) -> str:
+        """Return the service that has this method or function, or `target` itself if no member offers it."""
+
     def services_with(self, node: str, capability: str) -> set[str]:
         """Return the services of a node that declare a capability."""

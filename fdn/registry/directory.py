@@ -114,6 +114,10 @@ class RegistryDirectory:
         route = self.routes[target] = self._make(target, nodes)
         return route
 
+    def service_of(self, target: str) -> str:
+        """See `Directory.service_of`."""
+        return self.index.service_of(target)
+
     def services_with(self, node: str, capability: str) -> set[str]:
         """See `Directory.services_with`."""
         return {it.service for it in self.index.every() if it.node == node and capability in it.capabilities}

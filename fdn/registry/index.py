@@ -115,6 +115,11 @@ class Index:
         held = self._by_target.get(target)
         return () if held is None else tuple([held[node] for node in sorted(held)])
 
+    def service_of(self, target: str) -> str:
+        """Return the service that has this method or function, or `target` itself if no instance serves it."""
+        held = self._by_target.get(target)
+        return next(iter(held.values())).service if held else target
+
     def _take_in(self, change: Change) -> None:
         service, node = change.instance.service, change.instance.node
         self._sorted.pop(service, None)

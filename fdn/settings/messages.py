@@ -29,8 +29,8 @@ class DataSettings:
     credit_bytes: int = within(8 * _MIB, 64 * _KIB, 4 * _GIB)
 
     # Largest number of parallel connections (lanes) to each peer. More lanes reduce head-of-line blocking between keys,
-    # and fill long fat networks. Each lane costs two file descriptors and a credit window at both ends. With several
-    # lanes, messages without a key are unordered.
+    # and fill long fat networks. Each lane costs two file descriptors and a credit window at both ends. Casts and
+    # events without a key use the first lane, and keep their order.
     parallelism: int = within(1, 1, 64)
 
     # Back-pressure when the queue to a node is full: `wait` blocks the sender until its deadline at most; `refuse`
@@ -107,7 +107,7 @@ class DataSettings:
     stripes: int = within(1, 1, 16)
 
     # TCP connections that a link opens by itself for large messages, if its round trip is 5 ms or more. Messages keep
-    # their order. 1 turns that off, as do `adapt = "off"` and a `stripes` or `parallelism` above 1.
+    # their order. 1 turns that off, as do `adapt = "off"` and a `stripes` above 1.
     stripes_max: int = within(4, 1, 16)
 
     def __post_init__(self) -> None:

@@ -424,7 +424,10 @@ class Courier:
             message.meta[int(MetaKey.CAUSAL)] = pack_causal(label, (*before, *own)[-self._past_max :])
             self._past.on_sent(label, own)
         for way in dict.fromkeys(way for way, _ in copies):
+            was_blocked = self._pump.is_blocked(way)
             self._pump.send(way)
+            if self._pump.is_blocked(way) and not was_blocked:
+                self._sends = self._sends_per_pass_max  # yield, so that the pump waits ahead of the task's next message
         if message.deadline_at:
             self._set_clock()
 

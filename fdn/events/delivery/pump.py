@@ -66,6 +66,8 @@ class DeliveryPump:
                 message = transmission.consignment.message
                 if link is not None and transmission.consignment.sends > 1:
                     link.retransmitted += 1
+                if message.kind == Kind.CAST and link is not None and link.lanes_admitted > 1:
+                    self._data_links.lanes(link.peer, link.channel).on_cast(message.to)
                 if message.priority:
                     connection.send_ranked(_envelope(transmission), message.priority, "", message.deadline_at)
                 else:
@@ -78,6 +80,10 @@ class DeliveryPump:
                 self._set_timer(way, now + self._blocked_s)
         else:
             self._set_timer(way, self._sender.next_deadline(way))
+
+    def is_blocked(self, way: Way) -> bool:
+        """Return whether messages of this way wait for a link or for room."""
+        return way in self._carriers
 
     def send_exempt(self, way: Way, envelopes: Iterable[Envelope]) -> None:
         """Send envelopes that need no credit and may be lost."""

@@ -59,6 +59,7 @@ class DataLinks:
         strays: Envelopes that came back on links of ours, where nothing should.
         on_close: Callbacks that `close` calls first.
         on_dropped: Called with the arguments of `DropLog.report` for lost casts and events.
+        service_of: Returns the service that a target belongs to.
         on_peer_lost: Called with a node id and a reason when calls in flight to it cannot be answered any more.
         on_refused: Called with a node id, the CALL, CAST, EVENT or ITEM (of a request stream) that it did not take
             because it had no room for large messages, and an error.
@@ -112,6 +113,7 @@ class DataLinks:
         self.on_dropped: Callable[[str, str, str, int], None] = lambda kind, target, reason, count: None
         self.on_peer_lost: Callable[[str, str], None] = lambda node, reason: None
         self.on_refused: Callable[[str, Envelope, Error], None] = lambda node, envelope, error: None
+        self.service_of: Callable[[str], str] = str
         self.staging: StagingBudget | None = None
         self.lender: Callable[[str], Lender | None] = lambda peer: None
         self.on_opened: Callable[[], None] = lambda: None
@@ -346,6 +348,7 @@ class DataLinks:
             make,
             self._parallelism[first.channel],
             lambda node, envelope, error: self.on_refused(node, envelope, error),
+            self.service_of,
         )
         return lanes
 
@@ -456,6 +459,7 @@ class DataLinks:
         self.on_opened()
         if link.connection is not None:
             link.connection.on_dropped = self.report_dropped
+            link.connection.service_of = self.service_of
         if SHARED_MEMORY in welcome.features and link.connection is not None:
             lender = self.lender(link.peer)
             if lender is not None:

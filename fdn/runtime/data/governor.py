@@ -248,11 +248,10 @@ class Governor:
         connection.send_exempt(Envelope(Kind.CORE, PROBE, body=body))
 
     def _choose_stripes(self, link: Link, connection: Connection, flow: _Flow) -> None:
-        """Give a long link stripes. Unlike lanes, stripes keep the order of all messages."""
+        """Give the first lane of a long link stripes. Unlike lanes, stripes keep the order of all messages."""
         if flow.stripes == self._stripes_max or min(flow.pace.floor_s, flow.rtt_s or 0.0) < _LONG_S:
             return
-        lanes = self._lanes_of(link)
-        if (lanes is None or lanes.lanes_max == 1) and connection.add_stripes(self._stripes_max):
+        if not link.lane and connection.add_stripes(self._stripes_max):
             flow.stripes = self._stripes_max
 
     # -- looking

@@ -5,7 +5,7 @@ from typing import Final
 
 from fdn.errors import Error, Overloaded, Unreachable
 from fdn.runtime.data.send_options import SendOptions
-from fdn.runtime.flow.lane_choice import LaneTable, choose_lane
+from fdn.runtime.flow.lane_choice import LaneTable, bucket_of, choose_lane
 from fdn.runtime.links.link import Link
 from fdn.transports.transport import Connection
 from fdn.transports.wire.envelope import Envelope, Kind
@@ -20,14 +20,15 @@ class Lanes:
     """The lanes to one peer on one channel. Lane 0 is the link that exists anyway; others are made and opened when they
     are first chosen.
 
-    Order: messages of one key arrive in the order of sending (those of one priority, if they have any); so do all
-    messages while there is only one lane. Between messages without a key on several lanes nothing is promised.
+    Order: messages of one key and priority share a lane. Casts and events without a key or priority use lane 0, and so
+    do the calls to a service that has been sent such a cast. Other calls take the lane where they wait least.
 
     Args:
         first: Lane 0.
         make: Makes the link of another lane.
         lanes_max: How many may be used; the peer may admit fewer.
         on_shed: Called with the node and each CALL that was dropped, while it waited, for a more urgent message.
+        service_of: Returns the service that a target belongs to.
 
     Attributes:
         links: Those that were made, by lane.
@@ -42,7 +43,10 @@ class Lanes:
         make: Callable[[int], Link],
         lanes_max: int,
         on_shed: Callable[[str, Envelope, Error], None],
+        service_of: Callable[[str], str],
     ) -> None:
+        self._service_of = service_of
+        self._cast_to: set[int] = set()  # the buckets of services whose casts have used lane 0
         self._on_shed = on_shed
         self.links: list[Link] = [first]
         self.table = LaneTable(1)
@@ -70,14 +74,17 @@ class Lanes:
             self.links.append(self._make(len(self.links)))
         return self.links[lane]
 
-    def pick(self, options: SendOptions, size: int) -> Link:
-        """The link that a message takes now; it may have to be opened, and waited for."""
+    def pick(self, options: SendOptions, size: int, called: str = "") -> Link:
+        """The link that a message takes now; it may have to be opened, and waited for. `called` is a call's target."""
         active = self.active
         if options.key is not None:
             self.why, self.last = "its key: order is kept", self.table.lane_of(options.key)
             return self.link(self.last)
         if active == 1:
             self.why, self.last = "the only lane", 0
+            return self.links[0]
+        if not options.priority and (not called or bucket_of(self._service_of(called)) in self._cast_to):
+            self.why, self.last = "the first lane: order is kept", 0
             return self.links[0]
         self.link(active - 1)
         connections: Sequence[Connection | None] = [link.connection for link in self.links[:active]]
@@ -95,7 +102,7 @@ class Lanes:
         connection = self.pick(options, size).connection if self.links[0].connection is not None else None
         return None if connection is None or not connection.has_room(size) else connection
 
-    async def reach(self, options: SendOptions, size: int) -> tuple[Link, Connection]:
+    async def reach(self, options: SendOptions, size: int, called: str = "") -> tuple[Link, Connection]:
         """The link that a message takes, and its open connection with room: `send` before the next `await`.
 
         Raises:
@@ -104,7 +111,7 @@ class Lanes:
         """
         await self.links[0].wait_open()  # its WELCOME tells how many lanes there may be
         while True:
-            link = self.pick(options, size)
+            link = self.pick(options, size, called)
             connection = link.connection
             if connection is None:
                 await link.wait_open()
@@ -128,6 +135,13 @@ class Lanes:
             connection.send(envelope, deadline_at)
         if options.key is not None:
             self.table.on_sent(options.key)
+        elif envelope.kind == Kind.CAST:
+            self.on_cast(envelope.to)
+
+    def on_cast(self, target: str) -> None:
+        """Keep later calls to this target's service on lane 0, behind a cast."""
+        if self.lanes_max > 1:
+            self._cast_to.add(bucket_of(self._service_of(target)))
 
     def _shed(self, link: Link, connection: Connection, options: SendOptions, size: int) -> bool:
         dropped = connection.shed(options.priority, size)

@@ -5,16 +5,16 @@ number of lanes in use changes, a bucket moves only once everything that was sen
 one that is never quiet stays where it is. That is the rule of Partisan's `partition_key` (a key modulo the number of
 connections) made safe for a number that changes.
 
-Messages without a key go where they wait least: large ones to the last lane, so that small ones do not queue behind
-them, urgent ones to the emptiest, and the others stay on one lane until it is behind another by a whole batch, because
-a batch that is spread over lanes is no batch.
+Calls without a key, and messages with a priority, go where they wait least. Large ones take the last lane, so that
+small ones do not queue behind them, and urgent ones the emptiest. The others stay on one lane until it is behind
+another by a whole batch, because a batch that is spread over lanes is no batch.
 """
 
 import zlib
 from collections.abc import Sequence
 from typing import Final, Protocol
 
-__all__ = ("BUCKETS", "BULK_BYTES", "LaneLoad", "LaneTable", "choose_lane")
+__all__ = ("BUCKETS", "BULK_BYTES", "LaneLoad", "LaneTable", "bucket_of", "choose_lane")
 
 BUCKETS: Final = 256
 BULK_BYTES: Final = 64 * 1024  # a batch; what is larger travels alone
@@ -53,7 +53,7 @@ class LaneTable:
 
     def lane_of(self, key: str | bytes) -> int:
         """Where a message of this key must go now. Ask again after waiting for anything."""
-        bucket = _bucket(key)
+        bucket = bucket_of(key)
         lane, wanted = self._lanes[bucket], bucket % self.active
         if lane == wanted:
             return lane
@@ -64,7 +64,7 @@ class LaneTable:
 
     def on_sent(self, key: str | bytes) -> None:
         """A message of this key was handed to the lane that `lane_of` named."""
-        bucket = _bucket(key)
+        bucket = bucket_of(key)
         lane = self._lanes[bucket]
         self._last[bucket] = self._sent[lane] = self._sent.get(lane, 0) + 1
 
@@ -108,5 +108,6 @@ def choose_lane(lanes: Sequence[LaneLoad | None], current: int, size: int, prior
     return best, "small: the emptiest lane, as the one before it has fallen behind"
 
 
-def _bucket(key: str | bytes) -> int:
+def bucket_of(key: str | bytes) -> int:
+    """Return the bucket of a key or name, below `BUCKETS`."""
     return zlib.crc32(key.encode() if isinstance(key, str) else key) % BUCKETS

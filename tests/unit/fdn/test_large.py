@@ -285,29 +285,6 @@ async def test_a_lost_link_drops_what_was_on_its_way_and_counts_it():
 
 
 @virtual
-async def test_a_small_message_may_overtake_a_large_one_unless_they_have_the_same_key():
-    async with World() as world:
-        app, order = fdn.App(), []
-
-        @app.service("log")
-        class Log:
-            def add(self, entry: list[Any]) -> None:
-                order.append(entry[0])
-
-        await world.start("n1", app)
-        caller = await world.start("n2")
-        await world.settle()
-        await caller.cast("log.add", [0])
-        await caller.cast("log.add", [1, HUGE])
-        await caller.cast("log.add", [2])
-        for number in (3, 4, 5):
-            await caller.cast("log.add", [number, HUGE] if number == 4 else [number], key="k")
-        await asyncio.sleep(1)
-        assert order.index(2) < order.index(1)
-        assert [number for number in order if number in (3, 4, 5)] == [3, 4, 5]
-
-
-@virtual
 async def test_a_client_with_the_feature_is_sent_large_parts_beside_the_message():
     async with World() as world:
         app, _ = store()

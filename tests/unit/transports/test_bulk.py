@@ -7,6 +7,7 @@ import pytest
 from fdn.transports.assembly import Assembled, BufferPool, Reassembly
 from fdn.transports.bulk import Bulk, TransferChunk, is_bulk
 from fdn.transports.limits import Limits
+from fdn.transports.order import order_keys
 from fdn.transports.parcel import Parcel, whole
 from fdn.transports.wire.batch import decode_batch
 from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
@@ -14,7 +15,7 @@ from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 LIMITS = Limits(chunk_bytes=10, transfers_active_max=2, outbox_bulk_bytes_max=100)
 
 
-def message(number: int, size: int, kind: int = Kind.CAST, **meta: Any) -> Envelope:
+def message(number: int, size: int, kind: int = Kind.CALL, **meta: Any) -> Envelope:
     named = {int(MetaKey[name.upper()]): value for name, value in meta.items()}
     return Envelope(kind, "t", number, 0, named or None, Parcel.of_buffer(bytes([number]) * size))
 
@@ -23,7 +24,7 @@ def queue(*messages: Envelope, granted: int = 0, limits: Limits = LIMITS) -> Bul
     bulk = Bulk(limits)
     bulk.grant(granted)
     for each in messages:
-        bulk.put(each, 0.0, None, is_answer=False)
+        bulk.put(each, 0.0, None, False, order_keys(each, None, str))
     return bulk
 
 
@@ -182,17 +183,14 @@ def test_a_message_that_cannot_be_encoded_is_given_up():
 
 
 def test_they_are_found_and_dropped_one_by_one_and_all_at_once():
-    bulk = queue(message(1, 20, Kind.CALL), message(1, 20, Kind.REPLY), message(3, 20, partition_key=b"k"))
+    bulk = queue(message(1, 20, Kind.CALL), message(1, 20, Kind.REPLY), message(3, 20, Kind.CAST))
     bulk.next_piece(0.0, 0)
     found = bulk.find((Kind.REPLY, Kind.ITEM), 1)
     assert found is not None
     assert found.envelope.kind == Kind.REPLY
     assert bulk.by_id(found.id) is found
-    assert bulk.last_of(b"k") is not None
-    assert bulk.last_of(None) is None
     bulk.drop(found, tell=False)
     assert [each.envelope.kind for each in bulk] == [Kind.CALL, Kind.CAST]
-    found.followers.append((message(9, 1), 0.0, None, None))
     assert bulk.clear() == 2
     assert (len(bulk), bulk.queued_bytes, bulk.full) == (0, 0, False)
 
@@ -206,11 +204,11 @@ def test_every_octet_goes_once(size: int):
     ("size", "keyed", "granted", "groups"),
     [
         (2_000_000, (), 0, [[1, 2, 3], [4, 5]]),
-        (100_000, (2, 3), 0, [[1, 2], [3], [4, 5]]),
+        (100_000, (2, 3), 0, [[1, 2, 3, 4, 5]]),
         (100_000, (), 150_000, [[1, 2]]),
         (70_000, (), 0, []),
     ],
-    ids=["up to a size", "a key ends a group", "within the window", "too small for staging"],
+    ids=["up to a size", "a key keeps its order within a group", "within the window", "too small for staging"],
 )
 def test_staged_transfers_leave_in_groups(size, keyed, granted, groups):
     messages = [message(n, size, **({"partition_key": "k"} if n in keyed else {})) for n in range(1, 6)]

@@ -1,6 +1,7 @@
 """The queue alone, without a network; what a sender sees of it is in `test_contract.py`."""
 
 import asyncio
+import itertools
 import random
 from collections.abc import Callable, Coroutine, Sequence
 from functools import wraps
@@ -252,7 +253,7 @@ async def test_small_messages_pass_between_the_pieces_of_a_large_one():
     wire = chunked(room=0)
     wire.send(cast(1, bytes(500_000)))
     for number in (2, 3):
-        wire.send(cast(number, bytes(60_000)))
+        wire.send(Envelope(Kind.CAST, "other", number, 0, None, bytes(60_000)))
     wire.send_exempt(reply(4))
     wire.open()
     await turn(3)
@@ -287,7 +288,8 @@ async def test_order_holds_among_chunked_ranked_and_cancelled_messages(priority,
     for rng in map(random.Random, range(25)):
         wire, cancelled = chunked(room=0), set()
         for number in range(1, 31):
-            envelope = Envelope(Kind.CALL, "t", number, 0, meta, bytes(rng.choice((10, 60_000, 60_000, 140_000))))
+            body = bytes(rng.choice((10, 60_000, 60_000, 140_000)))
+            envelope = Envelope(Kind.CAST if latest else Kind.CALL, "t", number, 0, meta, body)
             if priority or latest:
                 wire.send_ranked(envelope, priority, latest)
             else:
@@ -304,6 +306,67 @@ async def test_order_holds_among_chunked_ranked_and_cancelled_messages(priority,
         assert delivered == sorted(delivered)
         assert set(delivered) >= ({30} if latest else set(range(1, 31)) - cancelled)
         assert (wire.counters().queued_messages, wire.backlog) == (0, 0)
+
+
+def must_precede(first: Envelope, second: Envelope) -> bool:
+    """The guarantee of order, for two messages in their order of sending."""
+    if first.meta and first.meta == second.meta:
+        return True
+    is_one_way = first.kind in (Kind.CAST, Kind.EVENT)
+    return is_one_way and first.to == second.to and (first.kind == Kind.EVENT) == (second.kind == Kind.EVENT)
+
+
+@on_loop
+async def test_every_mix_of_sizes_targets_and_keys_keeps_the_guaranteed_order():
+    for rng in map(random.Random, range(60)):
+        wire, sent, cancelled = chunked(room=0), {}, set()
+        wire._takes_whole = mock.Mock(return_value=rng.random() < 0.5)
+        for number in range(1, 41):
+            meta = rng.choice((None, None, {int(MetaKey.PARTITION_KEY): rng.choice("jk")}))
+            kind = rng.choice((Kind.CAST, Kind.CAST, Kind.EVENT, Kind.CALL))
+            sent[number] = Envelope(kind, rng.choice("ab"), number, 0, meta, bytes(rng.choice((10, 70_000, 250_000))))
+            wire.send(sent[number])
+            if rng.random() < 0.2:
+                cancelled.add(victim := rng.randrange(number))
+                wire.withdraw((Kind.CALL,), victim)
+            if rng.random() < 0.2:
+                wire.open(rng.randint(1, 9))
+                await turn()
+        wire.open()
+        await turn(5)
+        delivered = wire.delivered
+        assert set(delivered) >= sent.keys() - cancelled
+        for early, late in itertools.combinations(delivered, 2):
+            assert not (late < early and must_precede(sent[late], sent[early]))
+        assert (wire.counters().queued_messages, wire.backlog) == (0, 0)
+
+
+@on_loop
+async def test_a_large_message_yields_to_every_message_that_order_lets_pass():
+    wire = chunked(room=0)
+    wire.send(Envelope(Kind.CAST, "a", 1, 0, None, bytes(500_000)))
+    key = {int(MetaKey.PARTITION_KEY): "k"}
+    wire.send(Envelope(Kind.CALL, "b", 2, 0, key, bytes(500_000)))
+    wire.send(Envelope(Kind.CALL, "b", 7, 0, key))
+    wire.send(Envelope(Kind.CALL, "a", 3))
+    wire.send(Envelope(Kind.CALL, "b", 4))
+    wire.send(Envelope(Kind.CAST, "b", 5))
+    wire.send_ranked(Envelope(Kind.CAST, "a", 6), 1)
+    wire.open()
+    await turn(5)
+    assert sorted(wire.delivered[:3]) == [4, 5, 6]
+    assert wire.delivered.index(1) < wire.delivered.index(3)
+
+
+@on_loop
+async def test_latest_replaces_large_messages_and_their_followers_that_have_not_begun():
+    wire = chunked(room=1)
+    wire.open(1)
+    for number, size in enumerate((500_000, 500_000, 10, 10, 500_000), 1):
+        wire.send_ranked(Envelope(Kind.EVENT, "a", number, 0, None, bytes(size)), 0, "frame")
+    wire.open()
+    await turn(5)
+    assert (wire.delivered, wire.counters().superseded) == ([1, 5], 3)
 
 
 @on_loop
@@ -328,7 +391,7 @@ async def test_pieces_leave_a_quarter_of_the_credit_to_small_messages():
     wire.send(cast(1, bytes(1_000_000)))
     await turn(3)
     assert len(wire.frames) == 3
-    wire.send(cast(2, bytes(50_000)))
+    wire.send(Envelope(Kind.CAST, "other", 2, 0, None, bytes(50_000)))
     await turn(3)
     assert wire.kinds[3] == [Kind.CAST]
     wire.grant(1000, 2_000_000)
@@ -387,7 +450,7 @@ async def test_a_pace_holds_pieces_back_and_nothing_else():
     wire = chunked(bulk_bytes_per_s=100_000.0)
     wire.open()
     wire.send(cast(1, bytes(300_000)))
-    wire.send(cast(2))
+    wire.send(Envelope(Kind.CAST, "other", 2))
     await turn(5)
     assert wire.delivered == [2]
     assert len(wire.frames) == 2

@@ -202,8 +202,7 @@ async def test_events_over_lanes_with_and_without_a_key():
         assert await payloads(subscription, 50) == list(range(50))
         for number in range(50):
             assert await first.publish("a", number) == 1
-        assert sorted(await payloads(subscription, 50)) == list(range(50))
-        await until(lambda: len(first._data.stats().links) == 3)
+        assert await payloads(subscription, 50) == list(range(50))
         here = await first.subscribe("a")
         assert await first.publish("a", 7, priority=2, latest="x") == 2
         assert (await payloads(here, 1), await payloads(subscription, 1)) == ([7], [7])

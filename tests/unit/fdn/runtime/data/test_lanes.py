@@ -32,7 +32,7 @@ class Side:
         self.lanes: Lanes = self.rig.plane.links.lanes(self.peer.node, DATA)
 
     async def send(self, number: int, options: SendOptions = NO_OPTIONS, size: int = 0) -> int:
-        link, connection = await self.lanes.reach(options, size)
+        link, connection = await self.lanes.reach(options, size, "t")
         self.lanes.send(connection, call(number), options, 0.0)
         return link.lane
 

@@ -1,0 +1,169 @@
+"""The order among the messages of one connection, while some of them travel in chunks.
+
+Small messages pass between the chunks of a large one, unless they share an *order key* with it. The keys are a cast's
+service, an event's subject, a stream, and a partition key. A call waits for the earlier casts to its service, but no
+later message waits for that call. Each priority has its own order.
+
+Each key has a FIFO line, and a message may leave when it is first in all its lines. Pure: no clock, no socket.
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Hashable, Iterator
+from typing import Final
+
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+
+__all__ = ("Follower", "OnExpired", "OrderKeys", "Ordered", "SendOrder", "SendRank", "order_keys")
+
+OnExpired = Callable[[Envelope], None]
+SendRank = tuple[int, str]  # the priority and the `latest` name of a message that has either
+OrderKeys = tuple[Hashable, ...]
+
+_CALL: Final = int(Kind.CALL)
+_CAST: Final = int(Kind.CAST)
+_EVENT: Final = int(Kind.EVENT)
+_ITEM: Final = int(Kind.ITEM)
+_END: Final = int(Kind.END)
+_PARTITION_KEY: Final = int(MetaKey.PARTITION_KEY)
+_REQUEST_STREAM: Final = int(MetaKey.REQUEST_STREAM)
+
+
+def order_keys(envelope: Envelope, rank: SendRank | None, service_of: Callable[[str], str]) -> OrderKeys:
+    """Return the order keys of a message. The first key of a call is that of its service."""
+    kind, meta = envelope.kind, envelope.meta
+    if kind in (_ITEM, _END):
+        return ((_ITEM, envelope.to, envelope.id),)
+    priority = 0 if rank is None else rank[0]
+    keys: OrderKeys = ()
+    if kind in (_CAST, _CALL):
+        keys = ((_CAST, priority, service_of(envelope.to)),)
+    elif kind == _EVENT:
+        keys = ((_EVENT, priority, envelope.to),)
+    if meta is None:
+        return keys
+    if isinstance(partition_key := meta.get(_PARTITION_KEY), str | bytes):
+        keys += ((priority, partition_key),)
+    if _REQUEST_STREAM in meta:  # the END of an empty stream needs no window, so it follows at once
+        keys += ((_ITEM, "request", envelope.id),)
+    return keys
+
+
+class Ordered:
+    """A queued message that has a place in the order.
+
+    Attributes:
+        keys: The lines that it stands in.
+        deadline_at: Loop time after which it is given up, or 0.0.
+        size: Its octets, as its queue counts them.
+        name: The address and the `latest` name under which a newer message replaces it, or None.
+    """
+
+    __slots__ = ("deadline_at", "envelope", "keys", "name", "on_expired", "rank", "size")
+
+    def __init__(
+        self,
+        envelope: Envelope,
+        size: int,
+        keys: OrderKeys,
+        deadline_at: float,
+        on_expired: OnExpired | None,
+        rank: SendRank | None,
+    ) -> None:
+        self.envelope = envelope
+        self.size = size
+        self.keys = keys
+        self.deadline_at = deadline_at
+        self.on_expired = on_expired
+        self.rank = rank
+        self.name = (envelope.to, rank[1]) if rank is not None and rank[1] else None
+
+
+class Follower(Ordered):
+    """A small message that waits behind a large one."""
+
+    __slots__ = ()
+
+
+class SendOrder:
+    """The lines of one connection. A line exists only while a large message holds it up."""
+
+    def __init__(self) -> None:
+        self._lines: dict[Hashable, OrderedDict[Ordered, None]] = {}
+        self._followers: dict[Follower, None] = {}
+        self._named: dict[tuple[str, str], Ordered] = {}
+        self._calls: set[Ordered] = set()  # those that still stand in the line of their service
+        self._released: list[Follower] = []
+
+    def __bool__(self) -> bool:
+        return bool(self._lines)
+
+    @property
+    def followers(self) -> Iterator[Follower]:
+        """The small messages that wait, oldest first."""
+        return iter((*self._released, *self._followers))
+
+    def holds_up(self, keys: OrderKeys) -> bool:
+        """Return whether a new message with these keys has to wait."""
+        return not self._lines.keys().isdisjoint(keys)
+
+    def add(self, message: Ordered) -> None:
+        """Put a message at the end of its lines."""
+        for key in message.keys:
+            self._lines.setdefault(key, OrderedDict())[message] = None
+        if message.name is not None:
+            self._named[message.name] = message
+        if isinstance(message, Follower):
+            self._followers[message] = None
+        if message.envelope.kind == _CALL and message.keys:
+            self._calls.add(message)
+            self._advance([message.keys[0]])
+
+    def named(self, name: tuple[str, str]) -> Ordered | None:
+        """Return the newest message with this address and `latest` name."""
+        return self._named.get(name)
+
+    def is_first(self, message: Ordered, beside: Collection[Ordered] = ()) -> bool:
+        """Return whether no message is ahead of this one, apart from those in `beside`."""
+        firsts = (next(each for each in self._lines[key] if each not in beside) for key in message.keys)
+        return all(first is message for first in firsts)
+
+    def remove(self, message: Ordered) -> None:
+        """Take out a message that has left or was given up. `take_released` then has the followers that this frees."""
+        self._leave(message)
+        self._advance(list(message.keys))
+
+    def take_released(self) -> list[Follower]:
+        """Return the followers that may leave, in their order, and forget them."""
+        released, self._released = self._released, []
+        return released
+
+    def _advance(self, keys: list[Hashable]) -> None:
+        while keys:
+            key = keys.pop()
+            if key not in self._lines:
+                continue
+            first = next(iter(self._lines[key]))
+            if first in self._calls and key == first.keys[0]:
+                self._calls.remove(first)
+                self._leave_line(first, key)
+                first.keys = first.keys[1:]
+                keys.append(key)
+            if isinstance(first, Follower) and self.is_first(first):
+                self._leave(first)
+                self._released.append(first)
+                keys += first.keys
+
+    def _leave(self, message: Ordered) -> None:
+        for key in message.keys:
+            self._leave_line(message, key)
+        if message.name is not None and self._named.get(message.name) is message:
+            del self._named[message.name]
+        if isinstance(message, Follower):
+            del self._followers[message]
+        self._calls.discard(message)
+
+    def _leave_line(self, message: Ordered, key: Hashable) -> None:
+        line = self._lines[key]
+        del line[message]
+        if not line:
+            del self._lines[key]
