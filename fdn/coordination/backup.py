@@ -6,7 +6,8 @@ fencing tokens and sequences.
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
+import math
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Iterator
 from typing import Any, Final
 
 import msgspec
@@ -19,10 +20,11 @@ from fdn.coordination.key_value.expiry import with_expiry
 from fdn.coordination.key_value.paging import pages
 from fdn.coordination.key_value.rows import EXPIRIES
 from fdn.coordination.requests.awaiting import carry_out
-from fdn.errors import Conflict, NoQuorum
+from fdn.errors import Conflict, NoQuorum, NotFound
 from fdn.keys.acts import owners_of
 from fdn.keys.authorized import Authorized
-from fdn.runtime.parts.backup_hooks import KEYS, BackupRecord, BackupRow, BackupRun, PartBackup, paged
+from fdn.runtime.parts.backup_hooks import KEYS, BackupRecord, BackupRow, BackupRun, PartBackup, lost_in_restore, paged
+from fdn.values.text import first_names
 
 __all__ = ("ConsensusBackup", "RowsBackup", "rows_of")
 
@@ -34,6 +36,8 @@ _UNDER_WAY_MAX: Final = 16
 _SCAN_ROWS: Final = 2000  # in one turn of the loop
 _TIMEOUT_S: Final = 20.0
 _CUT_S: Final = 2.0
+_CLOCK_SKEW_S: Final = 5.0  # by which a key may expire early
+_NAMES_SHOWN: Final = 5
 _encode = msgspec.msgpack.Encoder().encode
 _decode_item = msgspec.msgpack.Decoder(Item).decode
 _decode_record = msgspec.msgpack.Decoder(BackupRecord).decode
@@ -97,6 +101,12 @@ def _expires_at(row: KeyValue, expiry: KeyValue | None) -> float | None:
         return None
 
 
+def _deleted_keys(machine: Machine, floor: int) -> list[str]:
+    """Return the recently deleted keys whose last write had the revision `floor` or a later one."""
+    changes = machine.history.since(machine.history.oldest, "")
+    return [it.key for it in changes if it.now is None and it.before is not None and it.before.modified >= floor]
+
+
 def _line_records(part: str, line: ClaimQueue) -> Iterator[BackupRecord]:
     if line.kind is not ClaimKind.QUEUE:
         yield BackupRecord(part, f"semaphores/{line.name}", str(line.size), [], 1)
@@ -152,6 +162,7 @@ class ConsensusBackup(_StoreWriter):
         self._next: bytes | None = None
         self._refilled: dict[str, int] = {}  # the number of each queue's last restored item
         self._authorized = ""
+        self._unread: dict[str, float] = {}  # the expiry of each restored key; every voter holds these keys too
 
     async def mark(self) -> None:
         if not (holder := await self._leader()):
@@ -183,6 +194,8 @@ class ConsensusBackup(_StoreWriter):
             return cut.revision
         if verb == "queues":
             return await self.kernel.host.run(self._read(lambda it: [ln.name for ln in it.lines if ln.items]))
+        if verb == "deleted":
+            return await self.kernel.host.run(self._read(lambda it: _deleted_keys(it, payload)))
         if verb == "keep":  # any request renews the run
             return None
         if verb != "page":
@@ -238,6 +251,7 @@ class ConsensusBackup(_StoreWriter):
         kind, _, name = record.name.partition("/")
         if kind == KEYS:
             rows = [row for row in record.rows if _is_plain(row[0]) and self.run.wants(f"{KEYS}/{row[0]}")]
+            self._unread.update((key, float(record.kind or math.inf)) for key, _ in rows)
             if not record.kind:
                 await self._put(rows)
             elif (left_s := float(record.kind) - (now := self.kernel.wall())) > 0:
@@ -252,6 +266,25 @@ class ConsensusBackup(_StoreWriter):
             self._authorized = b"".join(text or b"" for _, text in record.rows).decode()
         else:
             await super().restore(record)
+
+    async def verify(self) -> AsyncGenerator[None, None]:
+        async for page in pages(self._get, "", min(self._unread, default="")):
+            for row in page["rows"]:
+                self._unread.pop(row["key"], None)
+            if not self._unread:
+                return
+            yield
+        expired_at = self.kernel.wall() + _CLOCK_SKEW_S
+        if not (missing := sorted(key for key, at in self._unread.items() if at > expired_at)):
+            return
+        try:
+            deleted = set(await self.ask(await self._leader(), "deleted", self.run.floor))
+        except NotFound:
+            self.run.note_unread("some keys")
+            return
+        if lost := [key for key in missing if key not in deleted]:
+            raise lost_in_restore(f"keys {first_names(lost, _NAMES_SHOWN)}")
+        self.run.notes.append(f"a program has deleted the restored keys {first_names(missing, _NAMES_SHOWN)}")
 
     async def commit(self) -> None:
         if self._authorized and (why := await self._restore_permissions(Authorized.parse(self._authorized))):
@@ -278,11 +311,10 @@ class ConsensusBackup(_StoreWriter):
 
     async def _present(self) -> AsyncIterator[list[str]]:
         """Yield the lasting keys of this cluster that the restore selects, in pages."""
-
-        async def read(wanted: dict[str, Any]) -> Any:
-            asking = self.kernel.consensus.ask_store("fdn.kv.get", wanted | {"timeout_s": _TIMEOUT_S})
-            return await self.kernel.host.run(asking)
-
-        async for page in pages(read, ""):
+        async for page in pages(self._get, ""):
             keys = (row["key"] for row in page["rows"] if not row["session"])
             yield [key for key in keys if _is_plain(key) and self.run.wants(f"{KEYS}/{key}")]
+
+    async def _get(self, wanted: dict[str, Any]) -> Any:
+        asking = self.kernel.consensus.ask_store("fdn.kv.get", wanted | {"timeout_s": _TIMEOUT_S})
+        return await self.kernel.host.run(asking)

@@ -1,16 +1,16 @@
 """The hooks with which a part takes part in `fdn backup` and `fdn restore`. All hooks run on the user's loop.
 
 A backup calls `copy` on each part. It then makes the cut with `hold`, `mark` and `release`, and ends with `export`.
-A restore calls `conflicts` and `prepare`, passes each record to `restore`, and ends with `commit`.
+A restore calls `conflicts` and `prepare`, passes each record to `restore`, and ends with `verify` and `commit`.
 """
 
 import fnmatch
-from collections.abc import AsyncIterator, Collection, Iterable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 
-from fdn.errors import NotFound
+from fdn.errors import Corrupt, NotFound
 from fdn.parts import resolve
 
 if TYPE_CHECKING:
@@ -26,6 +26,7 @@ __all__ = (
     "BackupRun",
     "PartBackup",
     "is_named",
+    "lost_in_restore",
     "paged",
     "row_bytes",
 )
@@ -60,6 +61,12 @@ class BackupRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 def is_named(name: str, pattern: str) -> bool:
     """Return whether a pattern of `--only` selects a name: the name itself, a folder above it, or a glob."""
     return f"{name}/".startswith(f"{pattern}/") or fnmatch.fnmatchcase(name, pattern)
+
+
+def lost_in_restore(what: str) -> Corrupt:
+    """Return the error for restored data that cannot be read back."""
+    hint = "check the nodes' disks with `fdn doctor`, and repeat the restore"
+    return Corrupt(f"the restored {what} are missing, or differ from the backup", hint=hint)
 
 
 def row_bytes(row: BackupRow) -> int:
@@ -120,6 +127,11 @@ class BackupRun:
         """Return the hooks of all parts, in the order of the list."""
         return [self.hook(name) for name, each in self.kernel.parts.declared.items() if each.backup]
 
+    def note_unread(self, what: str) -> None:
+        """Tell the operator, once, that a member is too old to read data back."""
+        if (note := f"{what} were not read back, because their leader runs a version before 0.5.0") not in self.notes:
+            self.notes.append(note)
+
     def wants(self, name: str) -> bool:
         """Return whether a restore writes the item or key with this name."""
         return not self.only or any(is_named(name, pattern) for pattern in self.only)
@@ -172,6 +184,11 @@ class PartBackup:
     async def restore(self, record: BackupRecord) -> None:
         """Store a record durably. Records come in the order of the backup."""
         raise NotFound(f"part {self.part} cannot restore {record.name[:100]!r}", hint="upgrade fdn")
+
+    async def verify(self) -> AsyncGenerator[None, None]:
+        """Read the restored data back, and yield after each piece. Raise `lost_in_restore` if some is missing."""
+        for _ in ():
+            yield
 
     async def commit(self) -> None:
         """Put the restored data into service."""

@@ -1,6 +1,7 @@
 """One restore, on the node that leads it: checks the cluster, and passes each record to its part."""
 
 import collections
+import contextlib
 import difflib
 from collections.abc import Collection
 from typing import Final
@@ -11,7 +12,7 @@ from fdn.coordination.backup import rows_of
 from fdn.coordination.key_value.counter import RESTORED_MIN
 from fdn.coordination.key_value.desired import DesiredRow, StoredRow
 from fdn.errors import BadRequest, Conflict, Corrupt, NotFound
-from fdn.runtime.parts.backup_hooks import KEYS, SHARED, VOID, BackupRun, is_named
+from fdn.runtime.parts.backup_hooks import KEYS, SHARED, VOID, BackupRun, PartBackup, is_named
 from fdn.services.backup.file import RecordParser, manifest_of
 from fdn.services.backup.requests import BackupItem, BeginRestore, UnfinishedRestore
 from fdn.values.text import first_names
@@ -22,6 +23,7 @@ RESTORE_KEY: Final = "fdn.backup/restore"
 _TIMEOUT_S: Final = 20.0
 _CLOCK_BEHIND_S_MAX: Final = 60.0
 _PROGRESS_S: Final = 2.0  # between two writes of the row
+_READ_BACK_S_MAX: Final = 200.0  # the command waits 300 s for the end of a restore
 _NAMES_SHOWN: Final = 5
 
 
@@ -110,8 +112,7 @@ class BackupRestore:
             raise BadRequest(f"the restore expects byte {self.offset}, not {offset}", hint="run the restore again")
         self.offset += len(data)
         for record in self._parser.feed(data):
-            if self._kernel.loop.time() >= self._noted_at + _PROGRESS_S:
-                await self._note("")
+            await self._note_progress()
             if manifest_of(record) is None and record.kind != VOID and record.name in self._names.get(record.part, ()):
                 try:
                     await self.run.hook(record.part).restore(record)
@@ -119,11 +120,12 @@ class BackupRestore:
                     raise Corrupt(f"a record of {record.name[:200]} cannot be read: {error}") from error
 
     async def finish(self) -> None:
-        """Put the data into service, and remove the mark."""
+        """Read the data back, put it into service, and remove the mark."""
         if self._parser.manifest().id != self._request.manifest.id:
             raise Corrupt("the file has changed during the restore", hint="run the restore again")
         await self._note("")
         hooks = [hook for hook in self.run.hooks() if hook.part in self._names]
+        await self._verify(hooks)
         for hook in reversed(hooks):  # the permissions come last, because they may restrict this node
             await hook.commit()
         await self._replace(None)
@@ -131,6 +133,20 @@ class BackupRestore:
     async def stop(self, error: str) -> None:
         """Note why the restore has stopped."""
         await self._note(error[:500] or "it has stopped")
+
+    async def _verify(self, hooks: list[PartBackup]) -> None:
+        ends_at = self._kernel.loop.time() + _READ_BACK_S_MAX
+        for hook in hooks:
+            async with contextlib.aclosing(hook.verify()) as pieces:
+                async for _ in pieces:
+                    if self._kernel.loop.time() >= ends_at:
+                        self.run.notes.append(f"only a part of the data was read back within {_READ_BACK_S_MAX:g} s")
+                        return
+                    await self._note_progress()
+
+    async def _note_progress(self) -> None:
+        if self._kernel.loop.time() >= self._noted_at + _PROGRESS_S:
+            await self._note("")
 
     async def _note(self, error: str) -> None:
         request = self._request

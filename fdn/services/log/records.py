@@ -116,6 +116,10 @@ class StreamPolicy(msgspec.Struct, frozen=True):
     bytes_max: int = 0
     dedup_window: float = 120.0
 
+    def without_retention(self) -> "StreamPolicy":
+        """Return this policy with every event kept."""
+        return msgspec.structs.replace(self, keep=0.0, events_max=0, bytes_max=0)
+
 
 class AppDeclaration(msgspec.Struct, frozen=True):
     """One app's declaration of a stream. `options` holds the name and the value of each stated option."""

@@ -404,7 +404,9 @@ class StreamStore:
         return replace(log, applied=applied, digest=digest)
 
     def _sweep(self, row: StreamRow, commit: int, wall: float) -> tuple[EventBatch, float]:
-        (log, last), policy, table = self._find(row.uid, commit), row.policy, self._batches
+        log, last = self._find(row.uid, commit)
+        table = self._batches
+        policy = row.policy.without_retention() if row.restoring else row.policy  # its row still lacks the gaps
         old, tip = log, table.header(log, last)
         keep_s = policy.keep or math.inf
         sequence = max(row.purged or -1, row.before(tip.last, policy.events_max) if policy.events_max else -1)

@@ -6,13 +6,23 @@ cut. Each change sets a whole row, so replaying the log makes the pages consiste
 
 import asyncio
 import collections
-from collections.abc import AsyncIterator, Collection, Iterable, Iterator
+import zlib
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Iterator
 from typing import Any, Final, cast
 
 import msgspec
 
 from fdn.errors import Conflict, NotFound, NotLeader
-from fdn.runtime.parts.backup_hooks import SHARED, BackupRecord, BackupRow, BackupRun, PartBackup, paged, row_bytes
+from fdn.runtime.parts.backup_hooks import (
+    SHARED,
+    BackupRecord,
+    BackupRow,
+    BackupRun,
+    PartBackup,
+    lost_in_restore,
+    paged,
+    row_bytes,
+)
 from fdn.services.log.backup import LogAsk, LogBackupServer, LogsBackup, each_of
 from fdn.services.log.holder import CopyHolder
 from fdn.services.log.records import StreamRow
@@ -22,6 +32,7 @@ from fdn.services.partitions.part import PartitionsPart
 from fdn.services.partitions.requests import NAMES, AwaitPartitions, CreatePartitions
 from fdn.services.partitions.store import PartitionStore
 from fdn.services.partitions.tenant import ORDERS, in_steps
+from fdn.values.text import first_names
 
 __all__ = ("PartitionBackupServer", "PartitionsBackup", "TenantBackup")
 
@@ -32,10 +43,12 @@ _SCAN_ROWS: Final = 256
 _SCAN_BYTES: Final = 4 * 1024 * 1024
 _WAITING_BYTES_MAX: Final = 1024 * 1024  # of restored rows, so that small records share a commit
 _FOLLOW_S: Final = 2.0  # between two reads of a copied partition's log; its leader keeps the log for 15 s
+_NAMES_SHOWN: Final = 5
 _POLL_S: Final = 0.005
 _ASK_S: Final = 3.0
 _decode = msgspec.msgpack.decode
 _decode_changes = msgspec.msgpack.Decoder(dict[str, bytes | None]).decode
+_RowSum = tuple[str, int, bytes]  # a row's key and checksum, and the value of an outbox entry
 
 
 class TenantBackup(PartBackup):
@@ -62,7 +75,7 @@ class TenantBackup(PartBackup):
 
 
 class PartitionBackupServer(LogBackupServer):
-    """The leader's side: `applied`, `page`, `changes`, `keys` and `write`."""
+    """The leader's side: `applied`, `page`, `changes`, `keys`, `write`, `sums` and `page_sums`."""
 
     def _position(self, led: LedPartition, cut: str) -> int:
         return led.copy.last
@@ -85,21 +98,34 @@ class PartitionBackupServer(LogBackupServer):
                 raise Conflict(text, hint="write the backup to a faster target, or raise partitions.log_bytes")
             return commit, [(it.index, it.changes) for it in batches if it.index <= commit]
         if asked.verb == "keys":
-            return _keys(led, _decode(asked.body, type=str))
+            rows = _page(led, _decode(asked.body, type=str))
+            return [(key, _naming_value(key, value)) for key, value in rows]
+        if asked.verb == "page_sums":
+            return [_row_sum(*row) for row in _page(led, _decode(asked.body, type=str))]
+        if asked.verb == "sums":
+            keys = _decode(asked.body, type=list[str])
+            return [_row_sum(key, value) for key in keys if (value := led.get(key)) is not None]
         if asked.verb == "write" and led.copy.row.restoring:
             await led.write(dict(_decode(asked.body, type=list[BackupRow])))
             return await holder.sweep([led.copy.row.name])  # the leader holds each row in memory until it is folded
         raise NotFound(f"partition {led.number} takes no backup request {asked.verb[:100]!r} now")
 
 
-def _keys(led: LedPartition, start: str) -> list[tuple[str, bytes]]:
-    """Return a page of keys. Only an outbox entry comes with its value, which names its item."""
-    page, size = [], 0
+def _page(led: LedPartition, start: str) -> Iterator[tuple[str, bytes]]:
+    size = 0
     for key, value in in_steps(led.scan, start, _LAST_KEY, _SCAN_ROWS):
-        page.append((key, value if key.startswith(_OUTBOX) else b""))
+        yield key, value
         if (size := size + len(value)) >= _SCAN_BYTES:
             break
-    return page
+
+
+def _naming_value(key: str, value: bytes) -> bytes:
+    """Return the value of an outbox entry, which names the entry's item. Other rows need only their key."""
+    return value if key.startswith(_OUTBOX) else b""
+
+
+def _row_sum(key: str, value: bytes) -> _RowSum:
+    return key, zlib.crc32(value, zlib.crc32(key.encode())), _naming_value(key, value)
 
 
 class PartitionsBackup(LogsBackup):
@@ -111,6 +137,8 @@ class PartitionsBackup(LogsBackup):
         self._waiting: dict[str, list[BackupRow]] = collections.defaultdict(list)
         self._waiting_bytes = 0
         self._names: Collection[str] = ()
+        # By item: the checksums of the written rows, minus those of the rows that were replaced or read back.
+        self._unread: collections.Counter[str] | None = collections.Counter()
         self._read_at: dict[str, float] = {}  # the last read of each log that the backup still needs
 
     def is_data(self, record: BackupRecord) -> bool:
@@ -229,6 +257,33 @@ class PartitionsBackup(LogsBackup):
         if self._waiting_bytes >= _WAITING_BYTES_MAX:
             await self._flush()
 
+    async def verify(self) -> AsyncGenerator[None, None]:
+        await self._flush()
+        for row in await self.rows():
+            start = ""
+            while page := await self._subtract(row, "page_sums", start):
+                start = page[-1][0] + "\0"
+                yield
+        if self._unread is None:
+            self.run.note_unread("tasks, workflows and actors")
+        elif lost := sorted(name for name in self._names if self._unread[name]):
+            raise lost_in_restore(f"rows of {first_names(lost, _NAMES_SHOWN)}")
+
+    async def _subtract(self, row: StreamRow, verb: str, body: Any) -> list[_RowSum]:
+        """Ask for the checksums of stored rows, subtract them from `_unread`, and return them."""
+        try:
+            sums: list[_RowSum] = [] if self._unread is None else await self.ask_log(row, verb, body, list[_RowSum])
+        except NotFound:  # the leader runs a version before 0.5.0
+            self._unread = None
+            return []
+        self._count(sums, -1)
+        return sums
+
+    def _count(self, sums: Iterable[_RowSum], sign: int) -> None:
+        if self._unread is not None:
+            for key, checksum, value in sums:
+                self._unread[self._name_of(key, value)] += sign * checksum
+
     async def commit(self) -> None:
         await self._flush()
         for tenant in sorted({name.partition("/")[0] for name in self._names} - {SHARED}):
@@ -237,8 +292,10 @@ class PartitionsBackup(LogsBackup):
 
     async def _flush(self) -> None:
         async def write(name: str) -> None:
-            for page in paged(self._waiting[name]):
+            for page in paged(dict(self._waiting[name]).items()):
+                await self._subtract(self.logs.catalog.row(name), "sums", [key for key, _ in page])
                 await self.ask_log(self.logs.catalog.row(name), "write", page)
+                self._count((_row_sum(key, value) for key, value in page if value is not None), 1)
 
         await each_of(list(self._waiting), write)
         self._waiting.clear()

@@ -5,15 +5,18 @@ A restored stream keeps the sequence numbers and times of its events. A gap foll
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Collection, Iterator
+import dataclasses
+import zlib
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Iterator
 from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
 from fdn.errors import Conflict, Error, NoQuorum, NotFound, NotLeader
-from fdn.runtime.parts.backup_hooks import VOID, BackupRecord, BackupRow, BackupRun, paged
+from fdn.runtime.parts.backup_hooks import VOID, BackupRecord, BackupRow, BackupRun, lost_in_restore, paged
 from fdn.services.log.backup import LogAsk, LogBackupServer, LogsBackup, each_of
+from fdn.services.log.checksums import state_digest
 from fdn.services.log.disk import StreamDisk
 from fdn.services.log.holder import CopyHolder
 from fdn.services.log.placement import COPIES_DEFAULT, ranked
@@ -44,6 +47,25 @@ class _End(msgspec.Struct):
     first: int
     last: int
     gaps: tuple[tuple[int, int], ...] = ()
+
+
+@dataclasses.dataclass(slots=True)
+class _Checksums:
+    """The checksums of a stream's batches up to the sequence number `last`, and of its consumer groups."""
+
+    last: int = 0
+    events: int = 0
+    groups: int = 0
+
+    def add(self, batches: Iterable[_Events]) -> None:
+        for last, _, events in batches:
+            if last > self.last:
+                self.last = last
+                self.events = zlib.crc32(events, zlib.crc32(b"%d" % last, self.events))
+
+
+def _groups_checksum(state: dict[str, bytes]) -> int:
+    return state_digest(row for row in state.items() if not row[0].startswith("fdn."))  # remembered ids may expire
 
 
 class RestoringStream(LedStream):
@@ -81,7 +103,7 @@ class RestoringStream(LedStream):
 
 
 class StreamBackupServer(LogBackupServer):
-    """The leader's side: `events`, `state` and `fill`."""
+    """The leader's side: `events`, `state`, `fill` and `state_sum`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -118,6 +140,8 @@ class StreamBackupServer(LogBackupServer):
             return []
         if asked.verb == "fill" and isinstance(led, RestoringStream):
             return await led.fill(*_decode(asked.body, type=tuple[list[_Events], dict[str, bytes]]))
+        if asked.verb == "state_sum":
+            return await holder.disk.run(lambda: _groups_checksum(holder.disk.store.load(led.uid)[2]))
         raise NotFound(f"stream {led.name} takes no backup request {asked.verb[:100]!r} now")
 
 
@@ -131,6 +155,7 @@ class StreamsBackup(LogsBackup):
         self._removed: dict[str, int] = {}  # up to where retention has overtaken the backup, by uid
         self._stores: list[str] = []
         self._ends: dict[str, _End] = {}
+        self._written: dict[str, _Checksums] = {}  # by name
 
     async def copy(self) -> AsyncIterator[BackupRecord]:
         for row in await self.rows():
@@ -212,14 +237,40 @@ class StreamsBackup(LogsBackup):
         row = self.logs.catalog.row(name)
         if record.kind == "policy":
             await self._create(name, _decode(values[0], type=StreamPolicy))
+            self._written[name] = _Checksums()
         elif record.kind == "events":
             await self.ask_log(row, "fill", ([msgspec.Raw(it) for it in values], {}))
+            self._written[name].add(_decode(it, type=_Events) for it in values)
         elif record.kind == "state":
             keys = (key.replace(_IDS, f"{_IDS}-", 1) if key.startswith(_IDS) else key for key, _ in record.rows)
-            await self.ask_log(row, "fill", ([], dict(zip(keys, values, strict=True))))
+            state = dict(zip(keys, values, strict=True))
+            await self.ask_log(row, "fill", ([], state))
+            self._written[name].groups ^= _groups_checksum(state)
         elif record.kind == "end":
             end = self._ends[name] = _decode(values[0], type=_End)
-            await self.ask_log(row, "fill", ([(self._floor(end), 0.0, b"")], {}))
+            gap = [(self._floor(end), 0.0, b"")]
+            await self.ask_log(row, "fill", (gap, {}))
+            self._written[name].add(gap)
+
+    async def verify(self) -> AsyncGenerator[None, None]:
+        for name in self._ends:
+            row = self.logs.catalog.row(name)
+            written = self._written[name]
+            stored = _Checksums()
+            while stored.last < written.last:
+                start = stored.last + 1
+                _, _, batches = await self.ask_log(row, "events", start, tuple[int, int, list[_Events]])
+                stored.add(batches)
+                if stored.last < start:
+                    break
+                yield
+            if stored.events != written.events:
+                raise lost_in_restore(f"events of {_PREFIX}{name}")
+            try:
+                if await self.ask_log(row, "state_sum") != written.groups:
+                    raise lost_in_restore(f"consumer groups of {_PREFIX}{name}")
+            except NotFound:
+                self.run.note_unread("consumer groups")
 
     async def commit(self) -> None:
         def opened(row: StreamRow) -> StreamRow:
@@ -249,7 +300,8 @@ class StreamsBackup(LogsBackup):
                     text = f"the subjects of stream {name} overlap those of stream {other}"
                     raise Conflict(text, hint=f"delete or change {other}, and repeat the restore")
             uid = random_bytes(8).hex()
-            return StreamRow(name, uid, row.version + 1, policy, epoch=1, copies=copies, restoring=True)
+            whole = policy.without_retention()  # a holder before 0.5.0 applies retention during a restore
+            return StreamRow(name, uid, row.version + 1, whole, epoch=1, copies=copies, restoring=True)
 
         await catalog.declare(name, created)
         await self.logs.ask_all(AwaitCatalog(catalog.serial), timeout_s=_ASK_S)  # publishers must wait from here on

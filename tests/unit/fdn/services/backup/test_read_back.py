@@ -1,0 +1,152 @@
+"""A slow restore keeps its data from every sweep, and a restore that has lost data fails."""
+
+import asyncio
+
+import msgspec
+import pytest
+
+import fdn
+from fdn.coordination import backup as keys
+from fdn.services.backup import requests, restore
+from fdn.services.backup.file import RecordParser
+from fdn.services.log.backup import LogsBackup
+from fdn.services.partitions.backup import PartitionBackupServer
+from fdn.services.streams.backup import StreamBackupServer
+from fdn.testing import Cluster, virtual
+from tests.unit.fdn.services.backup.test_restore import ask, backed_up, events_of, problem_ids, restored
+
+
+async def filled(**options):
+    """Return the backup of a cluster with events, a consumer group, keys and tasks, and its events."""
+    async with Cluster(1, expect=1) as old:
+        node = old[0]
+        await node.streams.create("orders", "orders.>", **options)
+        await node.subscribe("orders.>", lambda event: None, durable="billing")
+        for number in range(5):
+            await node.publish("orders.new", number)
+            await node.kv.put(f"user/{number}", "ann")
+            await node.submit("bill", number, id=f"t{number}")
+        await node.kv.put("brief", "1", ttl=20)
+        await old.advance(2)
+        return await backed_up(node), await events_of(node)
+
+
+async def written(node, blocks):
+    """Return the id of a restore that only lacks its end."""
+    parser = RecordParser()
+    parser.feed(data := b"".join(blocks))
+    id = await ask(node, requests.BeginRestore(parser.manifest(), "a.fdn"))
+    await ask(node, requests.WriteRestore(id, 0, data))
+    return id
+
+
+@pytest.mark.parametrize(("options", "is_updated"), [({"events_max": 1000}, False), ({"events_max": 3}, True)])
+@virtual
+async def test_sweeps_and_expiries_during_a_slow_restore_remove_only_what_has_expired(options, is_updated):
+    blocks, events = await filled(**options)
+    async with Cluster(1, expect=1, seed=1) as new:
+        id = await written(node := new[0], blocks)
+        if is_updated:  # as by an app that starts now, and declares the stream
+            catalog = node._parts.get("streaming").catalog
+            policy = msgspec.structs.replace(catalog.row("orders").policy, events_max=2)
+            await catalog.declare("orders", lambda row: row.changed(policy=policy))
+        await new.advance(25)
+        assert await ask(node, requests.FinishRestore(id)) == []
+        await new.advance(3)
+        assert await events_of(node) == events != []
+        assert len(await node.kv.list("user/")) == 5
+        assert await node.kv.get("brief") is None
+
+
+def lose_one_write(monkeypatch, is_lost):
+    ask_log, lost = LogsBackup.ask_log, []
+
+    async def lossy(self, row, verb, body=None, *rest, **options):
+        if not lost and is_lost(verb, body):
+            return lost.append(body)
+        return await ask_log(self, row, verb, body, *rest, **options)
+
+    monkeypatch.setattr(LogsBackup, "ask_log", lossy)
+
+
+async def lose_keys(self, rows):
+    pass
+
+
+LOSSES = {
+    "events of streams/orders": lambda patch: lose_one_write(patch, lambda verb, body: verb == "fill" and body[0]),
+    "consumer groups of streams/orders": lambda patch: lose_one_write(
+        patch, lambda verb, body: verb == "fill" and body[1]
+    ),
+    "rows of tasks/bill": lambda patch: lose_one_write(patch, lambda verb, body: verb == "write"),
+    "keys user/0, user/1": lambda patch: patch.setattr(keys._StoreWriter, "_put", lose_keys),
+}
+
+
+@pytest.mark.parametrize("what", LOSSES)
+@virtual
+async def test_a_restore_that_has_lost_data_fails_and_can_be_repeated(what, monkeypatch):
+    blocks, events = await filled()
+    async with Cluster(1, expect=1, seed=1) as new:
+        with monkeypatch.context() as patch:
+            LOSSES[what](patch)
+            with pytest.raises(fdn.Error, match=what):
+                await restored(new[0], blocks)
+        await new.advance(1)
+        assert (await problem_ids(new[0]))["restore_unfinished"] == "critical"
+        assert await restored(new[0], blocks) == []
+        assert await events_of(new[0]) == events
+
+
+@virtual
+async def test_a_key_that_a_program_deletes_during_the_restore_is_named_and_no_failure():
+    blocks, _ = await filled()
+    async with Cluster(1, expect=1, seed=1) as new:
+        id = await written(new[0], blocks)
+        await new[0].kv.delete("user/3")
+        await new[0].kv.put("user/4", "bob")
+        assert await ask(new[0], requests.FinishRestore(id)) == ["a program has deleted the restored keys user/3"]
+
+
+@virtual
+async def test_rows_that_change_during_the_backup_read_back_as_their_last_value():
+    async with Cluster(1, expect=1) as old:
+
+        async def churn():
+            for number in range(60):
+                task = await old[0].submit("bill", number)
+                if number % 2:
+                    await task.cancel()
+                await asyncio.sleep(0.01)
+
+        churning = asyncio.create_task(churn())
+        await old.advance(0.2)
+        blocks = await backed_up(old[0], pause_s=0.05)
+        await churning
+        assert await restored(old[0], blocks, replace=True) == []
+
+
+@pytest.mark.parametrize("server", [PartitionBackupServer, StreamBackupServer])
+@virtual
+async def test_a_leader_of_an_earlier_version_costs_a_note(server, monkeypatch):
+    blocks, events = await filled()
+    answer = server._answer
+
+    async def earlier(self, holder, led, asked):
+        return await answer(self, holder, led, msgspec.structs.replace(asked, verb=asked.verb.replace("sum", "?")))
+
+    monkeypatch.setattr(server, "_answer", earlier)
+    async with Cluster(1, expect=1, seed=1) as new:
+        (note,) = await restored(new[0], blocks)
+        assert "not read back" in note
+        assert await events_of(new[0]) == events
+
+
+@virtual
+async def test_a_restore_that_is_too_large_to_read_back_in_time_says_so(monkeypatch):
+    blocks, events = await filled()
+    monkeypatch.setattr(restore, "_READ_BACK_S_MAX", 0)
+    async with Cluster(1, expect=1, seed=1) as new:
+        (note,) = await restored(new[0], blocks)
+        assert "only a part" in note
+        assert await events_of(new[0]) == events
