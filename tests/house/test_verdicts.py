@@ -61,6 +61,12 @@ RUNS = {
             "slopes.disk_mb.low": 0.1,
         },
     ),
+    "soaks.flows.command": (
+        zeros("reordered held_up_by_others leaked_context changed_bytes over_budget lost_in_silence broken")
+        | ones("sent checked"),
+        ones("reordered held_up_by_others leaked_context changed_bytes over_budget lost_in_silence broken")
+        | zeros("sent checked"),
+    ),
     "soaks.founding": (
         zeros("two_groups no_group") | {"rows": [ones("founders cluster_ids")]},
         {"rows": [], "two_groups": 1, "no_group": 1, "rows.0.founders": 0},

@@ -17,6 +17,7 @@ SOAKS: Final = {
     "consumers": "consumers",
     "cuts": "cuts",
     "everything": "everything.command",
+    "flows": "flows.command",
     "founding": "founding",
     "half": "half",
     "healing": "healing",
