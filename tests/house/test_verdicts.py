@@ -201,6 +201,7 @@ RUNS = {
         {"rates": {"pub": {"ratio": 0.5}}, "dropped": 100_000, "growth_mb": 0},
         {"rates.pub.ratio": 0.4, "dropped": 0, "growth_mb": 11},
     ),
+    "benches.isolation": (ones("alone_per_s waiting_ticks ratio"), {"waiting_ticks": 0, "ratio": 0.79}),
     "benches.polyglot": (
         {"tasks_per_s": {"fdn": {"loaded": 9}}, "to_bullmq": {"fdn": {"loaded": 1}}},
         {"tasks_per_s.fdn.loaded": 0, "to_bullmq": {}},

@@ -25,6 +25,7 @@ __all__ = ("BENCHES", "bench", "table", "verdict")
 BENCHES: Final = {
     "bridge": "bridge",
     "foundation": "foundation_overhead",
+    "isolation": "isolation",
     "model": "model_bench",
     "parts": "part_costs",
     "polyglot": "polyglot",
