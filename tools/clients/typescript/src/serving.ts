@@ -1,5 +1,6 @@
 // Calls that the node sends to this client: sections 4.7 and 4.24.
 
+import { AsyncLocalStorage, AsyncResource } from "node:async_hooks";
 import type { Connection } from "./connection.js";
 import { FdnError, toWire } from "./errors.js";
 import type { Link } from "./link.js";
@@ -131,8 +132,11 @@ export class Served extends Offer implements Handle {
   readonly #limit: number;
   readonly #run: (job: Job) => Promise<void>;
   readonly #changes = new Changes();
+  readonly #inOwnContext = AsyncLocalStorage.snapshot(); // of the code that began to serve
+  readonly #waiting: (() => void)[] = []; // each function begins one job
   #held = 0;
   #running = 0;
+  #isBeginning = false;
   #isStopping = false;
 
   /** `limit` also counts the handlers that go on after a change of node. */
@@ -158,7 +162,25 @@ export class Served extends Offer implements Handle {
       return job.fail(refusal, { retryable: true, details: { not_begun: true } });
     }
     this.#held += 1;
-    while (this.#running >= this.#limit) await this.#changes.until(() => this.#running < this.#limit);
+    await new Promise<void>((resolve) => {
+      // A resource for each job keeps its `enterWith` from the other jobs.
+      const begin = () => new AsyncResource("FdnJob").runInAsyncScope(() => resolve(this.#runJob(job)));
+      this.#waiting.push(() => this.#inOwnContext(begin));
+      void this.#beginJobs();
+    });
+  }
+
+  async #beginJobs(): Promise<void> {
+    if (this.#isBeginning) return;
+    this.#isBeginning = true;
+    while (this.#running < this.#limit && this.#waiting.length) {
+      this.#waiting.shift()?.();
+      await undefined; // a result that is ready is encoded before the next handler can change it
+    }
+    this.#isBeginning = false;
+  }
+
+  async #runJob(job: Job): Promise<void> {
     this.#running += 1;
     try {
       job.context.signal.throwIfAborted();
@@ -169,6 +191,7 @@ export class Served extends Offer implements Handle {
       this.#running -= 1;
       this.#held -= 1;
       this.#changes.notify();
+      void this.#beginJobs();
     }
   }
 

@@ -1,6 +1,7 @@
 // Needs the app of tests/interop/typescript/shop.py at FDN_JOIN. tests/interop/test_typescript.py starts it.
 
 import assert from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
 import { once } from "node:events";
 import { after, before, describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -63,6 +64,31 @@ describe("with a cluster", { skip: !process.env.FDN_JOIN && "FDN_JOIN names no n
     aborter.abort();
     await assert.rejects(call, { code: "cancelled" });
     await stopped.promise;
+  });
+
+  test("each handler begins in a clean context", async () => {
+    const tenant = new AsyncLocalStorage<number>();
+    await using _service = await client.serve("ts.tenant", (number: number) => {
+      const found = tenant.getStore();
+      tenant.enterWith(number);
+      return found ?? "none";
+    });
+    const found = await Promise.all([1, 2, 3].map((number) => client.call("ts.tenant", number)));
+    assert.deepEqual([...found, await client.call("ts.tenant", 4)], ["none", "none", "none", "none"]);
+  });
+
+  test("a reply keeps its bytes although the next call refills the buffer", async () => {
+    const buffer = new Uint8Array(1);
+    await using _plain = await client.serve("ts.fill", (number: number) => buffer.fill(number));
+    await using _async = await client.serve("ts.fill_async", async (number: number) => buffer.fill(number));
+    const numbers = Array.from({ length: 50 }, (_, number) => number);
+    for (const name of ["ts.fill", "ts.fill_async"]) {
+      const replies = await Promise.all(numbers.map((number) => client.call(name, number)));
+      assert.deepEqual(
+        replies.map((it) => (it as Uint8Array)[0]),
+        numbers,
+      );
+    }
   });
 
   test("one bad submission fails no other of its batch", async () => {
