@@ -28,6 +28,7 @@ from fdn.errors import BadRequest
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.handler_tasks import GRACE_S, Workers
 from fdn.handlers.jobs import CallJob, Job, scope_of
+from fdn.messages.latest import LATEST
 from fdn.runtime.data.data_plane import NoTicket, Origin
 from fdn.runtime.data.outlets import send_to_client
 from fdn.scopes.context import Scope, inherited_meta, set_scope
@@ -247,6 +248,8 @@ class ClientJobs(Workers):
             return False
         meta = inherited_meta(scope, True) or {}
         meta[_ORIGIN] = passage.origin.peer
+        if job is not None and job.series is not None:
+            meta[LATEST] = job.series[-1]
         if scope.trace_id:
             meta[_PARENT_SPAN] = scope.parent_id
         passed = Envelope(envelope.kind, envelope.to, 0, 0, meta, envelope.body)

@@ -213,6 +213,8 @@ class _Untaken(Exception):
 
 def _meta_of(job: Job) -> dict[int, Any]:
     meta: dict[int, Any] = {int(MetaKey.ORIGIN): job.origin.peer}
+    if job.series is not None:
+        meta[int(MetaKey.LATEST)] = job.series[-1]
     if (scope := current_scope()) is not None and scope.trace_id:
         meta[int(MetaKey.PARENT_SPAN)] = scope.parent_id
     return meta

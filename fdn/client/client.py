@@ -266,9 +266,13 @@ class Client(ClientVerbs):
         key: str | bytes | None = None,
         priority: int = 0,
         match: str | None = None,
+        latest: str | None = None,
     ) -> None:
-        """Send a one-way message, at most once and in order. `call` describes the arguments."""
-        wishes = meta_of(self, target, headers, key, priority, match)
+        """Send a one-way message, at most once and in order.
+
+        `call` describes the arguments. `latest` conflates casts, as it conflates events in `publish`.
+        """
+        wishes = meta_of(self, target, headers, key, priority, match, latest)
         if self._checked_on != get_ident():
             self._bind()
         if not self._verbs.try_cast(target, payload, headers, wishes):
@@ -287,6 +291,7 @@ class Client(ClientVerbs):
         delivery: str | None = None,
         id: str | None = None,
         durable: bool = False,
+        latest: str | None = None,
     ) -> Published | None:
         """Publish an event to all subscribers of `subject`, in order. The default delivery is at most once.
 
@@ -298,15 +303,18 @@ class Client(ClientVerbs):
         `id` stores the event once within the stream's `dedup_window`. `id` and `durable=True` demand a stream, and
         the call then returns an `fdn.Published`, whose `duplicate` says whether the stream has dropped the event.
 
+        `latest` is a conflation name. In every queue on its way, the event replaces a waiting event with this name and
+        subject. See docs/reference/channels.md.
+
         Raises:
             BadRequest: An argument is invalid, or the payload cannot be encoded.
             DeadlineExceeded: No node accepted the event in time.
             NotFound: No stream stores the subject, although the call demands one or the client has known one.
             Overloaded: With `delivery`, the node's resend buffer is full.
         """
-        wishes = meta_of(self, subject, headers, key, priority)
+        wishes = meta_of(self, subject, headers, key, priority, None, latest)
         if delivery is not None or id is not None or durable:
-            self._check_expiry(delivery)
+            self._check_delivery(delivery, latest)
             return await self._do(self._verbs.publish_surely(subject, payload, headers, wishes, delivery, id, durable))
         if self._checked_on != get_ident():
             self._bind()

@@ -19,6 +19,7 @@ __all__ = (
     "ReceivedEnvelope",
     "array",
     "batch",
+    "conflated",
     "decode",
     "encode",
     "envelope",
@@ -227,6 +228,18 @@ def wishes_of(key: str | bytes | None, priority: int) -> dict[int, Any]:
         )
     meta: dict[int, Any] = {} if key is None else {Meta.PARTITION_KEY: key}
     return meta | {Meta.PRIORITY: priority} if priority else meta
+
+
+def conflated(wishes: Mapping[int, Any], latest: object) -> dict[int, Any]:
+    """Return the meta with a conflation name, which is also the default key.
+
+    Raises:
+        BadRequest: `latest` is not a name.
+    """
+    packed = latest.encode() if isinstance(latest, str) and _is_utf8(latest) else latest
+    if not isinstance(packed, bytes) or len(packed) > _KEY_BYTES_MAX:
+        raise BadRequest(f"latest={latest!r}", hint=f"expected a name of 1 to {_KEY_BYTES_MAX} bytes")
+    return {Meta.PARTITION_KEY: latest, **wishes, Meta.LATEST: latest}
 
 
 def headers_of(headers: Mapping[str, str] | None) -> Mapping[str, str]:

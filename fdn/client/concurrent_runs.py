@@ -8,6 +8,8 @@ The lock guards the count and the keys. No user code but a key's hash runs under
 """
 
 import functools
+import gc
+import sys
 import threading
 from collections.abc import Callable, Hashable
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
@@ -15,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from fdn.client.verbs import resolved
 from fdn.events.handler_options import OrderedBy, field_of, own_subscription_var
 from fdn.events.key_order import KeyOrder
+from fdn.values.arrays import is_array
 
 if TYPE_CHECKING:
     from fdn.client.event_reader import EventReader
@@ -23,6 +26,8 @@ if TYPE_CHECKING:
 __all__ = ("ConcurrentRuns",)
 
 _HELD_MAX: Final = 8192  # as many as a client's queue holds
+_HELD_BYTES_MAX: Final = 64 * 1024 * 1024
+_OBJECTS_MAX: Final = 1000  # of a payload that are measured
 _Taken: TypeAlias = tuple[Any, Callable[[], None]]  # an event, and the function that reports it as handled
 
 
@@ -36,7 +41,7 @@ class ConcurrentRuns:
     def __init__(
         self, reader: "EventReader[Any]", concurrency: int, ordered_by: OrderedBy | None, warn: "Warn"
     ) -> None:
-        self.order: KeyOrder[_Taken] = KeyOrder(_HELD_MAX)
+        self.order: KeyOrder[_Taken] = KeyOrder(_HELD_MAX, _HELD_BYTES_MAX)
         self._reader = reader
         self._concurrency = concurrency
         self._ordered_by = ordered_by
@@ -57,8 +62,8 @@ class ConcurrentRuns:
         with self._lock:
             if may_begin := self.order.begin(key):
                 self._running += 1
-            else:
-                self.order.hold(key, (event, report))
+            elif self.order.hold(key, (event, report), _size_of(event.payload), self._reader._series_of(event)):
+                self._reader._superseded += 1
         if may_begin:
             self._reader._start(functools.partial(self._run, key, (event, report)))
         await self._wait(lambda: self._running < self._concurrency and not self.order.full)
@@ -97,3 +102,16 @@ class ConcurrentRuns:
         while not is_reached():
             await resolved(self._changed.wait())
             self._changed.clear()  # before the next look, so that no change is missed
+
+
+def _size_of(payload: object) -> int:
+    """Estimate the bytes of a decoded payload. Objects beyond the first `_OBJECTS_MAX` count as their mean."""
+    found, size, measured = [payload], 0, 0
+    while found and measured < _OBJECTS_MAX:
+        value = found.pop()
+        if isinstance(value, type):
+            continue
+        measured += 1
+        size += value.nbytes if is_array(value) or isinstance(value, memoryview) else sys.getsizeof(value)
+        found += gc.get_referents(value)
+    return size + size * len(found) // max(1, measured)

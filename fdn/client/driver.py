@@ -20,7 +20,7 @@ from fdn.client.pending import Pending, ReplyStream
 from fdn.client.scopes import has_own_expiry
 from fdn.client.serving import ClientJob, ServedName
 from fdn.client.verbs import Steps, Verbs
-from fdn.errors import ConfigError, Error, raised_by_handler
+from fdn.errors import BadRequest, ConfigError, Error, raised_by_handler
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bits, random_bytes
 
@@ -155,8 +155,15 @@ class Driver:
             handler=handler,
         )
 
-    def _check_expiry(self, delivery: str | None) -> None:
-        if delivery not in (None, "at_most_once") and has_own_expiry():
+    def _check_delivery(self, delivery: str | None, latest: str | None) -> None:
+        if delivery in (None, "at_most_once"):
+            return
+        if latest:
+            raise BadRequest(
+                f"latest={latest!r} cannot be combined with acknowledged delivery",
+                hint="omit latest=: a superseded message never arrives",
+            )
+        if has_own_expiry():
             self._report_ignored(f"publish with delivery={delivery!r}", "fdn.deadline does not expire a client's event")
 
     def _report_ignored(self, place: str, detail: str) -> None:

@@ -13,6 +13,7 @@ from fdn.client.scopes import enter
 from fdn.client.verbs import resolved
 from fdn.errors import Error
 from fdn.events.handler_options import OrderedBy, own_subscription_var
+from fdn.messages.latest import Series
 from fdn.messages.rerun_pauses import rerun_pauses
 from fdn.scopes.stepping import SteppedCoroutine
 
@@ -33,6 +34,7 @@ class EventReader(Generic[_Event]):
 
     _BLOCKS = False
     _runs: "ConcurrentRuns | None" = None
+    _superseded = 0  # of the events that `ordered_by` has held back
     _ended: Any = None  # with a handler, a flag that is set at the end of its loop
     _reported: object = None  # stands for the last event that a new loop has found unhandled
 
@@ -43,6 +45,7 @@ class EventReader(Generic[_Event]):
         def _defer_report(self) -> Callable[[], None]: ...  # returns what reports the last event as handled
         def _is_closed(self) -> bool: ...
         def _meta_of(self, event: _Event) -> Mapping[int, Any]: ...
+        def _series_of(self, event: _Event) -> Series | None: ...  # of the event that was read last
         def _retried(self, event: _Event) -> _Event: ...
 
         # Tasks or threads provide these.

@@ -9,6 +9,7 @@ from fdn.client.codec import Meta, ReceivedEnvelope
 from fdn.client.decoded import Decoded
 from fdn.client.signals import Signal
 from fdn.errors import Error, from_wire
+from fdn.messages.latest import LATEST, Series, series_of
 
 __all__ = ("ClientEvent", "Inbox", "event_of")
 
@@ -43,6 +44,7 @@ class ClientEvent(_EventFields[Decoded]):
     # Attributes beside the tuple, so that an event unpacks into six values.
     attempt = 1
     _number = 0  # for HANDLED; 0 if the node expects no report
+    _series: Series | None = None
     _traced: Mapping[int, Any] = types.MappingProxyType({})  # the envelope's meta, if it holds a trace or headers
 
     @property
@@ -85,6 +87,8 @@ def event_of(received: ReceivedEnvelope) -> ClientEvent:
         event._number = number
     if headers or Meta.TRACE in meta:
         event._traced = meta
+    if LATEST in meta and not event._number:
+        event._series = series_of(event.origin, event.subject, meta)
     return event
 
 
@@ -103,6 +107,7 @@ class Inbox:
         error: Why it ended, once it has.
         signal: Fires when any of these changes, and for each event.
         dropped: The events that have made room for newer ones.
+        superseded: The events that a newer event of their series has replaced.
         has_handler: Whether a handler reads the events. A program that iterates decides itself when to stop.
         unreported: Number of the at-least-once event that the reader has taken and not reported, or 0.
         is_draining: Whether the program wants no further events.
@@ -119,13 +124,14 @@ class Inbox:
         self.error: Error | None = None
         self.closed = False
         self.has_handler = False
-        self.dropped = 0
+        self.dropped = self.superseded = 0
         self.unreported = 0
         self.is_draining = self.is_drained = False
         self.signal = Signal()
         self._running: dict[object, int] = {}  # the numbers of the events in concurrent runs, in ascending order
         self._finished = 0  # the highest number of a handled event
         self._waiting: collections.deque[ClientEvent] = collections.deque()
+        self._newest: dict[Series, ClientEvent] = {}  # `_waiting` holds a placeholder for each of these
         self._missed = 0
 
     def __len__(self) -> int:
@@ -187,6 +193,7 @@ class Inbox:
         """Close the inbox, because its reader is gone."""
         self.closed = True
         self._waiting.clear()
+        self._newest.clear()
         self.signal.fire()
 
     def on_lost(self) -> None:
@@ -205,15 +212,21 @@ class Inbox:
 
     def put(self, event: ClientEvent) -> bool:
         """Queue an event. Return False if the oldest event had to make room."""
-        has_room = len(self._waiting) < _WAITING_MAX
-        if not has_room:
-            self.dropped += 1
-            dropped = self._waiting.popleft()
-            oldest = self._waiting.popleft()
-            self._waiting.appendleft(oldest._changed(missed=_sum(dropped.missed, 1, oldest.missed)))
         if self._missed:
             event = event._changed(missed=_sum(self._missed, event.missed))
             self._missed = 0
+        if (series := event._series) is not None:
+            if (older := self._newest.get(series)) is not None:
+                self._newest[series] = event._changed(missed=_sum(older.missed, event.missed))
+                self.superseded += 1
+                return True
+            self._newest[series] = event
+            event = event._changed(payload=None, missed=0)
+        has_room = len(self._waiting) < _WAITING_MAX
+        if not has_room:
+            self.dropped += 1
+            dropped = self._pop()
+            self._waiting[0] = self._waiting[0]._changed(missed=_sum(dropped.missed, 1, self._waiting[0].missed))
         self._waiting.append(event)
         self.signal.fire()
         return has_room
@@ -237,15 +250,22 @@ class Inbox:
         """Return the oldest event, unless there is none or the last one awaits its report."""
         if not self._waiting or self.unreported:
             return None
-        event = self._waiting.popleft()
+        event = self._pop() if self._newest else self._waiting.popleft()
         self.unreported = event._number
         return event
 
     def take(self) -> ClientEvent:
         """The oldest; there must be one."""
-        event = self._waiting.popleft()
+        event = self._pop()
         self.unreported = event._number
         return event
+
+    def _pop(self) -> ClientEvent:
+        event = self._waiting.popleft()
+        if event._series is None:
+            return event
+        newest = self._newest.pop(event._series)
+        return newest._changed(missed=_sum(event.missed, newest.missed)) if event.missed else newest
 
 
 def _sum(*missed: int) -> int:

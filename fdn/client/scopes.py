@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from fdn.client.codec import Meta, wishes_of
+from fdn.client.codec import Meta, conflated, wishes_of
 from fdn.errors import DeadlineExceeded
 from fdn.values.durations import Duration, to_seconds
 
@@ -22,15 +22,23 @@ __all__ = ("enter", "handling", "has_own_expiry", "meta_of", "needs_scope", "rem
 
 
 def meta_of(
-    client: "Driver", target: str, headers: object, key: str | bytes | None, priority: int, match: str | None = None
+    client: "Driver",
+    target: str,
+    headers: object,
+    key: str | bytes | None,
+    priority: int,
+    match: str | None = None,
+    latest: str | None = None,
 ) -> dict[int, Any]:
-    """Return the meta of a message sent now: key, priority, match, trace, expiry and the headers of `fdn.headers`.
+    """Return the meta of a message sent now: its options, trace, expiry and the headers of `fdn.headers`.
 
     The headers of a handled message are not inherited, because a client may talk to another cluster. The client
     warns of them, unless the sender has chosen its own `headers`.
     """
     is_plain = key is None and priority == 0 and type(priority) is int
     meta, scope = {} if is_plain else wishes_of(key, priority), _scope()
+    if latest:
+        meta = conflated(meta, latest)
     if match:
         from fdn.client.typed import match_of
 

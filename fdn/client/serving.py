@@ -12,6 +12,7 @@ from fdn.client.scopes import enter
 from fdn.client.signals import Signal
 from fdn.errors import BadRequest, Cancelled, ConfigError, Conflict, Denied, Error, NotFound, Overloaded
 from fdn.events.handler_options import own_subscription_var
+from fdn.messages.latest import LATEST, Series, series_of
 
 __all__ = ("WAITING_MAX", "ClientJob", "ServedName", "StartJob", "Stop")
 
@@ -39,7 +40,10 @@ class ClientJob:
         is_cancelled: Whether the node has cancelled a worker's run, whose answer it still awaits.
         done: Whether the handler has come to its end.
         signal: Fires when any of these changes.
+        series: The series of a waiting cast with `latest=`, or None.
     """
+
+    series: Series | None = None
 
     def __init__(self, service: "ServedName", received: ReceivedEnvelope, epoch: int, now: float) -> None:
         meta = received.meta
@@ -109,6 +113,7 @@ class ServedName:
         running: Jobs under way.
         refusals: The refusals of nodes in a row.
         dropped: Casts that came while `WAITING_MAX` waited.
+        superseded: Waiting casts that a newer cast of their series has replaced.
         expired: Casts that have expired in the queue, and that the core has not reported yet.
         signal: Fires when `confirmed` or `error` changes.
         answers_cancelled: Whether a cancelled job is answered too, as section 4.24 demands of a worker.
@@ -144,10 +149,11 @@ class ServedName:
         self.error: Error | None = None
         self.withdrawn = False
         self.running = 0
-        self.dropped = self.expired = self.refusals = 0
+        self.dropped = self.superseded = self.expired = self.refusals = 0
         self._was_confirmed = False
         self.signal = Signal()
         self._waiting: collections.deque[ClientJob] = collections.deque()
+        self._places: dict[Series, ClientJob] = {}
 
     def on_confirmed(self) -> None:
         """The node offers it."""
@@ -171,6 +177,7 @@ class ServedName:
         """Empty the queue, and return the number of casts that it held."""
         casts = sum(not job.number for job in self._waiting)
         self._waiting.clear()
+        self._places.clear()
         return casts
 
     def end(self, error: Error) -> None:
@@ -200,9 +207,19 @@ class ServedName:
         return True
 
     def admit(self, job: ClientJob) -> bool:
-        """Put it last in the queue; False if that is full."""
+        """Put a job last in the queue, or in the place of its series. Return False if the queue is full."""
+        if LATEST in job.meta and not job.number:
+            job.series = series_of(job.caller, self.name, job.meta)
+        if job.series is not None and (older := self._places.get(job.series)) is not None:
+            older.payload = job.payload
+            older.meta = job.meta
+            older.deadline_at = job.deadline_at
+            self.superseded += 1
+            return True
         if len(self._waiting) >= WAITING_MAX:
             return False
+        if job.series is not None:
+            self._places[job.series] = job
         self._waiting.append(job)
         return True
 
@@ -210,6 +227,8 @@ class ServedName:
         """One to begin now: `running` counts it until `on_done`."""
         while self._waiting and self.running < self.concurrency:
             job = self._waiting.popleft()
+            if job.series is not None:
+                del self._places[job.series]
             if job.over or (job.deadline_at and job.deadline_at <= now):
                 job.over = True  # the caller no longer waits
                 self.expired += not job.number

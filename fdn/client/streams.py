@@ -16,6 +16,7 @@ from fdn.client.serving import ServedName
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.errors import BadRequest, Cancelled
 from fdn.events.handler_options import OrderedBy
+from fdn.messages.latest import Series
 from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
@@ -50,6 +51,11 @@ class BaseService:
     def dropped(self) -> int:
         """The number of casts that found the queue full, or did not fit."""
         return self._service.dropped
+
+    @property
+    def superseded(self) -> int:
+        """The number of casts that a newer cast with the same `latest` name has replaced in the client."""
+        return self._service.superseded
 
     @property
     def running(self) -> int:
@@ -225,6 +231,11 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         """The number of events that the client has dropped because its queue was full."""
         return self._inbox.dropped
 
+    @property
+    def superseded(self) -> int:
+        """The number of events that a newer event with the same `latest` name has replaced in the client."""
+        return self._inbox.superseded + self._superseded
+
     def _defer_report(self) -> Callable[[], None]:
         client, inbox = self._client, self._inbox
         if self._runs is None:
@@ -278,6 +289,9 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
 
     def _meta_of(self, event: ClientEvent) -> Mapping[int, Any]:
         return event._traced
+
+    def _series_of(self, event: ClientEvent) -> Series | None:
+        return event._series
 
     def _retried(self, event: ClientEvent) -> ClientEvent:
         return event._retried()

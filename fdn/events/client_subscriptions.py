@@ -21,6 +21,7 @@ from fdn.events.delivery.frames import HANDLED
 from fdn.events.queue import Gap, OverflowPolicy
 from fdn.events.service import Events
 from fdn.events.subscriptions import Subscription, meta_to_forward
+from fdn.messages.latest import LATEST
 from fdn.messages.payloads import encode
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.links.sessions import Session
@@ -200,6 +201,8 @@ class ClientSubscriptions:
                 meta[int(MetaKey.SEQUENCE)] = self._receipts_of(session, number).add(receipt)
             elif subscription.queue:  # outside a group, no other subscriber could take the event over
                 subscription._warn_of_receipt("a client without the feature `handled`")
+            if subscription._series is not None and (series := subscription._take_series()) is not None:
+                meta[LATEST] = series[-1]
             if missed:
                 meta[int(MetaKey.MISSED)] = missed
             envelope = Envelope(Kind.EVENT, event.subject, number, 0, meta, event.payload)

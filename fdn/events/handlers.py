@@ -144,7 +144,7 @@ class HandledSubscription(Subscription[Any]):
         self._key_of = None if ordered_by is None else key_function(ordered_by, self._signature, pattern, warn)
         self._order: KeyOrder[_Turn] | None = None
         if self._key_of is not None and concurrency > 1:
-            self._order = KeyOrder(events_max)
+            self._order = KeyOrder(events_max, bytes_max)
         context = _copy_context()  # the workers keep a copy
         context.run(own_subscription_var.set, self)
         self._workers = context.run(
@@ -347,7 +347,9 @@ class HandledSubscription(Subscription[Any]):
                 turn.key = self._key_of(*turn.arguments)
                 if order.begin(turn.key):
                     return
-                order.hold(turn.key, turn.handed_on())
+                if order.hold(turn.key, turn.handed_on(), len(envelope.body), turn.delivery.series):
+                    self._unfinished -= 1
+                    self._count_superseded()
             except BaseException as error:  # it does not fit, or has no key
                 if from_signal(error):
                     raise

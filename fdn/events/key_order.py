@@ -7,33 +7,53 @@ No clock and no task: the code that runs the events calls it.
 """
 
 import collections
+import math
 from collections.abc import Hashable
 from typing import Generic, TypeVar
+
+from fdn.messages.latest import Series
 
 __all__ = ("KeyOrder",)
 
 T = TypeVar("T")
 
 
+class _Held(Generic[T]):
+    __slots__ = ("item", "series", "size")
+
+    def __init__(self, item: T, size: int, series: Series | None) -> None:
+        self.item = item
+        self.size = size
+        self.series = series
+
+
 class KeyOrder(Generic[T]):
     """Tracks the keys that are being handled, and holds back their later events.
 
     Args:
-        held_max: How many are held back.
+        held_max: The number of events that may be held back.
+        bytes_max: The size of the events that may be held back; one event may pass it.
 
     Attributes:
-        held: How many are held back now.
+        held: The number of events that are held back now.
     """
 
-    def __init__(self, held_max: int) -> None:
+    def __init__(self, held_max: int, bytes_max: float = math.inf) -> None:
         self._held_max = held_max
-        self._behind: dict[Hashable, collections.deque[T]] = {}  # by each key that is being handled
+        self._bytes_max = bytes_max
+        self._behind: dict[Hashable, collections.deque[_Held[T]]] = {}  # by each key that is being handled
+        self._places: dict[tuple[Hashable, Series], _Held[T]] = {}
+        self._size = 0
         self.held = 0
 
     @property
     def full(self) -> bool:
         """Whether no more should be held back."""
-        return self.held >= self._held_max
+        return self.held >= self._held_max or self._size >= self._bytes_max
+
+    def held_by(self, key: Hashable) -> int:
+        """Return the number of events that wait for the running event of a key."""
+        return len(self._behind.get(key, ()))
 
     def begin(self, key: Hashable) -> bool:
         """Whether an event of this key may begin now, which it then has; else `hold` it back.
@@ -46,24 +66,39 @@ class KeyOrder(Generic[T]):
         self._behind[key] = collections.deque()
         return True
 
-    def hold(self, key: Hashable, item: T) -> None:
-        """Keep one until all before it of the same key have ended."""
-        self._behind[key].append(item)
+    def hold(self, key: Hashable, item: T, size: int = 0, series: Series | None = None) -> bool:
+        """Keep an event until the earlier events of its key have ended. Return whether it replaces one of them."""
+        self._size += size
+        if series is not None and (older := self._places.get((key, series))) is not None:
+            self._size -= older.size
+            older.item = item
+            older.size = size
+            return True
+        held = _Held(item, size, series)
+        if series is not None:
+            self._places[key, series] = held
+        self._behind[key].append(held)
         self.held += 1
+        return False
 
     def done(self, key: Hashable) -> T | None:
         """One of this key has ended; the next of the same key, which may begin now, or None."""
         behind = self._behind[key]
-        if behind:
-            self.held -= 1
-            return behind.popleft()
-        del self._behind[key]
-        return None
+        if not behind:
+            del self._behind[key]
+            return None
+        held = behind.popleft()
+        self.held -= 1
+        self._size -= held.size
+        if held.series is not None:
+            del self._places[key, held.series]
+        return held.item
 
     def clear(self) -> list[T]:
         """Remove and return the items that are held back."""
-        dropped = [item for behind in self._behind.values() for item in behind]
-        self.held = 0
+        dropped = [held.item for behind in self._behind.values() for held in behind]
+        self.held = self._size = 0
+        self._places.clear()
         for behind in self._behind.values():
             behind.clear()
         return dropped

@@ -4,6 +4,8 @@
   no further credit, waits; what is held here beyond the queue is at most one credit window for each peer.
 - `drop_oldest`, `drop_newest`: never hold credit. What is dropped is counted, and told at its place as a `Gap`.
 
+An event with `latest=` replaces the waiting event of its series, and so needs no room: see `fdn.messages.latest`.
+
 No clock and no task: a callback tells the reader that there is more.
 """
 
@@ -14,6 +16,7 @@ from typing import Final
 
 import msgspec
 
+from fdn.messages.latest import LATEST, Series, series_of
 from fdn.messages.receipt import Receipt
 from fdn.runtime.data.data_plane import NoTicket, Ticket
 from fdn.transports.wire.envelope import Envelope
@@ -59,6 +62,11 @@ class Delivery(msgspec.Struct, gc=False):
     deadline_at: float = 0.0
     receipt: Receipt | None = None
 
+    @property
+    def series(self) -> Series | None:
+        """The series of an event that a newer event may replace, or None."""
+        return None if self.receipt is not None else series_of(self.origin, self.envelope.to, self.envelope.meta)
+
     def handled(self) -> None:
         """Report that one subscription has finished the event."""
         if self.receipt is not None:
@@ -93,6 +101,9 @@ class EventQueue:
         size: Bytes of payload of those.
         full: Whether an event that came now would wait or be dropped.
         dropped: Events dropped so far.
+        places: The waiting event of each series.
+        is_patient: Whether `drop_oldest` waits as `wait` does, while only the limit on bytes is reached.
+        on_superseded: Called for each event that a newer one has replaced. Must not raise.
         on_more: Called when there is more to read than before, if it is set. Must not raise.
         on_overrun: Called for an event that is dropped although the policy is `wait`. Must not raise.
         on_room: Called when it is not full any more, if it is set. Must not raise.
@@ -106,10 +117,13 @@ class EventQueue:
         "count",
         "dropped",
         "full",
+        "is_patient",
         "items",
         "on_more",
         "on_overrun",
         "on_room",
+        "on_superseded",
+        "places",
         "size",
     )
 
@@ -123,6 +137,9 @@ class EventQueue:
         self.size = 0
         self.dropped = 0
         self.full = False
+        self.places: dict[Series, Delivery] = {}
+        self.is_patient = False
+        self.on_superseded: Callable[[], None] = lambda: None
         self.on_more: Callable[[], None] | None = None
         self.on_overrun: Callable[[], None] = lambda: None
         self.on_room: Callable[[], None] | None = None
@@ -132,6 +149,18 @@ class EventQueue:
         """The larger of the used shares of the two limits."""
         return max(self.count / self._events_max, self.size / self._bytes_max)
 
+    @property
+    def waits(self) -> bool:
+        """Whether publishers wait while the queue is full."""
+        return self._policy is OverflowPolicy.WAIT or (self.is_patient and self.count < self._events_max)
+
+    def replaces(self, series: Series | None, size: int) -> bool:
+        """Return whether an event would replace a waiting one. It may grow, unless the other events fill the queue."""
+        older = None if series is None else self.places.get(series)
+        if older is None:
+            return False
+        return size <= len(older.envelope.body) or self.size - len(older.envelope.body) < self._bytes_max
+
     def takes(self, count: int, size: int) -> bool:
         """Return whether some events with `size` bytes in all would neither wait nor cause a drop."""
         if self._policy is not OverflowPolicy.WAIT and self.count >= _RUN_EVENTS_MAX:
@@ -140,9 +169,16 @@ class EventQueue:
 
     def put(self, delivery: Delivery, ticket: Ticket) -> None:
         """Take one event. Never waits."""
+        meta = delivery.envelope.meta
+        series = delivery.series if meta is not None and LATEST in meta else None
+        if series is not None and self.replaces(series, len(delivery.envelope.body)):
+            self._replace(self.places[series], delivery)
+            return
         if self.full and not self._take_full(ticket):
             delivery.handled()  # the policy has decided
             return
+        if series is not None:  # a copy, because other subscriptions have the same object
+            delivery = self.places[series] = msgspec.structs.replace(delivery)
         body = delivery.envelope.body
         size = len(body)
         if size <= _COPIED_BYTES_MAX:
@@ -163,6 +199,8 @@ class EventQueue:
         if type(item) is Delivery:
             self.count -= 1
             self.size -= len(item.envelope.body)
+            if self.places:
+                self._vacate(item)
             if self.full:
                 self._make_room()
             return item
@@ -188,25 +226,48 @@ class EventQueue:
         for ticket in held:
             ticket.release()
 
+    def lose_patience(self) -> None:
+        """Let a `drop_oldest` queue hold up no publisher, until `is_patient` is set again."""
+        self.is_patient = False
+        self.release()
+        if self.on_room is not None:
+            self.on_room()
+
     def clear(self) -> None:
         """Empty the queue, and give its at-least-once events back."""
         for item in self.items:
             if type(item) is Delivery:
                 item.give_back()
         self.items.clear()
+        self.places.clear()
         self.count = self.size = 0
         self.release()
         self.full = False
         if self.on_room is not None:
             self.on_room()
 
+    def _replace(self, place: Delivery, newer: Delivery) -> None:
+        body = newer.envelope.body
+        if len(body) <= _COPIED_BYTES_MAX:
+            newer.envelope.body = body.copy()
+        self.size += len(body) - len(place.envelope.body)
+        self.full = self.full or self.size >= self._bytes_max
+        place.envelope = newer.envelope
+        place.deadline_at = newer.deadline_at
+        self.on_superseded()
+
+    def _vacate(self, taken: Delivery) -> None:
+        if (series := taken.series) is not None and self.places.get(series) is taken:
+            del self.places[series]
+
     def _take_full(self, ticket: Ticket) -> bool:
         """Whether an event is taken in though the queue is full."""
-        if self._policy is OverflowPolicy.DROP_OLDEST:
-            self._drop_oldest()
-        elif self._policy is OverflowPolicy.WAIT and not isinstance(ticket, NoTicket):
+        if self.waits and not isinstance(ticket, NoTicket):
             ticket.held += 1
             self._held.append(ticket)
+        elif self._policy is OverflowPolicy.DROP_OLDEST:
+            self.release()
+            self._drop_oldest()
         else:
             # Drop also under `wait` when no sender can be blocked: a peer that sends without credit must not fill our
             # memory.
@@ -239,6 +300,8 @@ class EventQueue:
             assert type(oldest) is Delivery  # there is one mark, and it was in front
             self.count -= 1
             self.size -= len(oldest.envelope.body)
+            if self.places:
+                self._vacate(oldest)
             oldest.handled()  # the policy has decided
             mark.count += 1
             self.dropped += 1

@@ -17,6 +17,7 @@ from fdn.errors import BadRequest, ConfigError
 from fdn.events.queue import Delivery, Dropped, EventQueue, Gap, OverflowPolicy
 from fdn.handlers.handler_tasks import loop_pass
 from fdn.messages.drops import EXPIRED
+from fdn.messages.latest import LATEST, Series, series_of
 from fdn.messages.loop_check import report_new_loop
 from fdn.messages.meters import Recorder
 from fdn.messages.observers import Observer, instant
@@ -29,7 +30,7 @@ from fdn.runtime.data.send_options import clusters_of
 from fdn.scopes.context import Scope, inherited_meta, unpack_headers, unpack_trace, unpack_tracestate
 from fdn.scopes.tracing import parse_trace, traceparent_of
 from fdn.transports.parcel import Parcel
-from fdn.transports.wire.envelope import MetaKey
+from fdn.transports.wire.envelope import Envelope, MetaKey
 from fdn.values.durations import Duration, to_seconds
 from fdn.warnings.messages import DELIVERY_ENDS_EARLY
 
@@ -123,6 +124,7 @@ class Subscription(Generic[I_co]):
             learn of it once reachable.
         failed: Events whose payload did not fit, or whose handler raised.
         expired: Events dropped because the publisher's deadline had passed before they were read.
+        superseded: Events that a newer event with the same `latest` name has replaced in the queue.
         deliver: The callback through which the node queues an event. Applications do not call it.
     """
 
@@ -153,9 +155,12 @@ class Subscription(Generic[I_co]):
         if events_max < 1:
             raise ConfigError(f"queue_max={events_max}", hint="expected at least 1")
         self.unaware: tuple[str, ...] = ()
-        self.failed = self.expired = 0
+        self.failed = self.expired = self.superseded = 0
+        self._recorder = recorder
+        self._series: Series | None = None  # of the event that was read last, until `_take_series`
         self._queue = EventQueue(policy, events_max, bytes_max)
         self._queue.on_room = self._on_room
+        self._queue.on_superseded = self._count_superseded
         self._queue.on_overrun = functools.partial(self._drops.report, "event", self.pattern, _OVERRUN)
         self._decode = decoder.decode
         self._decoder = decoder
@@ -204,7 +209,7 @@ class Subscription(Generic[I_co]):
             await loop_pass()
         queue = self._queue
         while True:
-            if queue.count and not queue.full:
+            if queue.count and not queue.full and not queue.places:
                 # What `take` does, without the call: this loop is what an event costs its reader.
                 item: Delivery | Dropped | Gap | None = queue.items.popleft()
                 if type(item) is Delivery:
@@ -277,6 +282,15 @@ class Subscription(Generic[I_co]):
         """Take over the receipt of this task's last event. For readers that pass events on."""
         return self._unhandled.pop(asyncio.current_task(), None) if self._unhandled else None
 
+    def _take_series(self) -> Series | None:
+        """Return the series of the event that was read last. For readers that pass events on."""
+        series, self._series = self._series, None
+        return series
+
+    def _count_superseded(self) -> None:
+        self.superseded += 1
+        self._recorder.superseded += 1
+
     def _warn_of_receipt(self, receiver: str) -> None:
         """Warn if the last event needs a report of its handling. For readers that pass it on, and get no report."""
         if self._unhandled:
@@ -330,7 +344,11 @@ class Subscription(Generic[I_co]):
     @property
     def full(self) -> bool:
         """Whether a publisher on this node should `wait_room` first."""
-        return self._queue.full and self.policy is OverflowPolicy.WAIT and not self._closed
+        return self._queue.full and self._queue.waits and not self._closed
+
+    def _blocks(self, event: Envelope, origin: str) -> bool:
+        """Return whether the publisher of this event should `wait_room` first."""
+        return self.full and not self._queue.replaces(series_of(origin, event.to, event.meta), len(event.body or b""))
 
     async def wait_room(self) -> None:
         """Wait until `full` is false."""
@@ -358,6 +376,8 @@ class Subscription(Generic[I_co]):
             _reader_var.set(reader)
         if envelope.meta is None:
             return Event(envelope.to, payload, delivery.origin)
+        if LATEST in envelope.meta:
+            self._series = delivery.series
         trace_id, parent_id = unpack_trace(envelope.meta.get(_TRACE))
         flags = envelope.meta[_TRACE][2] & 0xFF if trace_id else 0
         state = unpack_tracestate(envelope.meta[_TRACESTATE]) if _TRACESTATE in envelope.meta else ""

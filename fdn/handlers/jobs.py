@@ -6,6 +6,7 @@ import msgspec
 
 from fdn.handlers.services import Method
 from fdn.handlers.stream_flow import StreamReceiver, StreamSender
+from fdn.messages.latest import Series
 from fdn.messages.observers import Activity, Observer, instant
 from fdn.messages.receipt import Receipt
 from fdn.runtime.data.data_plane import Origin, Ticket
@@ -36,6 +37,7 @@ class Job(msgspec.Struct, eq=False):  # made for every message: a plain class co
     peer: str = ""  # set only for an observer
     began: float = 0.0  # loop time at which the handler began
     scope: Scope | None = None  # of the handler
+    series: Series | None = None  # of a cast with `latest=`
 
     def report_unbegun(self, observer: Observer, error: Exception) -> None:
         """Tell `observer`, in this job's span, why its handler will not run."""

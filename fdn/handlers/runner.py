@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import functools
-from collections.abc import Awaitable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
 from fdn.errors import Error, may_have_run
@@ -16,6 +16,7 @@ from fdn.handlers.services import Method, Relay
 from fdn.handlers.stream_flow import StreamSender
 from fdn.messages.attachments import with_own_buffers
 from fdn.messages.interceptors import Dispatch, FunctionRun, Incoming, Interceptor, compose_dispatch
+from fdn.messages.latest import Series
 from fdn.messages.observers import Activity, Observer, end, report_fault
 from fdn.messages.payloads import MISFITS, decode, does_not_fit, encode
 from fdn.messages.receipt import attempt_of
@@ -28,6 +29,10 @@ from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("JobRunner",)
+
+
+class _Superseded(Exception):
+    """Ends a cast before its handler begins."""
 
 
 class JobRunner:
@@ -52,6 +57,7 @@ class JobRunner:
         self._node_id = node_id
         self._results = results
         self._loop = loop
+        self._newest: dict[Series, Job] = {}  # of the casts that have or await a thread
         self._intercept: Dispatch | None = compose_dispatch(interceptors, _invoke_intercepted) if interceptors else None
 
     def run(self, job: Job, scope: Scope) -> Coroutine[Any, Any, Any]:
@@ -148,10 +154,27 @@ class JobRunner:
                 return method.function(*values, **keywords)
             limits = RunLimits(on_start=functools.partial(self._on_thread_free, job))
             function = functools.partial(self._answer_on_thread, method) if job.is_call else method.function
-            return method.place.run(FunctionRun("service", method.target), function, values, keywords, limits)
+            run = functools.partial(method.place.run, FunctionRun("service", method.target), function, values, keywords)
+            return run(limits) if job.series is None else self._run_if_newest(job, job.series, run)
 
         incoming = Incoming(job.envelope.to, arguments, job.is_call, context, handler)
         return await (_invoke if self._intercept is None else self._intercept)(incoming)
+
+    async def _run_if_newest(self, job: Job, series: Series, run: Callable[[RunLimits], Awaitable[Any]]) -> None:
+        """Run a cast with `latest=` on a thread, unless a newer cast has begun to wait for a thread meanwhile."""
+
+        def on_start() -> None:
+            if self._newest.get(series) is not job:
+                raise _Superseded
+
+        self._newest[series] = job
+        try:
+            await run(RunLimits(on_start=on_start))
+        except _Superseded:
+            job.method.counts.superseded += 1
+        finally:
+            if self._newest.get(series) is job:
+                del self._newest[series]
 
     def _answer_on_thread(self, method: Method, /, *values: Any, **keywords: Any) -> Any:
         """Run a handler, and fix its result. The thread may begin its next call before the loop sees that result."""

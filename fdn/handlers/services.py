@@ -12,6 +12,7 @@ from fdn.errors import ConfigError, raised_by_handler
 from fdn.handlers.callees import callees_var
 from fdn.handlers.handler_tasks import Workers
 from fdn.handlers.stats import ServiceCounts
+from fdn.messages.latest import Series
 from fdn.messages.offers import Offer
 from fdn.messages.payloads import Signature, is_async_handler, signature_of
 from fdn.messages.rerun_pauses import valid_retries
@@ -241,6 +242,7 @@ class Service:
         self.learns_run_times = learns_run_times
         # A thread that outlives its call keeps its share of `concurrency`, because no further thread starts.
         self.place = _threads(self.runner, name, min(threads, concurrency)) if threads else None
+        self.places: dict[Series, Any] = {}  # the job of each series of `latest=` that waits in the mailbox
         self.callees: set[str] = set()  # see `fdn.handlers.callees`
         context = contextvars.copy_context()
         context.run(callees_var.set, self.callees)

@@ -19,6 +19,7 @@ class ServiceCounts:
     overloaded: int = 0  # refused or dropped at a full mailbox
     queued: int = 0  # waiting in the mailbox
     running: int = 0  # calls accepted and not answered yet
+    superseded: int = 0  # waiting casts that a newer cast with `latest=` has replaced
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,3 +38,4 @@ class DispatchStats:
     overruns: int  # items of request streams beyond the granted credit
     services: dict[str, ServiceCounts] = dataclasses.field(default_factory=dict, hash=False)  # counters by service name
     dropped: int = 0  # accepted casts and events that this node has dropped; its log gives the reasons
+    superseded: int = 0  # waiting casts and events that a newer one with `latest=` has replaced

@@ -310,6 +310,7 @@ class Recorder(Observer):
     Attributes:
         now: The loop's clock, without the method call around it where that is possible.
         drops: Takes the casts and events that this node drops, also while the recorder is off.
+        superseded: The number of waiting casts and events that a newer one with `latest=` has replaced.
     """
 
     def __init__(
@@ -326,6 +327,7 @@ class Recorder(Observer):
         self.drops: DropLog = DropLog(
             logging.getLogger("fdn.messaging.drops").warning, lambda seconds: loop.call_later(seconds, self.drops.flush)
         )
+        self.superseded = 0
         self.tables = {
             activity: MeterTable(activity, targets_max, self.now, self.spans) for activity in get_args(Activity)
         }

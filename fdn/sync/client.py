@@ -199,9 +199,10 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         key: str | bytes | None = None,
         priority: int = 0,
         match: str | None = None,
+        latest: str | None = None,
     ) -> None:
-        """Send a one-way message, at most once and in order. `fdn.Client.call` describes the arguments."""
-        wishes = meta_of(self, target, headers, key, priority, match)
+        """Blocking form of `fdn.Client.cast`: send a one-way message, at most once and in order."""
+        wishes = meta_of(self, target, headers, key, priority, match, latest)
         if not self._post(self._verbs.try_cast, target, payload, headers, wishes):
             self._do(self._verbs.cast(target, payload, headers, wishes))
 
@@ -216,11 +217,12 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         delivery: str | None = None,
         id: str | None = None,
         durable: bool = False,
+        latest: str | None = None,
     ) -> Published | None:
         """Blocking form of `fdn.Client.publish`: publish an event to all subscribers of `subject`."""
-        wishes = meta_of(self, subject, headers, key, priority)
+        wishes = meta_of(self, subject, headers, key, priority, None, latest)
         if delivery is not None or id is not None or durable:
-            self._check_expiry(delivery)
+            self._check_delivery(delivery, latest)
             return self._do(self._verbs.publish_surely(subject, payload, headers, wishes, delivery, id, durable))
         if not self._post(self._verbs.try_publish, subject, payload, headers, wishes):
             self._do(self._verbs.publish(subject, payload, headers, wishes))

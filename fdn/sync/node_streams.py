@@ -16,6 +16,7 @@ from fdn.errors import BadRequest, Error
 from fdn.events.handler_options import OrderedBy
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription, meta_to_forward
+from fdn.messages.latest import Series
 from fdn.messages.receipt import Receipt
 from fdn.runner.on_thread import on_thread
 from fdn.runner.threads import WorkerThreads
@@ -69,8 +70,9 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         self.queue = subscription.queue
         self._node = node
         self._subscription = subscription
-        self._fetched: collections.deque[tuple[Event[T] | Gap, Receipt | None]] = collections.deque()
+        self._fetched: collections.deque[tuple[Event[T] | Gap, Receipt | None, Series | None]] = collections.deque()
         self._receipt: Receipt | None = None  # of the event that the reader has taken last
+        self._series: Series | None = None  # of that event
         self._receipts: dict[Receipt, None] = {}  # of all fetched, unhandled events; belongs to the loop
         self._was_closed = False
         self._begin_handling(handler, retries, concurrency, ordered_by, lambda: subscription._warnings)
@@ -94,6 +96,11 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
     def pending(self) -> int:
         """The number of events that wait to be read or handled."""
         return self._subscription.pending + len(self._fetched) + (0 if self._runs is None else self._runs.order.held)
+
+    @property
+    def superseded(self) -> int:
+        """The number of events that a newer event with the same `latest` name has replaced."""
+        return self._subscription.superseded + self._superseded
 
     async def _drain(self) -> None:
         self._node._do_unless_stopped(self._subscription.drain)
@@ -122,6 +129,9 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
 
     def _meta_of(self, event: Event[T] | Gap) -> Mapping[int, Any]:
         return {} if isinstance(event, Gap) else meta_to_forward(event)
+
+    def _series_of(self, event: Event[T] | Gap) -> Series | None:
+        return self._series
 
     def _retried(self, event: Event[T] | Gap) -> Event[T] | Gap:
         if isinstance(event, Gap):
@@ -152,7 +162,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
             if not self._fetched:
                 self._node._do(lambda: self._fetch(timeout))
             try:
-                event, receipt = self._fetched.popleft()
+                event, receipt, self._series = self._fetched.popleft()
             except IndexError:  # no more, or another thread has closed it just now
                 return None
             self._receipt = receipt
@@ -164,7 +174,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         try:
             async with asyncio.timeout(timeout):
                 self._keep(await anext(self._subscription))
-            if self._subscription.pending:
+            if self._subscription.pending and not self._subscription._queue.places:  # newer values may replace those
                 async with asyncio.timeout(0):  # the pending events may all be skipped
                     while self._subscription.pending and len(self._fetched) < _EVENTS_AT_ONCE_MAX:
                         self._keep(await anext(self._subscription))
@@ -176,7 +186,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         if receipt is not None:
             receipt.begun = False  # until the reader's thread takes the event
             self._receipts[receipt] = None
-        self._fetched.append((event, receipt))
+        self._fetched.append((event, receipt, self._subscription._take_series()))
 
 
 async def aside(items: Iterator[Any]) -> AsyncIterator[Any]:

@@ -1,6 +1,6 @@
 """The send options of one message: partition key, priority, conflation name, and whether to wait for room.
 
-They travel as meta 2, 3, 23 and 24 of docs/spec/0001-wire.md. A message without any of them never meets this module.
+They travel as meta 2, 3, 23, 24 and 30 of the wire format. A message without any of them never meets this module.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -33,7 +33,7 @@ MATCH: Final = "match"  # the feature of nodes that apply a client's `match`
 PRIORITIES: Final = range(-4, 5)
 _CLUSTERS_MAX: Final = 16
 _PASSED_ON: Final = frozenset(
-    {MetaKey.PARTITION_KEY, MetaKey.PRIORITY, MetaKey.CLUSTERS, MetaKey.REPLY_MS, MetaKey.MATCH}
+    {MetaKey.PARTITION_KEY, MetaKey.PRIORITY, MetaKey.CLUSTERS, MetaKey.REPLY_MS, MetaKey.MATCH, MetaKey.LATEST}
 )
 
 
@@ -104,6 +104,8 @@ class SendOptions:
         meta = {} if meta is None else meta
         if self.key is not None:
             meta[int(MetaKey.PARTITION_KEY)] = self.key
+        if self.latest:
+            meta[int(MetaKey.LATEST)] = self.latest
         if self.priority:
             meta[int(MetaKey.PRIORITY)] = self.priority
         if self.clusters:
@@ -132,6 +134,7 @@ def options_from_wire(meta: dict[int, Any] | None) -> SendOptions | None:
         return SendOptions(
             meta.get(MetaKey.PARTITION_KEY),
             meta.get(MetaKey.PRIORITY, 0),
+            latest=meta.get(MetaKey.LATEST, ""),
             match=match if isinstance(match := meta.get(MetaKey.MATCH), str) else "",
             clusters=clusters_of(meta),
             reply_ms=reply_ms_of(meta),

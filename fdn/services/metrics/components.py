@@ -67,6 +67,7 @@ _WORK: Final[_Table] = {
     "calls_running": ("dispatch.running", "Incoming calls that are not answered yet."),
     "mailbox_messages": ("dispatch.queued", "Calls and casts that wait in mailboxes."),
     "dropped_messages_total": ("dispatch.dropped", "Accepted casts and events that were dropped; see the log."),
+    "superseded_messages_total": ("dispatch.superseded", "Waiting casts and events that `latest=` has replaced."),
     "events_pending": ("events.pending", "Events that wait in subscriptions."),
     "events_dropped_total": ("events.dropped", "Events dropped by full subscriptions."),
     "events_expired_total": ("events.expired", "Events whose deadline had passed."),
