@@ -61,7 +61,9 @@ __all__ = (
     "WorkerDied",
     "WorkerTimeout",
     "from_wire",
+    "is_application",
     "is_outage",
+    "is_refusal",
     "may_have_run",
     "raised_by_handler",
     "retry_needs_s",
@@ -74,6 +76,7 @@ TRACEBACK_BYTES_MAX: Final = 16 * 1024
 _FACTS_MAX: Final = 16
 _FACT_CHARACTERS_MAX: Final = 256
 _CLASSES_MAX: Final = 16
+_LIBRARIES: Final = ("fdn", "asyncio", "concurrent", "contextlib")  # between a handler and fdn's `raise`
 _subclasses: "weakref.WeakValueDictionary[str, type[Error]]" = weakref.WeakValueDictionary()  # by `_names_of`
 
 
@@ -95,6 +98,7 @@ class Error(Exception):
     retryable: bool = False
     _subclass: dict[str, Any] | None = None  # as received, so that a relay without the class passes it on
     _is_handlers_fault: bool | None = None  # the verdict of `fdn.metrics.error_share`
+    _is_refusal: bool | None = None  # the verdict of `is_refusal`
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -326,6 +330,29 @@ def raised_by_handler(error: E) -> E:
     return error
 
 
+def is_refusal(error: BaseException) -> bool:
+    """Return whether fdn itself has raised a `BadRequest`, `Conflict`, `Denied` or `NotFound`, here or at a peer.
+
+    The verdict stays on the error, because a traceback does not leave its process.
+    """
+    if not isinstance(error, BadRequest | Conflict | Denied | NotFound):
+        return False
+    if error._is_refusal is None:
+        innermost = error.__traceback__
+        if innermost is None:
+            return True
+        while innermost.tb_next is not None:
+            innermost = innermost.tb_next
+        # A user's subclass may be frozen.
+        vars(error)["_is_refusal"] = not is_application(str(innermost.tb_frame.f_globals.get("__name__")))
+    return bool(error._is_refusal)
+
+
+def is_application(module: str) -> bool:
+    """Return whether a module belongs to the user's program or to its libraries."""
+    return module.partition(".")[0] not in _LIBRARIES
+
+
 def retry_needs_s(error: Error) -> float:
     """Return the seconds that must be left before the deadline for another try after `error`.
 
@@ -381,6 +408,8 @@ def _own_to_wire(error: Error, node: str) -> dict[str, Any]:
         body["subclass"] = subclass
     if error._is_handlers_fault:
         body["handler_fault"] = True
+    if is_refusal(error):
+        body["refusal"] = True
     return body
 
 
@@ -415,6 +444,7 @@ def from_wire(body: object) -> Error:
     error.facts = facts
     if fields.get("handler_fault") is True:
         error._is_handlers_fault = True
+    error._is_refusal = fields.get("refusal") is True
     if isinstance(subclass := fields.get("subclass"), Mapping):
         error = _as_subclass(error, subclass)
     if fields.get("retryable") is False or facts.get("maybe_carried_out"):

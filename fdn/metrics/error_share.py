@@ -1,7 +1,8 @@
 """The one definition of a service's error share, for the overview, the list of problems, alerts and the healer.
 
 An error counts where it was caused. The classes of `CALLERS_FAULT` usually answer a wrong request, and do not count.
-They are the handler's fault if they escape from its own use of fdn, or if fdn cannot send its result.
+They are the handler's fault if fdn refuses the handler's own request, or cannot send its result. An error that a
+callee's handler has raised stays an answer, however many handlers pass it on.
 
 The traceback tells which, so a message that succeeds pays nothing: an escaped error has passed through the
 application's code, which did not raise it. The code next to a handler judges, and the first verdict stays on the error.
@@ -30,7 +31,6 @@ CALLERS_FAULT: Final = ("BadRequest", "Conflict", "Denied", "NotFound")
 HANDLER_FAULTS: Final = "fdn_message_handler_faults_total"  # the errors of those classes that count
 
 _CLASSES: Final[tuple[type[errors.Error], ...]] = tuple(getattr(errors, it) for it in CALLERS_FAULT)
-_LIBRARIES: Final = ("fdn", "asyncio", "concurrent", "contextlib")  # between a handler and fdn's `raise`
 _VERDICT: Final = "_is_handlers_fault"  # set through `vars`, because a user's subclass may be frozen
 
 
@@ -83,14 +83,7 @@ def _has_escaped(error: errors.Error) -> bool:
     import traceback  # here, because it would add 3 ms to the import of a client
 
     names = error._subclass["names"] if error._subclass else [type(error).__module__]
-    if any(map(_is_application, names)):
-        return False  # the application's own class is an answer for the first caller, such as "sold out"
-    modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__)]
-    if not any(map(_is_application, modules)):
-        return False
-    # An awaited future raises a peer's error without a frame of fdn.
-    return bool(error.node) or not _is_application(modules[-1])
-
-
-def _is_application(module: str) -> bool:
-    return module.partition(".")[0] not in _LIBRARIES
+    if not errors.is_refusal(error) or any(map(errors.is_application, names)):
+        return False  # the application's error is an answer for the first caller, such as "sold out"
+    modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__))
+    return any(map(errors.is_application, modules))

@@ -21,6 +21,11 @@ def fail(way: str, node: fdn.sync.Node):
 def stock(count: int) -> None: ...
 
 
+@app.service("users", processes=1)
+def users(name: str) -> None:
+    raise fdn.Conflict("the callee's own answer")
+
+
 app.service("thread", threads=1)(fail)
 app.service("process", processes=1)(fail)
 
@@ -38,7 +43,12 @@ def test_only_the_errors_of_a_handlers_own_calls_are_its_faults():
         server = stack.enter_context(fdn.sync.Client(node.endpoint))
         caller = stack.enter_context(fdn.sync.Client(other.endpoint, direct=True, timeout=60))
         server.serve("client", lambda way: fail(way, server))
-        for way, error in (("refusal", fdn.Denied), ("stock", fdn.BadRequest), ("stokc", fdn.NotFound)):
+        for way, error in {
+            "refusal": fdn.Denied,
+            "users": fdn.Conflict,
+            "stock": fdn.BadRequest,
+            "stokc": fdn.NotFound,
+        }.items():
             with pytest.raises(error):
                 caller.actor(Cart, "7").add(way)
             for service in ("thread", "process", "client"):

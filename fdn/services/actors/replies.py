@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.errors import Conflict, from_wire, to_wire
+from fdn.errors import Conflict, from_wire, is_refusal, to_wire
 from fdn.services.actors.messages import ActorCall, KeptReply, TaskKey, pack
 from fdn.services.actors.settings import ActorSettings
 from fdn.values.unset_marks import may_have_marks, without_marks
@@ -122,6 +122,7 @@ class KeptReplies:
         self, call: ActorCall, digest: int, error: Exception, now: float, left_s: float, changes: _Changes
     ) -> None:
         """Keep an error for the copies of this call. Its inverted digest makes version 0.2.0 refuse such a copy."""
+        is_refusal(error)  # judges while the error has its frames
         frames, error.__traceback__ = error.__traceback__, None  # they are slow to format
         body = to_wire(error)
         error.__traceback__ = frames

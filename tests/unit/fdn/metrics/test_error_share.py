@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 import fdn
+from fdn.errors import from_wire
 from fdn.services.healing.sensors import calls_of
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.services.dashboard.details.asking import feed
@@ -27,8 +28,9 @@ class Passing(fdn.Interceptor):
 
 # Whether each way to fail counts against the handler.
 WAYS = {
-    **dict.fromkeys(("wrong type", "unknown", "denied", "conflict", "gathered", "bad name", "bad result"), True),
-    **dict.fromkeys(("stream", "actor", "returns", "no stream"), True),
+    **dict.fromkeys(("wrong type", "unknown", "gathered", "bad name", "bad result"), True),
+    **dict.fromkeys(("stream", "returns", "no stream", "no method"), True),
+    **dict.fromkeys(("denied", "conflict", "actor", "chain", "remote actor", "client", "old node"), False),
     **dict.fromkeys(("refusal", "translated", "own class", 7), False),
 }
 
@@ -47,6 +49,16 @@ async def fail(via, way):
             await drained(via.stream("stock", "one"))
         case "actor":
             await via.actor(Shelf, "7").take()
+        case "remote actor":
+            await asyncio.gather(*(via.actor(Shelf, str(it)).take() for it in range(4)))
+        case "no method":
+            await via.call("stock.count", 1)
+        case "chain":
+            await via.call("middle")
+        case "client":
+            await via.call("users")
+        case "old node":
+            raise from_wire({"code": "not_found", "message": "no such user", "node": "n9-1"})
         case "returns":
             await via.call("upload", items=[1], returns=uuid.UUID)
         case "no stream":
@@ -69,6 +81,11 @@ app = fdn.App()
 @app.service("stock")
 def stock(count: int) -> None:
     raise (fdn.Denied, fdn.Conflict, SoldOut)[count]("no")
+
+
+@app.service("middle")
+async def middle(node: fdn.Node):
+    return await node.call("stock@n2", 0)
 
 
 @app.service("buy")
@@ -128,6 +145,10 @@ async def test_an_error_counts_against_the_handler_from_whose_own_call_it_escape
             yield 1
             yield await fail(client, way)
 
+        async def users():
+            raise fdn.NotFound("no such user")
+
+        await client.serve("users", users)
         await client.serve("served", served)
         await client.serve("streamed", streamed)
         await node.metrics.query()
@@ -153,7 +174,7 @@ async def test_an_error_counts_against_the_handler_from_whose_own_call_it_escape
             await node.cast("buy", way)
             await asyncio.sleep(10)
             assert (way, counted(cluster, "buy") - before) == (way, counts and way != "bad result")
-        assert [counted(cluster, it) for it in ("stock", "shelf", "upload")] == [0, 0, 0]
+        assert [counted(cluster, it) for it in ("stock", "shelf", "upload", "middle", "users")] == [0] * 5
 
 
 @virtual
