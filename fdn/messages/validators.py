@@ -72,6 +72,10 @@ def parameter_judge(kind: Constrained, base: Any) -> Callable[[Any], None]:
     validate = validator_of(Annotated[(base, *kind.validators)])
     takes_input = kind.lenient is not None and base is kind.annotation  # such a validator precedes the conversion
     names = ", ".join(getattr(it.func, "__name__", "a validator") for it in kind.validators if hasattr(it, "func"))
+    advice = (
+        f"(checked with the validator {names}; to pass a value that the validator has already converted, "
+        "annotate the parameter with its plain type, or with pydantic.SkipValidation[...])"
+    )
 
     def judge(value: Any) -> None:
         if _findings.get() is None:
@@ -80,7 +84,7 @@ def parameter_judge(kind: Constrained, base: Any) -> Callable[[Any], None]:
             result = validate(plain_form(value) if takes_input else copy.deepcopy(value))
         except (TypeError, ValueError) as error:
             if not isinstance(error.__cause__ or error, TypeError | AttributeError):
-                raise
+                raise ValueError(f"{error} {advice}" if names else str(error)) from error
             # The validator may expect another form of the value, or the other fields of a model.
             cause = type(error.__cause__ or error).__name__
             note(CONSTRAINT_SKIPPED, f"the validator {names} raises {cause}, and the value passes")

@@ -233,6 +233,35 @@ def test_a_rule_without_effect_warns_and_the_sent_value_passes(kind, sent, warni
     assert found == [warning] * bool(warning)
 
 
+def without_prefix(text):
+    if not text.startswith("user-"):
+        raise ValueError("no prefix")
+    return text.removeprefix("user-")
+
+
+UserId = Annotated[str, AfterValidator(without_prefix)]
+
+
+@virtual
+async def test_a_validator_that_refuses_its_own_result_is_named_with_a_remedy_that_works():
+    app = fdn.App()
+
+    @app.task
+    async def refusing(id: UserId) -> None: ...
+
+    @app.task
+    async def skipping(id: pydantic.SkipValidation[UserId]) -> str:
+        return id
+
+    async with Cluster(1, app=app, strict=True) as cluster:
+        node = cluster[0]
+        node.serve("refusing", refusing)
+        for send in (node.call("refusing", "7"), node.submit(refusing, "7")):
+            with pytest.raises(fdn.BadRequest, match=r"no prefix.*validator without_prefix.*SkipValidation"):
+                await send
+        assert await (await node.submit(skipping, "7")).result(30) == "7"
+
+
 @virtual
 async def test_validators_refuse_new_input_and_spare_stored_work(monkeypatch):
     app, grant_of = fdn.App("bank"), granting.grant_of
