@@ -5,8 +5,9 @@ Each result compares, prints and encodes as its plain value. A pickle holds only
 
 import enum
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
+from fdn.values.plain_yaml import dump_as_plain
 from fdn.values.tables import TableList, TableTuple
 from fdn.warnings.state import DELETION_ALWAYS_TRUE
 
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
 else:
     _Integer = enum.IntEnum  # msgspec encodes no other subclass of `int`
 
-__all__ = ("Deletion", "RowList", "RowTuple", "ValueDict")
+__all__ = ("PLAIN_TYPES", "Deletion", "RowList", "RowTuple", "ValueDict")
 
 T = TypeVar("T")
 
@@ -86,3 +87,7 @@ class ValueDict(_Listing, dict[str, T]):
     """A listing with `returns=`: a dict of the decoded values by key."""
 
     _PLAIN = dict
+
+
+PLAIN_TYPES: Final[dict[type, type]] = {Deletion: int, RowTuple: tuple, RowList: list, ValueDict: dict}
+dump_as_plain(PLAIN_TYPES)

@@ -17,6 +17,7 @@ from typing import Any, Final
 import msgspec
 import msgspec.inspect
 
+from fdn.coordination.key_value.results import PLAIN_TYPES
 from fdn.messages.descriptions import bare_type, type_at
 from fdn.messages.encoding import are_equal, encode_fields
 from fdn.messages.models import load_stored, revealed, stand_in_for
@@ -75,7 +76,7 @@ class TypeNote(msgspec.Struct, array_like=True, omit_defaults=True):
 
 def describe(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote | None:
     """Return the note that turns `copy` into `value`, if they differ. `losses` gets what no note can keep."""
-    kind = type(value)
+    kind = PLAIN_TYPES.get(type(value), type(value))
     if kind in SCALARS and (kind is type(copy) or (kind is int and type(copy) is float)):
         return None
     if kind is datetime.datetime and type(copy) is kind:

@@ -4,6 +4,9 @@ import copy
 import json
 import pickle
 import re
+import subprocess
+import sys
+from typing import Any
 
 import msgspec
 import pytest
@@ -93,3 +96,34 @@ async def test_a_watch_misses_no_change_after_an_empty_or_paged_listing(is_clien
         paged = await kv.list("p/")
         assert [row.value for row in paged] == [b"old"] * 3
         assert (await anext(kv.watch("p/", since=paged.revision + 1))).now.value == b"new"
+
+
+@pytest.mark.parametrize("first", ["import yaml", ""], ids=["yaml first", "fdn first"])
+def test_yaml_writes_results_as_their_plain_values(first):
+    pytest.importorskip("yaml")
+    code = f"""{first}
+from fdn.coordination.key_value.results import *
+results = [Deletion._of(3, 3, 9, None), ValueDict(a=1), RowList([1]), RowTuple([2])]
+import yaml
+for dump in (yaml.safe_dump, yaml.dump):
+    assert dump(results) == dump([3, {{"a": 1}}, [1], (2,)]), dump(results)
+"""
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
+
+
+@virtual
+async def test_results_in_an_actors_state_are_no_loss():
+    app = fdn.App()
+
+    @app.actor("janitor")
+    class Janitor:
+        state: dict[str, Any] = {}  # noqa: RUF012
+
+        async def sweep(self, node: fdn.Node) -> None:
+            await node.kv.put("k", "1")
+            self.state = {"seen": await node.kv.list("k", returns=int), "deleted": await node.kv.delete("k")}
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster[0].actor(Janitor, "7").sweep()
+        await cluster.advance(5)
+        assert "actor_state_inexact" not in {it.kind for it in await cluster[0].problems.ls()}
