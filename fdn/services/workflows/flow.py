@@ -17,7 +17,7 @@ from fdn.messages.payloads import MISFITS, PLAIN, decoder_of
 from fdn.messages.validators import report_refusal
 from fdn.runner.values import own_copies
 from fdn.services.tasks.context import RetryAfter, TaskContext
-from fdn.services.tasks.face.definition import TaskDefinition, definition_of, valid_task_name
+from fdn.services.tasks.face.definition import TaskDefinition, definition_of, is_limited_task, valid_task_name
 from fdn.services.tasks.face.submission import new_task
 from fdn.services.tasks.records import BEFORE, MARKER, NEVER, UPDATE, StepRow
 from fdn.services.tasks.requests import STEP_BYTES_MAX, FlowAnswer, NewTask
@@ -33,6 +33,7 @@ from fdn.services.workflows.steps import StepWorkers, define_step, step_signatur
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.units import format_size
 from fdn.warnings.kinds import Warn
+from fdn.warnings.work import STEP_IGNORES_LIMITS
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -514,6 +515,9 @@ class Flow:
         context = TaskContext(self._stable_key(row), step.name, row.attempts)
         for key, kind in signature.supplied.items():
             values[key] = mark_running(context, self.name, self.id) if kind is TaskContext else self._supply(kind)
+        if is_limited_task(step.function):
+            detail = "flow.step calls the function directly, without the limits of its @app.task"
+            self._replay.warn(STEP_IGNORES_LIMITS, f"step {step.name}", detail)
         assert self._workers is not None  # only a rehearsal has none
         return await self._workers.call(step, *signature.call_with(values), context)
 

@@ -21,8 +21,9 @@ from fdn.services.workflows.cursor import FlowCursor
 from fdn.services.workflows.outside import PATIENCE_S, OutsideAwait, OutsideWork
 from fdn.services.workflows.scheduler import Scheduler, owner_var
 from fdn.services.workflows.shown import ShownState
+from fdn.services.workflows.timers import has_timer
 from fdn.warnings import WarningKind
-from fdn.warnings.work import UNLOADING_IGNORED
+from fdn.warnings.work import CANCELLED_STEP_RUNS, UNLOADING_IGNORED
 
 if TYPE_CHECKING:
     from fdn.services.workflows.flow import Flow
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 __all__ = ("Body", "Pass", "Undo", "Work", "is_broken_code", "is_cause", "undo_key")
 
 _LAG_POLL_S: Final = 1.0
+_BETWEEN: Final = 0.5  # puts a turn between two sequence numbers
 Body = Callable[["Pass"], Coroutine[Any, Any, Any]]  # calls the workflow's function, with arguments of its own
 Work = Callable[[], Coroutine[Any, Any, str]]  # calls a step's function, and returns why the workflow must park
 
@@ -63,6 +65,7 @@ class Pass:
     # CPython reaches all attributes more slowly once an instance's dict has 30.
     __slots__ = (
         "_body",
+        "_doomed",
         "_futures",
         "_highest_turn",
         "_hint",
@@ -114,6 +117,7 @@ class Pass:
         self._body: asyncio.Task[Any] | None = None
         self._scheduler: Scheduler  # from `_begin` on
         self._futures: dict[asyncio.Future[None], None] = {}  # those that operations wait for
+        self._doomed: set[asyncio.Future[None]] = set()  # the turns of the steps that await their canceller
         self._stirred = asyncio.Event()
         self._rested: asyncio.Event | None = None
         self._is_undoing = False
@@ -173,10 +177,24 @@ class Pass:
 
     def is_cancelled(self, call: Call) -> bool:
         """Return whether a step must `await_canceller`, because an earlier run has cancelled it."""
-        return False
+        return self._scheduler.timers.is_cancelled(call.row.key)
 
     async def await_canceller(self, call: Call) -> None:
         """Raise the step's cancellation, or return if changed code lets the step run."""
+        last = self._scheduler.timers.cancelled[call.row.key]
+        self._doomed.add(future := self._future())
+        self._queue_turn(last + _BETWEEN, last, future)
+        try:
+            await self._until(future)
+        finally:
+            self._doomed.remove(future)
+        # No timer and no outside work is left that could cancel the step.
+        if self.history.is_own(last):
+            raise asyncio.CancelledError
+        if call.row.key not in self.history.steps:
+            detail = "an earlier run has cancelled the step, and the changed code runs it"
+            self.warn(CANCELLED_STEP_RUNS, f"step {call.row.name}", detail)
+        self._scheduler.timers.note_cancelled(call.row.key)
 
     def stir(self, *_: object) -> None:
         """Make the driver look at the state again."""
@@ -347,7 +365,13 @@ class Pass:
         return has_turn
 
     def _lags(self, upcoming: float) -> bool:
-        """Whether a branch awaits outside work, while the code has not reached an entry before the next outcome."""
+        """Return whether the next outcome must wait for a branch's timer or outside work.
+
+        That branch may cancel the next turn's step again, or has not reached an entry before the next outcome.
+        """
+        if self._doomed and self._turns and self._turns[0][-1] in self._doomed and not self._has_ended():
+            is_timed = self._scheduler.timers.has_work or has_timer(self._scheduler, self.history.races.tasks())
+            return is_timed or self._outside_await() is not None
         if not (self._scheduler.tasks and self.history.unmatched) or self._is_undoing or self._has_ended():
             return False
         later = (it.sequence for it in self.history.unmatched.values() if it.sequence > self._highest_turn)

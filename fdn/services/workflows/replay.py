@@ -50,7 +50,6 @@ __all__ = ("Replay",)
 _log = logging.getLogger(__name__)
 _POLL_S: Final = 0.25
 _BATCH_MAX: Final = 500
-_BETWEEN: Final = 0.5  # puts a turn between two sequence numbers
 _ROWS: Final = list[StepRow]
 _AFTER_ALL_KEYS: Final = "\U0010ffff"
 _RESTORE: Final = "start a node with code that fits"
@@ -107,7 +106,6 @@ class Replay(Pass):
         self._is_final = False  # whether no later pass goes on from where this pass stops
         self._follows_other_code = bool(grant.crashes)  # or may do so, because no entry tells the build
         self._tickets: list[ClaimTicket] = []  # of the locks that the code has taken outside steps
-        self._doomed: set[asyncio.Future[None]] = set()  # the turns of the steps that await their canceller
         self._omitted: Container[str] = ()  # the entries that the last rehearsal has not reached
         self._replacing: dict[str, StepRow] = {}  # the new calls, by the key of the entry in whose place they run
 
@@ -165,25 +163,6 @@ class Replay(Pass):
         if not timers.note_cancelled(call.row.key, self._highest_turn):
             detail = "the history has no room for another cancellation, so a replay may run the step"
             self.warn(CANCELLED_STEP_RUNS, f"step {call.row.name}", detail)
-
-    def is_cancelled(self, call: Call) -> bool:
-        return self._scheduler.timers.is_cancelled(call.row.key)
-
-    async def await_canceller(self, call: Call) -> None:
-        last = self._scheduler.timers.cancelled[call.row.key]
-        self._doomed.add(future := self._future())
-        self._queue_turn(last + _BETWEEN, last, future)
-        try:
-            await self._until(future)
-        finally:
-            self._doomed.remove(future)
-        # No timer and no outside work is left that could cancel the step.
-        if self.history.is_own(last):
-            raise asyncio.CancelledError
-        if call.row.key not in self.history.steps:
-            detail = "an earlier run has cancelled the step, and the changed code runs it"
-            self.warn(CANCELLED_STEP_RUNS, f"step {call.row.name}", detail)
-        self._scheduler.timers.note_cancelled(call.row.key)
 
     def warn(self, kind: WarningKind, part: str, detail: str) -> None:
         self._notices.warn(self.id, self.history.head, kind, part, detail)
@@ -500,13 +479,6 @@ class Replay(Pass):
         warning = b"" if held else self._timer_warning()  # a lease has timers of its own
         self.is_loaded = not (held or warning or self._is_undoing or self._scheduler.is_spinning)
         return RunInterrupted(RunReport(self._token, "suspended", warning))
-
-    def _lags(self, upcoming: float) -> bool:
-        """Also whether the next turn is that of a cancelled step, whose canceller may still come."""
-        if self._doomed and self._turns and self._turns[0][-1] in self._doomed and not self._has_ended():
-            is_timed = self._scheduler.timers.has_work or has_timer(self._scheduler, self.history.races.tasks())
-            return is_timed or self._outside_await() is not None
-        return super()._lags(upcoming)
 
     def _timer_warning(self) -> bytes:
         if not has_timer(self._scheduler, self.history.races.tasks()):

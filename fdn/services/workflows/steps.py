@@ -14,10 +14,9 @@ from fdn.runner.lending import holding_var
 from fdn.runner.place import Place
 from fdn.runner.slots import Holding, Slots
 from fdn.services.tasks.context import TaskContext
-from fdn.services.tasks.face.definition import TaskDefinition, define_task, is_limited_task
+from fdn.services.tasks.face.definition import TaskDefinition, define_task
 from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.worker.execution import limits_of
-from fdn.warnings.work import STEP_IGNORES_LIMITS
 
 if TYPE_CHECKING:
     from fdn.services.tasks.worker.runner import RunnerHost
@@ -91,9 +90,6 @@ class StepWorkers:
         """Return a step's result, or raise its error. The timeout begins when a worker is free."""
         if context.id in self._blocked and self._workflow.limits.concurrency:
             await asyncio.wait([self._blocked[context.id]])
-        if is_limited_task(step.function):
-            detail = "flow.step calls the function directly, without the limits of its @app.task"
-            self._host.warnings.warn(STEP_IGNORES_LIMITS, f"step {step.name} of workflow {self._workflow.name}", detail)
         place, slots = self._place_of(step)
         holding, of_workflow = Holding(asyncio.get_running_loop()), holding_var.get()
         holding_var.set(holding)

@@ -186,6 +186,9 @@ async def test_a_workflow_that_passes_a_limit_warns(options, wait, id, warned):
         for _ in range(2):
             for run in [await cluster[0].submit(deploy) for _ in range(2)]:
                 await run.result(timeout=10)
+        if wait == "step":
+            await cluster.advance(1)
+            assert id in str((await run.info()).warnings)
     assert warned() == id
 
 
