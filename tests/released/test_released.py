@@ -17,6 +17,7 @@ SECOND = HERE / "2b81f31b"
 THIRD = HERE / "453d22a0"
 FOURTH = HERE / "7d94a01a"
 FIFTH = HERE / "ac953b2b"
+SIXTH = HERE / "ae4fae5b"
 
 
 def assert_passes(*script):
@@ -56,8 +57,14 @@ def test_ended_timers_spellings_of_keys_and_answers_to_orders_open_whole(part):
     assert_passes(FIFTH / "open_stored.py", part)
 
 
+@pytest.mark.long(keep_one_in=4)
+@pytest.mark.parametrize("part", ["killed", "stopped", "backup", "late", "settings", "histories"])
+def test_unset_fields_cancelled_steps_and_discarded_histories_open_whole(part):
+    assert_passes(SIXTH / "open_stored.py", part)
+
+
 @pytest.mark.parametrize(
-    "kit", [pytest.param(HERE, id="30fc6cd"), SECOND, THIRD, FOURTH, FIFTH], ids=lambda it: it.name
+    "kit", [pytest.param(HERE, id="30fc6cd"), SECOND, THIRD, FOURTH, FIFTH, SIXTH], ids=lambda it: it.name
 )
 def test_released_program_runs(kit):
     assert_passes(kit / "api_program.py")
@@ -86,3 +93,8 @@ def test_no_name_request_route_or_problem_of_0_3_0_changed():
     files = [FOURTH / "api.txt", FIFTH / "api.txt"]
     assert [len(file.read_text().splitlines()) for file in files] == [710, 121]
     assert_passes(FIFTH / "make_api.py", "--compare", files[0], "--compare", files[1])
+
+
+def test_no_name_warning_bridge_option_or_c_declaration_of_0_4_0_changed():
+    assert len((SIXTH / "api.txt").read_text().splitlines()) == 441
+    assert_passes(SIXTH / "make_api.py", "--compare", SIXTH / "api.txt")

@@ -7,7 +7,14 @@ import fdn
 from fdn.runtime.membership.view import rank
 
 HERE = Path(__file__).parent
-RELEASES = {"30fc6cd": "0.1.0", "2b81f31b": "0.1.0", "453d22a0": "0.2.0", "7d94a01a": "0.3.0", "ac953b2b": "0.3.0"}
+RELEASES = {
+    "30fc6cd": "0.1.0",
+    "2b81f31b": "0.1.0",
+    "453d22a0": "0.2.0",
+    "7d94a01a": "0.3.0",
+    "ac953b2b": "0.3.0",
+    "ae4fae5b": "0.4.0",
+}
 
 
 def test_the_version_exceeds_every_recorded_release():
