@@ -14,16 +14,40 @@ import msgspec
 
 from fdn.errors import BadRequest, Error, from_wire
 
-__all__ = ("BODIES", "BodyFormat", "MessageParts", "pattern_of", "split_head", "subject_of", "topic_of")
+__all__ = (
+    "BODIES",
+    "MESSAGE_BYTES_MAX",
+    "ONE_FRAME",
+    "WHOLE",
+    "BodyFormat",
+    "MessageParts",
+    "Oversized",
+    "cut_subject",
+    "fitting",
+    "frames_of",
+    "pattern_of",
+    "split_head",
+    "subject_of",
+    "topic_of",
+)
 
 MessageParts: TypeAlias = list[bytes]
 
+MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024  # above a client's limit, so that a request near that limit gets an answer
+# Headers that keep a message's shape. Their value is the subject, because a handler's own events inherit headers.
+ONE_FRAME: Final = "zmq-word"  # the topic and the body were a single frame
+WHOLE: Final = "fdn-zmq-whole"  # the payload is the whole message
 _ERROR: Final = "fdn.error"
 _ERROR_PREFIX: Final = b"fdn.error "
 _BINARY: Final = (bytes, bytearray, memoryview)
 _ESCAPED: Final = re.compile(r"[\s%*>\x00-\x1f\x7f-\x9f\udc80-\udcff]")  # `%`, and what no subject may contain
 _EMPTY_TOKEN: Final = "%"
 _TOPIC_BYTES_MAX: Final = 1024  # no subject is longer, and the caches stay small
+_SUBJECT_CHARACTERS_MAX: Final = 256
+
+
+class Oversized(list[bytes]):
+    """Stands for a message above `MESSAGE_BYTES_MAX`. It holds only the beginnings of frames, such as the envelope."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -98,6 +122,24 @@ BODIES: Final[Mapping[str, BodyFormat]] = {
 }
 
 
+def fitting(frames: MessageParts) -> MessageParts:
+    """Return a received message, or raise `BadRequest` if it is oversized."""
+    if type(frames) is Oversized:
+        raise BadRequest("the frames of a message exceed 64 MiB together", hint="send it through a --tunnel")
+    return frames
+
+
+def frames_of(event: Any, body: BodyFormat, shape: str) -> MessageParts:
+    """Return the message of an event, or raise `BadRequest`. `shape` is the option `topic`."""
+    frames = body.write(event.payload)
+    if shape == "none" or (not shape and event.headers.get(WHOLE) == event.subject):
+        return frames
+    topic = topic_of(event.subject)
+    if shape == "word" or (not shape and event.headers.get(ONE_FRAME) == event.subject):
+        return [topic] if event.payload is None else [b"%b %b" % (topic, frames[0]), *frames[1:]]
+    return [topic, *frames]
+
+
 def split_head(frames: MessageParts) -> tuple[bytes, MessageParts]:
     """Split a topic or name from its body: the first frame, or the first word of a single frame."""
     parts = frames[0].split(b" ", 1) if len(frames) == 1 else frames
@@ -112,7 +154,18 @@ def subject_of(topic: bytes) -> str:
     text = _ESCAPED.sub(
         lambda it: urllib.parse.quote(it[0], errors="surrogateescape"), topic.decode(errors="surrogateescape")
     )
+    if text.partition(".")[0] == "fdn":  # the system's first token
+        text = f"%66{text[1:]}"
     return ".".join(token or _EMPTY_TOKEN for token in text.split("."))
+
+
+def cut_subject(topic: bytes) -> tuple[str, bool]:
+    """Return as much of a topic's subject as a subject can hold, and whether that is all."""
+    subject = subject_of(topic[:_TOPIC_BYTES_MAX])
+    if len(subject) <= _SUBJECT_CHARACTERS_MAX and len(topic) <= _TOPIC_BYTES_MAX:
+        return subject, True
+    # The last token is a constant, so that such messages share few subjects.
+    return ".".join([*subject[: _SUBJECT_CHARACTERS_MAX - 1].split(".")[:-1], _EMPTY_TOKEN]), False
 
 
 @functools.lru_cache(1024)
@@ -127,6 +180,8 @@ def pattern_of(prefix: bytes, scope: str) -> str:
     A pattern selects whole tokens, and a prefix may end inside a token. ZeroMQ's own filter removes the surplus.
     The bytes after a space may belong to the body of a single frame, so they select nothing here.
     """
+    if not {"*", ">"} & {*scope.split(".")}:  # the messages of one subject may lack a topic, and begin with anything
+        return scope
     whole = subject_of(prefix[:_TOPIC_BYTES_MAX].partition(b" ")[0]).split(".")[:-1]
     allowed = scope.split(".")
     for token, limit in zip(whole, allowed, strict=False):

@@ -2,30 +2,50 @@
 
 Each request gets exactly one reply. Requests with equal envelopes are answered in order, as by a REP, because order is
 then the program's only way to match them. A DEALER that puts an id into the envelope gets each reply at once.
+
+The bridge reads ahead of `concurrency`, so that a full socket holds back neither a lock's release nor a heartbeat.
 """
 
 import asyncio
 import collections
+import dataclasses
 import errno
+import itertools
 import logging
-from typing import Final, TypeAlias
+from typing import Any, Final
 
-from fdn.bridge.bodies import BODIES, MessageParts, split_head
-from fdn.bridge.sockets import STOPPING, BridgeSocket
+from fdn.bridge.bodies import BODIES, MessageParts, Oversized, fitting, split_head
+from fdn.bridge.ends import STOPPING, UNSERVED_S
+from fdn.bridge.sockets import BridgeSocket
 from fdn.bridge.state import ProgramConnection, StateRequests
 from fdn.client.client import Client
-from fdn.errors import Cancelled, Error
+from fdn.errors import Cancelled, Error, NotFound, Overloaded
+from fdn.values.backoff import Backoff
 
 __all__ = ("answer_callers",)
 
 _log = logging.getLogger(__name__)
 _CONCURRENCY: Final = 256
-_Job: TypeAlias = tuple[tuple[bytes, ...], MessageParts, ProgramConnection | None, MessageParts]  # see `_answer`
+_AHEAD_BYTES_MAX: Final = 16 * 1024 * 1024
+_REQUEST_BYTES: Final = 512  # that a request costs beside its frames
+_ROOMLESS: Final = (b"fdn.lock.", b"fdn.barrier.")  # these requests wait for other requests, or end such waits
+_BACKOFF: Final = Backoff(0.02, 0.5)
 
 
 async def answer_callers(socket: BridgeSocket, client: Client) -> None:
     """Answer the requests of a socket until the bridge stops."""
     await _Callers(socket, client).run()
+
+
+@dataclasses.dataclass(slots=True)
+class _Request:
+    envelope: tuple[bytes, ...]
+    body: MessageParts
+    requester: ProgramConnection | None = None  # only for the requests of `state`
+    needs_room: bool = True
+    ahead_bytes: int = 0  # its share of the read-ahead
+    reply: MessageParts | None = None
+    is_refused: bool = False
 
 
 class _Callers:
@@ -34,88 +54,184 @@ class _Callers:
         self._client = client
         self._state = StateRequests(socket, client)
         self._room = socket.options.concurrency or _CONCURRENCY
-        self._has_room = asyncio.Event()
+        self._is_in_turn = self._room == 1
+        self._ahead_bytes = 0
+        self._busy: set[bytes] = set()  # with `concurrency=1`, the routing ids that have a running request
+        self._waiting: dict[bytes, collections.deque[_Request]] = {}  # by routing id; the first has the next turn
+        self._idle: list[asyncio.Future[_Request | None]] = []  # one for each waiting worker
+        # The requests whose replies are unsent, by envelope.
+        self._open = collections.defaultdict[tuple[bytes, ...], collections.deque[_Request]](collections.deque)
         self._answered: set[tuple[bytes, ...]] = set()  # the envelopes that have new replies
-        self._idle: list[asyncio.Future[_Job | None]] = []  # one for each waiting worker
-        # The unsent replies by envelope. A reply is empty until its request ends.
-        self._replies: dict[tuple[bytes, ...], collections.deque[MessageParts]] = collections.defaultdict(
-            collections.deque
-        )
 
     async def run(self) -> None:
         socket = self._socket
         has_envelopes = socket.options.envelope != "none"
-        async for frames in socket.messages():
-            # The envelope is the routing id, and all frames up to an empty frame that a body follows.
-            start = frames.index(b"") + 1 if has_envelopes and b"" in frames[:-1] else 1
-            envelope = tuple(frames[:start])
-            is_state = not socket.options.name and frames[start].startswith(b"fdn.")
-            requester = ProgramConnection(frames[0], socket.source()) if is_state else None
-            reply: MessageParts = []
-            self._replies[envelope].append(reply)
-            job = envelope, frames[start:], requester, reply
-            if self._idle:
-                self._idle.pop().set_result(job)
-            else:
-                socket.spawn(self._work(job))
-            self._room -= 1
-            while not self._room:
-                self._has_room.clear()
-                await self._has_room.wait()
-        for worker in self._idle:
-            worker.set_result(None)
+        # With heartbeats, the bridge refuses surplus requests, because a pause in reading would end the connection.
+        pauses_at = _AHEAD_BYTES_MAX * (4 if socket.options.heartbeat else 1)
+        try:
+            async for frames in socket.messages():
+                socket.received += 1
+                # The envelope is the routing id, and all frames up to an empty frame that a body follows.
+                start = frames.index(b"") + 1 if has_envelopes and b"" in frames[:-1] else 1
+                request = _Request(tuple(frames[:start]), frames[start:])
+                self._open[request.envelope].append(request)
+                if type(frames) is Oversized:
+                    request.body = frames
+                elif not socket.options.name and frames[start].startswith(b"fdn."):
+                    request.requester = ProgramConnection(frames[0], socket.source())
+                    request.needs_room = not frames[start].startswith(_ROOMLESS)
+                if self._room and request.needs_room and not self._waiting and not self._is_in_turn:
+                    self._start(request)
+                else:
+                    self._admit(request)
+                    await socket.until(lambda: self._ahead_bytes < pauses_at, outlasts_stop=True)
+            await socket.until(lambda: not self._waiting, outlasts_stop=True)
+        finally:
+            for request in itertools.chain.from_iterable(self._waiting.values()):
+                self._refuse(request, Cancelled(STOPPING))
+            self._waiting.clear()
+            for worker in self._idle:
+                worker.cancel()
+            self._idle.clear()
 
-    async def _work(self, job: _Job | None) -> None:
+    # -- turns
+
+    def _admit(self, request: _Request) -> None:
+        request.ahead_bytes = self._socket.last_bytes + _REQUEST_BYTES
+        if request.needs_room and self._ahead_bytes >= _AHEAD_BYTES_MAX and self._socket.options.heartbeat:
+            request.ahead_bytes = _REQUEST_BYTES
+            self._refuse(request, Overloaded("too many requests wait at the bridge", hint="send fewer at once"))
+        elif not request.needs_room and not self._is_in_turn:
+            self._start(request)
+        else:
+            self._waiting.setdefault(request.envelope[0], collections.deque()).append(request)
+            if self._room or not request.needs_room:
+                self._start_waiting()
+        self._ahead_bytes += request.ahead_bytes
+
+    def _start_waiting(self) -> None:
+        """Start the waiting requests that have room. The programs take turns, as in ZeroMQ's fair queueing."""
+        has_started = True
+        while has_started:
+            has_started = False
+            for routing_id, requests in list(self._waiting.items()):
+                if routing_id in self._busy or (requests[0].needs_room and not self._room):
+                    continue
+                has_started = True
+                del self._waiting[routing_id]
+                self._start(requests.popleft())
+                if requests:
+                    self._waiting[routing_id] = requests
+
+    def _start(self, request: _Request) -> None:
+        self._room -= request.needs_room
+        if self._is_in_turn:
+            self._busy.add(request.envelope[0])
+        if self._idle:
+            self._idle.pop().set_result(request)
+        else:
+            self._socket.spawn(self._work(request))
+
+    async def _work(self, request: _Request | None) -> None:
         """Answer one request after another. Waking a task costs less than starting a task."""
-        while job:
-            await self._answer(*job)
-            job = None  # an idle worker must keep no body alive
+        while request:
+            await self._answer(request)
+            request = None  # an idle worker must keep no body alive
             if not self._socket.is_stopping:
                 self._idle.append(self._socket.loop.create_future())
-                job = await self._idle[-1]
+                request = await self._idle[-1]
 
-    async def _answer(
-        self,
-        envelope: tuple[bytes, ...],
-        request: MessageParts,
-        requester: ProgramConnection | None,
-        reply: MessageParts,
-    ) -> None:
+    # -- answers
+
+    async def _answer(self, request: _Request) -> None:
         options = self._socket.options
-        body = BODIES["raw"] if requester else self._socket.body
+        body = self._socket.body
         try:
-            if requester:
-                reply += await self._state.answer(requester, request)
+            if request.requester:
+                request.reply = await self._state.answer(request.requester, request.body)
                 return
+            frames = fitting(request.body)
             if not (target := options.name):
-                head, request = split_head(request)
+                head, frames = split_head(frames)
                 target = head.decode(errors="replace")
-            reply += body.write(await self._client.call(target, body.read(request), retry=options.retries))
+            call = self._call_when_served if options.retries else self._client.call
+            request.reply = body.write(await call(target, body.read(frames)))
         except Error as error:
-            reply += body.write_error(error)
+            if _is_unserved(error):
+                self._socket.warn("a request is refused: %s", error)
+            self._set_error(request, error)
         except Exception as error:  # a REQ without a reply would hang
             _log.exception("%s: a request has failed", self._socket)
-            reply += body.write_error(Error(f"the bridge has failed with {type(error).__name__}"))
+            self._set_error(request, Error(f"the bridge has failed with {type(error).__name__}"))
         finally:
-            if not reply:
-                reply += body.write_error(Cancelled(STOPPING))
-            if not self._answered:
-                self._socket.loop.call_soon(self._send_replies)
-            self._answered.add(envelope)
+            if request.reply is None:
+                self._set_error(request, Cancelled(STOPPING))
+            if self._is_in_turn:
+                self._busy.discard(request.envelope[0])
+            self._on_answered(request)
+
+    async def _call_when_served(self, target: str, payload: Any) -> Any:
+        """Call with retries, and wait for a name that no instance serves yet."""
+        socket = self._socket
+        begun_at = socket.loop.time()
+        pause_s = 0.0
+        while True:
+            waited_s = socket.loop.time() - begun_at
+            left_s = self._client.timeout - waited_s
+            try:
+                return await self._client.call(target, payload, retry=socket.options.retries, timeout=left_s)
+            except NotFound as error:
+                pause_s = _BACKOFF.after(pause_s)
+                if not _is_unserved(error) or socket.loop.time() + 2 * pause_s >= begun_at + self._client.timeout:
+                    raise
+                if waited_s >= UNSERVED_S:
+                    socket.warn("requests wait: %s", error)
+            await asyncio.sleep(pause_s)
+
+    def _refuse(self, request: _Request, error: Error) -> None:
+        """Answer a request that has not started."""
+        request.needs_room = False
+        self._set_error(request, error)
+        self._on_answered(request)
+
+    def _set_error(self, request: _Request, error: Error) -> None:
+        request.reply = (BODIES["raw"] if request.requester else self._socket.body).write_error(error)
+        request.is_refused = True
+
+    def _on_answered(self, request: _Request) -> None:
+        request.body = []
+        if not self._answered:
+            self._socket.loop.call_soon(self._send_replies)
+        self._answered.add(request.envelope)
 
     def _send_replies(self) -> None:
         """Send the replies of one pass of the loop together, so that ZeroMQ's thread wakes once for many."""
+        socket = self._socket
+        was_ahead = self._ahead_bytes
         while self._answered:
             envelope = self._answered.pop()
-            replies = self._replies[envelope]
-            while replies and replies[0]:
-                failure = self._socket.send([*envelope, *replies.popleft()])
+            requests = self._open[envelope]
+            while requests and (reply := requests[0].reply):
+                request = requests.popleft()
+                failure = socket.send([*envelope, *reply])
                 if failure == errno.EHOSTUNREACH:
-                    self._socket.drop("the caller has left before its reply")
+                    socket.drop("the caller has left before its reply")
                     self._state.on_gone(envelope[0])
                 elif failure:
-                    self._socket.drop("the caller does not read its replies; read them, or raise limit=")
-                self._room += 1
-            if not replies:
-                del self._replies[envelope]
-        self._has_room.set()
+                    socket.drop("the caller does not read its replies; read them, or raise limit=")
+                elif request.is_refused:
+                    socket.refused += 1
+                else:
+                    socket.queued += 1
+                self._room += request.needs_room
+                self._ahead_bytes -= request.ahead_bytes
+            if not requests:
+                del self._open[envelope]
+        if was_ahead:
+            self._start_waiting()
+            socket.changed.set()
+
+
+def _is_unserved(error: Error) -> bool:
+    """Return whether the cluster has no instance of the target, so that no handler has run."""
+    return isinstance(error, NotFound) and "unoffered" in error.facts

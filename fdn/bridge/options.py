@@ -6,6 +6,7 @@ no effect is refused.
 
 import dataclasses
 import difflib
+import math
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -16,13 +17,14 @@ from fdn.errors import ConfigError, Error
 from fdn.messages.subjects import valid_pattern, valid_queue, valid_subject
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInvalid
+from fdn.values.durations import NO_LIMIT_S
 from fdn.values.text import full_address, trim, unquote
 from fdn.values.text_files import read_text, user_path
 from fdn.values.units import parse_duration
 
 __all__ = ("KINDS", "BridgeOptions", "parse_socket", "read_sockets")
 
-_COMMON: Final = "bind connect body limit heartbeat secret keys server"
+_TYPED: Final = "bind connect body limit heartbeat secret keys server"  # the options of every typed socket
 # For each type of socket: the options that select a use, each with its further options. "" is the default use.
 _CALLER: Final = {
     "": "timeout retries concurrency envelope spread ttl lease",
@@ -38,9 +40,12 @@ KINDS: Final[Mapping[str, Mapping[str, str]]] = {
     "pub": {"": _PUBLISHING, "publish": _PUBLISHING},
     "sub": {"": "topic", "subscribe": "topic"},
     "push": {"cast": "timeout", "submit": "timeout concurrency spread", "publish": _PUBLISHING},
-    "pull": {"subscribe": "queue durable topic"},
+    "pull": {"subscribe": "queue durable topic timeout"},
+    "tunnel": {"call": "bind limit timeout", "serve": "connect limit"},
 }
 _WORD: Final = re.compile(r"""#.*|(?:"[^"]*"|'[^']*'|\s*=\s*|[^\s,;])+""")  # a comment, or a word with quoted parts
+_ADDRESSES: Final = ("bind", "connect")  # each may repeat, or have a list
+_FURTHER_ADDRESS: Final = re.compile(r"\d+|[^=]*:[^=]*")
 _SWITCHES: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
 _COUNT_MAX: Final = 1_000_000
 _SECONDS_MAX: Final = 7 * 24 * 3600  # ZeroMQ counts milliseconds in 31 bits
@@ -51,7 +56,7 @@ class BridgeOptions:
     """One socket. `docs/reference/bridge.md` describes each field. Zero and None select the default of the use."""
 
     kind: str
-    endpoint: Endpoint
+    endpoints: tuple[Endpoint, ...]
     binds: bool
     use: str = ""  # such as `call`
     name: str = ""  # the value of that option: a service, a task, a subject or a pattern
@@ -107,21 +112,24 @@ def _words(line: str) -> list[str]:
 
 def _values(words: list[str]) -> dict[str, Any]:
     values: dict[str, Any] = {}
+    last_key = ""
     for word in words:
-        key, equals, text = word.partition("=")
-        key = key.strip().lower()
+        is_further_address = last_key in _ADDRESSES and _FURTHER_ADDRESS.fullmatch(word)
+        key, equals, text = (last_key, "=", word) if is_further_address else word.partition("=")
+        key = last_key = key.strip().lower()
         if key not in _READERS:
             near = difflib.get_close_matches(key, _READERS, n=1)
             advice = f"did you mean {near[0]}=?" if near else "write KEY=VALUE, such as bind=ADDRESS or connect=ADDRESS"
             raise ValueError(f"{key!r} is not an option; {advice}")
-        if key in values:
+        if key in values and key not in _ADDRESSES:
             raise ValueError(f"{key}= appears twice")
         if not unquote(text) and (equals or _READERS[key] is not _switch):
             raise ValueError(f"{key}= needs a value")
         try:
-            values[key] = _READERS[key](unquote(text) or "true")
+            value = _READERS[key](unquote(text) or "true")
         except ValueError as error:
             raise ValueError(f"{key}: {error}") from None
+        values[key] = (*values.get(key, ()), value) if key in _ADDRESSES else value
     return values
 
 
@@ -130,15 +138,18 @@ def _checked(kind: str, values: dict[str, Any]) -> BridgeOptions:
     use = next((it for it in uses if it in values), "")
     if use not in uses:
         raise ValueError(f"a {kind.upper()} needs {'= or '.join(uses)}=")
-    allowed = f"{use} {uses[use]} {_COMMON}".split()
+    allowed = f"{use} {uses[use]} {'' if kind == 'tunnel' else _TYPED}".split()
     if unused := [key for key in values if key not in allowed]:
         raise ValueError(f"{unused[0]}= has no effect here; this socket takes {', '.join(allowed)}")
     binds = "bind" in values
     if binds == ("connect" in values):
         raise ValueError("give bind=ADDRESS if the program connects, or connect=ADDRESS if the program binds")
     options = BridgeOptions(kind, values.pop("bind" if binds else "connect"), binds, use, values.pop(use, ""), **values)
-    if not binds:
-        options.endpoint.check_dialable()
+    for number, endpoint in enumerate(options.endpoints):
+        if not binds:
+            endpoint.check_dialable()
+        if endpoint in options.endpoints[:number] and (endpoint.port or endpoint.scheme != "tcp"):
+            raise ValueError(f"{endpoint} appears twice")
     if kind == "pull" and not options.queue:
         raise ValueError("a PULL needs queue=GROUP")
     if kind in ("req", "rep") and options.envelope == "none":
@@ -190,6 +201,10 @@ def _seconds(text: str) -> float:
     return seconds
 
 
+def _timeout(text: str) -> float:
+    return NO_LIMIT_S if parse_duration(text) == math.inf else _seconds(text)
+
+
 def _name(text: str) -> str:
     if not text.isprintable() or not re.fullmatch(r"""(?!fdn\.)[^\s="']+""", text):
         raise ValueError(f"{text!r} is not the name of a service or task")
@@ -197,12 +212,13 @@ def _name(text: str) -> str:
 
 
 _READERS: Final[Mapping[str, Callable[[str], Any]]] = {
-    **dict.fromkeys(("bind", "connect"), _address),
+    **dict.fromkeys(_ADDRESSES, _address),
     **dict.fromkeys(("call", "serve", "work", "cast", "submit"), _name),
     **dict.fromkeys(("durable", "spread"), _switch),
     **dict.fromkeys(("limit", "concurrency"), _count),
-    **dict.fromkeys(("timeout", "heartbeat", "ttl", "lease"), _seconds),
+    **dict.fromkeys(("heartbeat", "ttl", "lease"), _seconds),
     **dict.fromkeys(("secret", "keys", "server"), user_path),
+    "timeout": _timeout,
     "publish": valid_subject,
     "subscribe": valid_pattern,
     "queue": valid_queue,

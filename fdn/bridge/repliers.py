@@ -14,10 +14,14 @@ import random
 from typing import Any, Final, NamedTuple
 
 from fdn.background import start_task
-from fdn.bridge.bodies import MessageParts
-from fdn.bridge.sockets import STOPPING, BridgeSocket
+from fdn.bridge.bodies import MessageParts, fitting
+from fdn.bridge.ends import STOPPING
+from fdn.bridge.request_connections import RequestConnections
+from fdn.bridge.shedding import LoadShedder
+from fdn.bridge.sockets import BridgeSocket
 from fdn.client.client import Client, ClientService
-from fdn.errors import Unreachable
+from fdn.client.handlers import ClientContext
+from fdn.errors import Overloaded, Unreachable
 
 __all__ = ("serve_repliers",)
 
@@ -36,6 +40,7 @@ async def serve_repliers(socket: BridgeSocket, client: Client) -> None:
         await socket.persist(repliers.offer)
     finally:
         reading.cancel()
+        repliers.close()
 
 
 class _OpenRequest(NamedTuple):
@@ -59,7 +64,14 @@ class _Repliers:
         self._numbers = itertools.count(random.getrandbits(62))
         self._open: dict[bytes, _OpenRequest] = {}  # by id
         self._replied_at = 0.0
-        socket.on_disconnect = self._on_disconnect
+        self._shedder = LoadShedder()
+        # Without ids, a ROUTER gets only the first request on the socket's own connection.
+        self._connections = RequestConnections(socket, self._on_reply)
+        self._is_router = False
+        self._number = b""  # of the last request on the socket's own connection
+        socket.connections.on_disconnect.append(self._on_disconnect)
+        if options.binds and self._envelope != "id":
+            socket.warn("a ROUTER that connects can answer a wrong caller without envelope=id; use that, or a --tunnel")
 
     async def offer(self) -> None:
         """Wait for a program, and offer the name until the last program leaves."""
@@ -76,25 +88,42 @@ class _Repliers:
                 while socket.is_stopping and service.running:  # noqa: ASYNC110  # a service has no event for that
                     await asyncio.sleep(0.01)
             finally:
+                socket.received += service.dropped
                 socket.drops.count += service.dropped  # the client has logged them
         _log.info("%s has withdrawn %s", socket, self._options.name)
 
     async def read(self) -> None:
         """Hand each reply to its request."""
         async for frames in self._socket.messages(outlasts_stop=True):
-            self._replied_at = self._socket.loop.time()
-            number = frames.pop(0) if self._envelope == "id" else next(iter(self._open), b"")
-            if self._envelope != "none" and frames and not frames[0]:
-                del frames[0]
+            if self._envelope == "id":
+                self._on_reply(frames.pop(0), frames)
+            else:
+                self._is_router = not self._options.binds and self._socket.source_type() == "ROUTER"
+                self._on_reply(self._number, frames)
+
+    def close(self) -> None:
+        """Close the connections of single requests."""
+        self._connections.close()
+
+    def _on_reply(self, number: bytes, frames: MessageParts) -> None:
+        socket = self._socket
+        self._replied_at = socket.loop.time()
+        if self._envelope != "none" and frames and not frames[0]:
+            del frames[0]
+        if request := self._open.get(number):
+            self._shedder.on_reply(request.sent_at, self._replied_at, is_late=request.reply.done())
             if reply := self._end(number):
                 reply.set_result(frames)
             else:
-                self._socket.drop("no caller waits for this reply: it is late, or lacks its request's envelope")
+                socket.warn("a reply has come after its caller had stopped waiting")
+        else:
+            socket.received += 1
+            socket.drop("this reply is late or surplus, or lacks its envelope; several replies need a --tunnel")
 
     async def _register(self) -> ClientService:
         options = self._options
         if options.use == "serve":
-            return await self._client.serve(options.name, self._ask, concurrency=self._concurrency)
+            return await self._client.serve(options.name, self._answer, concurrency=self._concurrency)
 
         from fdn.app import App  # only a worker needs the code of tasks
 
@@ -108,37 +137,65 @@ class _Repliers:
 
         return await self._client.work(run)
 
-    async def _ask(self, payload: Any = None) -> Any:
+    async def _answer(self, context: ClientContext, payload: Any = None) -> Any:
         socket = self._socket
-        if socket.is_stopping and self._options.use == "serve":
+        if not socket.is_stopping and self._shedder.admits(len(self._open), context.deadline_at, socket.loop.time()):
+            return await self._ask(payload)
+        socket.received += 1
+        socket.refused += 1
+        if socket.is_stopping:
             raise Unreachable(STOPPING, hint="call again")
-        body = socket.body.write(payload)
-        number = b"%d" % next(self._numbers)
-        envelope = {"id": [number, b""], "empty": [b""], "none": []}[self._envelope]
-        await self._slots.acquire()
-        if socket.send(envelope + body):
-            self._slots.release()
-            raise Unreachable(f"no program takes requests at {socket}", hint="start the program, or raise limit=")
-        timer = socket.loop.call_later(self._timeout_s, self._on_timeout, number)
-        request = self._open[number] = _OpenRequest(socket.loop.create_future(), socket.loop.time(), timer)
-        return socket.body.read_reply(await request.reply)
+        socket.warn("the program is overloaded, and requests that would outlive their timeout are refused")
+        raise Overloaded(f"the program at {socket} cannot answer in time", hint="raise timeout=, or add programs")
+
+    async def _ask(self, payload: Any) -> Any:
+        socket = self._socket
+        socket.received += 1
+        try:
+            number = b"%d" % next(self._numbers)
+            body = socket.body.write(payload)
+            await self._slots.acquire()
+            if not self._send(number, body):
+                self._slots.release()
+                raise Unreachable(f"no program takes requests at {socket}", hint="start the program, or raise limit=")
+            timer = socket.loop.call_later(self._timeout_s, self._on_timeout, number)
+            request = self._open[number] = _OpenRequest(socket.loop.create_future(), socket.loop.time(), timer)
+            result = socket.body.read_reply(fitting(await request.reply))
+        except BaseException:
+            socket.refused += 1
+            raise
+        socket.sent += 1
+        return result
+
+    def _send(self, number: bytes, body: MessageParts) -> bool:
+        if self._envelope == "id":
+            return not self._socket.send([number, b"", *body])
+        frames = [b"", *body] if self._envelope == "empty" else body
+        if self._is_router and self._socket.connections:
+            self._connections.send(number, frames)
+            return True
+        self._number = number
+        return not self._socket.send(frames)
 
     def _on_disconnect(self, descriptor: int, opened_at: float) -> None:
+        self._connections.discard_next()
         for number, request in self._open.items():
             if request.sent_at >= opened_at or not self._socket.connections:
                 self._socket.loop.call_later(_GRACE_S, self._fail, number, "has disconnected before the reply")
-                if self._envelope != "id":  # another program's late reply would answer the next request
-                    self._socket.loop.call_soon(self._socket.hang_up)
+                if self._envelope != "id" and not self._is_router:  # a late reply would answer the next request
+                    self._socket.loop.call_soon(self._socket.connections.hang_up)
 
     def _on_timeout(self, number: bytes) -> None:
         reason = f"has not replied within timeout={self._timeout_s:g}s"
         if self._replied_at <= self._open[number].sent_at:
             _log.warning("%s: the program %s, and is disconnected", self._socket, reason)
             self._replied_at = self._socket.loop.time()  # the other open requests must not disconnect it again
-            self._socket.hang_up()
+            self._socket.connections.hang_up()
         self._socket.loop.call_later(_GRACE_S, self._fail, number, reason)
 
     def _fail(self, number: bytes, reason: str) -> None:
+        if number in self._open:
+            self._connections.close()  # a restarted program must not get this request
         if reply := self._end(number):
             reply.set_exception(Unreachable(f"a program at {self._socket} {reason}", maybe_carried_out=True))
 

@@ -2,19 +2,23 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Sequence
-from typing import Final
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import Any, Final
 
 from fdn.bridge.callers import answer_callers
-from fdn.bridge.one_way import feed_pulls, feed_subs, forward
+from fdn.bridge.ends import BridgeEnd
+from fdn.bridge.one_way import forward
 from fdn.bridge.options import BridgeOptions
+from fdn.bridge.pulls import feed_pulls
 from fdn.bridge.repliers import serve_repliers
 from fdn.bridge.sockets import BridgeSocket
+from fdn.bridge.subs import feed_subs
+from fdn.bridge.tunnel import Tunnel
 from fdn.client.client import Client
 
 __all__ = ("run_bridge",)
 
-_ROLES: Final = {
+_ROLES: Final[Mapping[str, Callable[[Any, Client], Coroutine[Any, Any, None]]]] = {
     "req": answer_callers,
     "dealer": answer_callers,
     "rep": serve_repliers,
@@ -23,16 +27,17 @@ _ROLES: Final = {
     "push": forward,
     "sub": feed_subs,
     "pull": feed_pulls,
+    "tunnel": Tunnel.run,
 }
 
 
 async def run_bridge(
     described: Sequence[BridgeOptions],
     new_client: Callable[[], Client],
-    on_ready: Callable[[list[BridgeSocket]], object],
+    on_ready: Callable[[list[BridgeEnd]], object],
     stopped: "asyncio.Future[None]",
     grace_s: float,
-) -> list[BridgeSocket]:
+) -> list[BridgeEnd]:
     """Link the sockets until `stopped` is done. Finish the accepted work within `grace_s`, and return the sockets.
 
     Raises:
@@ -41,10 +46,10 @@ async def run_bridge(
     async with contextlib.AsyncExitStack() as stack:
         # The clients connect first, so that a bridge without a cluster takes no message from a program.
         clients = [await stack.enter_async_context(new_client()) for _ in described]
-        sockets = [BridgeSocket(options, stack) for options in described]
+        sockets = [(Tunnel if it.kind == "tunnel" else BridgeSocket)(it, stack) for it in described]
         roles = []
         for socket, client in zip(sockets, clients, strict=True):
-            if socket.options.timeout and _ROLES[socket.options.kind] is not serve_repliers:
+            if socket.options.timeout and socket.options.use not in ("serve", "work"):
                 client.timeout = socket.options.timeout
             roles.append(socket.spawn(_ROLES[socket.options.kind](socket, client)))
         try:

@@ -1,38 +1,37 @@
-"""One socket of the bridge on the event loop, with its connections, its counters and its tasks.
+"""One typed socket of the bridge on the event loop.
 
 ZeroMQ's descriptor is edge-triggered, and each send or receive may consume the edge. So `_refresh` follows each batch.
-The bridge has no queues of its own. It reads only while it has room, and ZeroMQ's high-water marks bound the rest.
+The bridge reads only while it has room, and ZeroMQ's high-water marks bound the rest.
+
+A queued message counts as sent only when no connection is congested, because a queue ends with its connection.
 """
 
 import asyncio
 import contextlib
-import logging
-import os
-import socket
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+import errno
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Final, cast
 
 import zmq
 from zmq.utils import z85
 
-from fdn.background import TaskSet, cancel_all, start_task
-from fdn.bridge.bodies import BODIES, MessageParts
+from fdn.bridge.bodies import BODIES, MESSAGE_BYTES_MAX, MessageParts, Oversized
+from fdn.bridge.connections import ProgramConnections
 from fdn.bridge.curve import ProgramKeys
+from fdn.bridge.ends import STOPPING, BridgeEnd, is_taken, unusable
 from fdn.bridge.options import BridgeOptions
-from fdn.errors import ConfigError, Error
-from fdn.messages.drops import DropLog
-from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
 from fdn.transports.limits import Limits
-from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.reactor import Reactor
 from fdn.transports.zmq.zap import ZapHandler, guard
 
-__all__ = ("STOPPING", "BridgeSocket")
+__all__ = ("BridgeSocket",)
 
-STOPPING: Final = "the bridge has stopped"
-_log = logging.getLogger(__name__)
 _BATCH_MAX: Final = 256  # messages before other sockets get a turn
-_RETRY_S: Final = 1.0
+_SETTLE_S: Final = 0.05  # in which ZeroMQ's thread writes its queue to a connection that has room
+_ENVELOPE_BYTES_MAX: Final = 1024  # of each frame that an oversized message keeps
+_FRAME_BYTES: Final = 64  # that an empty frame costs
+_DURABLE_HWM: Final = 16  # so that one stalled PULL holds only a part of the unacknowledged events
 # Plain numbers, because operations on pyzmq's enums cost more than a send.
 _NOW: Final = int(zmq.DONTWAIT)
 _MORE: Final = int(zmq.DONTWAIT | zmq.SNDMORE)
@@ -40,7 +39,7 @@ _READABLE: Final = int(zmq.POLLIN)
 _WRITABLE: Final = int(zmq.POLLOUT)
 _COMMON: Final = {
     zmq.LINGER: 1000,
-    zmq.MAXMSGSIZE: 64 * 1024 * 1024,  # above a client's limit, so that a request near that limit gets an answer
+    zmq.MAXMSGSIZE: MESSAGE_BYTES_MAX,
     zmq.TCP_KEEPALIVE: 1,
     zmq.TCP_KEEPALIVE_IDLE: 5,
     zmq.TCP_KEEPALIVE_INTVL: 5,
@@ -49,72 +48,83 @@ _COMMON: Final = {
 # With IMMEDIATE, a queue ends with its connection. A restarted program then gets no message of its predecessor.
 _ROUTER: Final = zmq.ROUTER, {zmq.IMMEDIATE: 1, zmq.ROUTER_MANDATORY: 1, zmq.ROUTER_HANDOVER: 1}
 _DEALER: Final = zmq.DEALER, {zmq.IMMEDIATE: 1}
+# A heartbeat waits behind the data. On a one-way socket, it would therefore end each connection whose queue is full.
+_ONE_WAY: Final = {zmq.HEARTBEAT_IVL: 0}
 _COUNTERPARTS: Final[dict[str, tuple[int, dict[zmq.SocketOption, Any]]]] = {
     "req": _ROUTER,
     "dealer": _ROUTER,
     "rep": _DEALER,
     "router": _DEALER,
-    "pub": (zmq.SUB, {zmq.SUBSCRIBE: b""}),
-    "sub": (zmq.XPUB, {zmq.IMMEDIATE: 1, zmq.XPUB_NODROP: 1}),
-    "push": (zmq.PULL, {}),
-    "pull": (zmq.PUSH, {zmq.IMMEDIATE: 1}),
+    "pub": (zmq.SUB, {**_ONE_WAY, zmq.SUBSCRIBE: b""}),
+    "sub": (zmq.XPUB, {**_ONE_WAY, zmq.IMMEDIATE: 1, zmq.XPUB_NODROP: 1}),
+    "push": (zmq.PULL, _ONE_WAY),
+    "pull": (zmq.PUSH, {**_ONE_WAY, zmq.IMMEDIATE: 1}),
 }
 
 
-class BridgeSocket:
+class BridgeSocket(BridgeEnd):
     """The counterpart of a program's socket. `stack` closes it.
 
     Attributes:
-        address: The address, with the real port after `bind=0`.
-        public_key: The socket's CURVE key in Z85, or empty.
-        connections: The opening time of each connection, by descriptor. The handshake may be unfinished.
-        on_disconnect: Gets the descriptor and the opening time of a connection that has ended.
+        connections: The connections of the programs.
         is_writable: For a REP, ROUTER or PULL: whether an admitted program has room for a message.
-        is_stopping: Whether the bridge finishes its work.
+        queued: The messages in ZeroMQ's queue that will count as sent. The caller of `send` adds its message.
+        last_bytes: The size of the last received message.
 
     Raises:
-        ConfigError: The address or a key file cannot be used.
+        ConfigError: An address or a key file cannot be used.
     """
 
     def __init__(self, options: BridgeOptions, stack: contextlib.AsyncExitStack) -> None:
-        self.options = options
+        super().__init__(options)
         self.body = BODIES[options.body]
-        self.loop = asyncio.get_running_loop()
-        self.public_key = ""
-        self.connections: dict[int, float] = {}
-        self.on_disconnect: Callable[[int, float], None] = lambda descriptor, opened_at: None
-        self.received = self.sent = 0
-        self.drops: DropLog = DropLog(_log.warning, lambda seconds: self.loop.call_later(seconds, self.drops.flush))
-        self.is_writable = self.is_stopping = self._is_readable = self._is_stale = False
-        self._changed = asyncio.Event()
-        self._tasks = TaskSet()
+        self.queued = self.last_bytes = 0
+        self.is_writable = self._is_readable = self._is_stale = self._is_lossy = False
         self._last_frame = zmq.Frame()
+        self._congested: set[int] = set()
+        self._aged = 0  # the part of `queued` that is older than `_SETTLE_S` at the next check
+        self._settling: asyncio.TimerHandle | None = None
 
-        context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()  # of its own, because a context has one list of keys
-        stack.callback(context.term)
-        kind, own = _COUNTERPARTS[options.kind]
-        self._socket = stack.enter_context(context.socket(kind))
+        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()  # a context has one list of keys
+        stack.callback(self._context.term)
+        reactor = Reactor(self.loop, Limits())
+        programs = options.keys or options.server
+        self._keys = ProgramKeys(options.secret, programs) if options.secret and programs else None
+        if self._keys:
+            self.public_key = z85.encode(self._keys.public).decode()
+        if self._keys and options.keys:  # it outlasts the socket, because libzmq admits every key without the handler
+            stack.callback(ZapHandler(self._context, reactor, self._keys).close)
+        self._socket = stack.enter_context(self.new_socket())
         self._send = self._socket.send  # bound once, because pyzmq looks up attributes slowly
         self._recv = self._socket.recv
-        chosen = {
-            zmq.SNDHWM: options.limit,
-            zmq.RCVHWM: options.limit,
-            zmq.IPV6: options.endpoint.is_ipv6,
-            zmq.HEARTBEAT_IVL: int(options.heartbeat * 1000),
-        }
-        for option, value in (_COMMON | chosen | own).items():
-            self._socket.set(option, value)
-        reactor = Reactor(self.loop, Limits())
-        self._secure(reactor, stack)
-        self._monitor = Monitor(reactor, self._socket, Channel.DATA, self._on_event)
-        stack.callback(self._monitor.close)
-        self.address = self._open()
+        self.connections = ProgramConnections(self, self._socket, reactor)
+        self.connections.on_disconnect.append(self._on_disconnect)
+        stack.callback(self.connections.close)
+        self.addresses = [*map(self._open, options.endpoints)]
         self.loop.add_reader(self._socket.fileno(), self._refresh)
         stack.callback(self._close)
         self._refresh()
 
-    def __str__(self) -> str:
-        return f"{self.options.kind} {self.address}"
+    def new_socket(self) -> "zmq.Socket[bytes]":
+        """Return an unconnected socket with this socket's type, options and keys."""
+        options = self.options
+        kind, own = _COUNTERPARTS[options.kind]
+        made = self._context.socket(kind)
+        chosen = {
+            zmq.SNDHWM: min(options.limit, _DURABLE_HWM) if options.durable else options.limit,
+            zmq.RCVHWM: options.limit,
+            zmq.IPV6: any(it.is_ipv6 for it in options.endpoints),
+            zmq.HEARTBEAT_IVL: int(options.heartbeat * 1000),
+        }
+        for option, value in (_COMMON | chosen | own).items():
+            made.set(option, value)
+        if self._keys and options.server:
+            made.set(zmq.CURVE_SERVERKEY, self._keys.listeners()[0])
+            made.set(zmq.CURVE_PUBLICKEY, self._keys.public)
+            made.set(zmq.CURVE_SECRETKEY, self._keys.secret)
+        elif self._keys:
+            guard(made, self._keys)
+        return made
 
     # -- messages
 
@@ -122,17 +132,41 @@ class BridgeSocket:
         """Yield the programs' messages, until the bridge stops and no message waits."""
         while self._is_readable or outlasts_stop or not self.is_stopping:
             if not self._is_readable:
-                self._changed.clear()
-                await self._changed.wait()
+                self.changed.clear()
+                await self.changed.wait()
             for _ in range(_BATCH_MAX):
-                if (frames := self._receive()) is None:
+                if (frames := self.receive(self._recv)) is None:
                     break
                 yield frames
             else:
                 await asyncio.sleep(0)
             self._refresh()
 
-    def send(self, frames: MessageParts) -> int:
+    def receive(self, recv: Callable[[int, bool], Any]) -> MessageParts | None:
+        """Read one message with a socket's `recv`, or return None. An oversized message is not copied."""
+        try:
+            frame = recv(_NOW, False)
+        except zmq.Again:
+            return None
+        size = len(frame)
+        if frame.more:
+            frames = [frame]
+            while frame.more:
+                frame = recv(_NOW, False)
+                size += len(frame) + _FRAME_BYTES
+                if size <= MESSAGE_BYTES_MAX:
+                    frames.append(frame)
+            if size <= MESSAGE_BYTES_MAX:
+                parts = [it.bytes for it in frames]
+            else:
+                parts = Oversized([*(bytes(it.buffer[:_ENVELOPE_BYTES_MAX]) for it in frames), b"?"])
+        else:
+            parts = [frame.bytes]
+        self._last_frame = frame
+        self.last_bytes = size
+        return parts
+
+    def send(self, frames: Sequence[Any]) -> int:
         """Queue a message. Return 0, `EAGAIN` for a full queue, or `EHOSTUNREACH` for a caller that is gone."""
         if not self._is_stale:
             self._is_stale = True
@@ -144,130 +178,55 @@ class BridgeSocket:
         except zmq.ZMQError as error:
             self.is_writable = False
             return cast(int, error.errno)
-        self.sent += 1
         return 0
+
+    def send_lent(self, frames: MessageParts, last: memoryview) -> int:
+        """Queue a message as `send` does. ZeroMQ refers to `last` until it has written or discarded the message."""
+        return self.send([*frames, zmq.Frame(last, copy=False)])
 
     def send_lossily(self, frames: MessageParts) -> None:
         """Send to each SUB that has room. ZeroMQ then skips each full SUB until that SUB catches up."""
         self._socket.set(zmq.XPUB_NODROP, 0)
         self.send(frames)
         self._socket.set(zmq.XPUB_NODROP, 1)
-
-    def drop(self, reason: object, count: int = 1) -> None:
-        """Count and log lost messages."""
-        self.drops.report("message", str(self), reason, count)
-
-    def _receive(self) -> MessageParts | None:
-        try:
-            frame = self._recv(_NOW, False)
-        except zmq.Again:
-            return None
-        frames = [frame.bytes]
-        while frame.more:
-            frame = self._recv(_NOW, False)
-            frames.append(frame.bytes)
-        self._last_frame = frame
-        self.received += 1
-        return frames
-
-    # -- connections
+        self._is_lossy = True
 
     def source(self) -> int | None:
         """Return the descriptor of the last message's connection, or None if ZeroMQ does not tell it."""
-        self._monitor.catch_up()  # an earlier connection may have had this descriptor
+        self.connections.catch_up()  # an earlier connection may have had this descriptor
         try:
             return self._last_frame.get(zmq.SRCFD)
         except zmq.ZMQError:  # the messages of ZMTP 2.0 have no metadata
             return next(iter(self.connections)) if len(self.connections) == 1 else None
 
-    def hang_up(self) -> None:
-        """End all connections. ZeroMQ connects again, but a frozen program finishes no handshake."""
-        self._monitor.catch_up()
-        for descriptor in self.connections:
-            with contextlib.suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as connection:
-                connection.shutdown(socket.SHUT_RDWR)
+    def source_type(self) -> str:
+        """Return the socket type of the last message's sender, such as `ROUTER`. Empty if ZeroMQ does not tell it."""
+        try:
+            return str(self._last_frame.get("Socket-Type"))
+        except zmq.ZMQError:
+            return ""
 
-    def _on_event(self, event: int, value: int) -> None:
-        if event in (zmq.EVENT_ACCEPTED, zmq.EVENT_CONNECTED):
-            self.connections[value] = self.loop.time()
-        elif event == zmq.EVENT_DISCONNECTED and value in self.connections:
-            self.on_disconnect(value, self.connections.pop(value))
-        elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-            _log.warning("%s: a handshake has failed; check the program's socket type and CURVE keys", self)
-        self._changed.set()
+    async def stop(self, grace_s: float) -> None:
+        """Let the tasks finish and ZeroMQ's queue drain, within `grace_s`."""
+        ends_at = self.loop.time() + grace_s
+        await super().stop(grace_s)
+        ends_at = max(ends_at, self.loop.time() + 3 * _SETTLE_S)
+        while self.queued and self.loop.time() < ends_at:  # noqa: ASYNC110  # ZeroMQ has no signal for an empty queue
+            await asyncio.sleep(_SETTLE_S / 5)
 
-    def _secure(self, reactor: Reactor, stack: contextlib.AsyncExitStack) -> None:
-        programs = self.options.keys or self.options.server
-        if self.options.secret is None or programs is None:
-            return
-        keys = ProgramKeys(self.options.secret, programs)
-        self.public_key = z85.encode(keys.public).decode()
-        if self.options.server:
-            self._socket.set(zmq.CURVE_SERVERKEY, keys.listeners()[0])
-            self._socket.set(zmq.CURVE_PUBLICKEY, keys.public)
-            self._socket.set(zmq.CURVE_SECRETKEY, keys.secret)
-        else:
-            stack.callback(ZapHandler(self._socket.context, reactor, keys).close)
-            stack.callback(self._socket.close)  # first, because libzmq admits every key without the handler
-            guard(self._socket, keys)
+    # -- the state
 
-    def _open(self) -> str:
-        endpoint = self.options.endpoint
+    def _open(self, endpoint: Endpoint) -> str:
         try:
             if not self.options.binds:
                 self._socket.connect(str(endpoint))
                 return str(endpoint)
-            if endpoint.scheme == "ipc" and _is_taken(endpoint.host):
-                raise zmq.ZMQError(zmq.EADDRINUSE)
+            if endpoint.scheme == "ipc" and is_taken(endpoint.host):
+                raise zmq.ZMQError(errno.EADDRINUSE)
             self._socket.bind(str(endpoint))
         except zmq.ZMQError as error:
-            hint = "name a free address of this machine; if the program binds this address, write connect="
-            raise ConfigError(f"{endpoint} cannot be used: {zmq.strerror(error.errno or 0)}", hint=hint) from None
+            raise unusable(endpoint, zmq.strerror(error.errno or 0)) from None
         return self._socket.get_string(zmq.LAST_ENDPOINT)
-
-    # -- waiting
-
-    async def until(self, is_met: Callable[[], object]) -> None:
-        """Wait until a condition on this socket's state is met, or the bridge stops."""
-        while not is_met() and not self.is_stopping:
-            self._changed.clear()
-            await self._changed.wait()
-
-    async def during(self, work: Coroutine[Any, Any, None], holds: Callable[[], object]) -> None:
-        """Run `work`, and cancel it when a condition on this socket's state ends, or the bridge stops."""
-        task = start_task(work, self.loop)
-        task.add_done_callback(lambda _: self._changed.set())
-        try:
-            await self.until(lambda: task.done() or not holds())
-        finally:
-            await cancel_all(task)
-        if not task.cancelled():
-            task.result()
-
-    async def persist(self, work: Callable[[], Awaitable[object]]) -> None:
-        """Repeat `work` until the bridge stops. An outage or a missing permission is logged, and may pass."""
-        logged = ""
-        while not self.is_stopping:
-            try:
-                await work()
-                logged = ""
-            except Error as error:
-                if logged != (logged := error.wire_code):
-                    _log.warning("%s tries again every second: %s", self, error)
-                await asyncio.sleep(_RETRY_S)
-
-    def spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        """Start a task that `stop` waits for."""
-        return self._tasks.keep(start_task(work, self.loop))
-
-    async def stop(self, grace_s: float) -> None:
-        """End this socket's waits, and let the spawned tasks finish. Cancel the tasks that outlast `grace_s`."""
-        self.is_stopping = True
-        self._changed.set()
-        ends_at = self.loop.time() + grace_s
-        while self._tasks and self.loop.time() < ends_at:
-            await asyncio.wait(self._tasks, timeout=ends_at - self.loop.time())
-        await cancel_all(*self._tasks)
 
     def _refresh(self) -> None:
         self._is_stale = False
@@ -276,17 +235,44 @@ class BridgeSocket:
             state = bool(events & _READABLE), bool(events & _WRITABLE)
             if state != (self._is_readable, self.is_writable):
                 self._is_readable, self.is_writable = state
-                self._changed.set()
+                self.changed.set()
+            if self.queued and self._settling is None:
+                self._settle_later()
+
+    def _settle_later(self) -> None:
+        self._aged = self.queued
+        self._settling = self.loop.call_later(_SETTLE_S, self._settle) if self.queued else None
+
+    def _settle(self) -> None:
+        """Count the messages that have left ZeroMQ's queue."""
+        self.connections.catch_up()
+        self._congested = self.connections.congested()
+        if not self._congested and self._is_lossy:
+            self._doubt_queue("a SUB was too slow")
+        elif not self._congested:
+            self.sent += self._aged
+            self.queued -= self._aged
+        self._settle_later()
+
+    def _on_disconnect(self, descriptor: int, opened_at: float) -> None:
+        if descriptor in self._congested:
+            self._congested.remove(descriptor)
+            self._doubt_queue("a program has left while ZeroMQ's queue held messages")
+
+    def _doubt_queue(self, reason: str) -> None:
+        self.doubt(reason, self.queued)
+        self.queued = self._aged = 0
+        self._is_lossy = False
 
     def _close(self) -> None:
         self.loop.remove_reader(self._socket.fileno())
-        if self.options.kind not in ("sub", "pull"):
-            self.drop(STOPPING, sum(self._receive() is not None for _ in range(self.options.limit)))
+        if self._settling:
+            self._settling.cancel()
+        self._doubt_queue(f"{STOPPING} while ZeroMQ's queue held messages")
+        if self.options.kind in ("req", "dealer", "pub", "push"):
+            unread = 0
+            while unread < self.options.limit * (len(self.connections) + 1) and self.receive(self._recv) is not None:
+                unread += 1
+            self.received += unread
+            self.drop(STOPPING, unread)
         self.drops.flush()
-
-
-def _is_taken(path: str) -> bool:
-    """Return whether a path holds a file or a live socket. libzmq would delete either."""
-    with socket.socket(socket.AF_UNIX) as probe:
-        probe.settimeout(_RETRY_S)
-        return os.path.isfile(path) or probe.connect_ex(path) == 0

@@ -66,7 +66,7 @@ class StateRequests:
         self._client = client
         self._locks: dict[tuple[str, int], _ProgramLock] = {}  # by name and token
         self._waits: dict[asyncio.Task[Any], ProgramConnection] = {}
-        socket.on_disconnect = lambda descriptor, opened_at: self.on_gone(descriptor)
+        socket.connections.on_disconnect.append(lambda descriptor, opened_at: self.on_gone(descriptor))
 
     async def answer(self, requester: ProgramConnection, request: MessageParts) -> MessageParts:
         """Carry out a request, and return the reply."""
@@ -146,6 +146,8 @@ class StateRequests:
         """Cancel the block when the program leaves, so that a dead program does not count at a barrier."""
         if requester.descriptor is not None and requester.descriptor not in self._socket.connections:
             raise Unreachable("the program's connection has ended")
+        if len(self._waits) >= (limit := self._socket.options.limit):
+            raise Overloaded(f"{limit} requests of this socket wait for locks and barriers", hint="raise limit=")
         task = asyncio.current_task()
         assert task is not None
         self._waits[task] = requester

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import click
 
+from fdn.bridge.ends import BridgeEnd
 from fdn.bridge.options import BridgeOptions, parse_socket, read_sockets
 from fdn.bridge.running import run_bridge
-from fdn.bridge.sockets import BridgeSocket
 from fdn.cli.examples import examples
 from fdn.cli.log_setup import configure
 from fdn.cli.options import Invocation, UserPath, cluster_options
@@ -28,6 +28,7 @@ _socket_option = functools.partial(click.option, multiple=True, metavar="SOCKET"
     "fdn bridge --req bind=5555   # requests such as: fdn.kv.put color red",
     "fdn bridge --pub 'connect=5557 body=json' --sub 'bind=ipc:///tmp/events body=json'",
     "fdn bridge --push 'bind=5558 publish=jobs' --pull 'bind=5559 subscribe=jobs queue=workers'",
+    "fdn bridge --tunnel 'bind=5560 call=broker' --tunnel 'connect=5561 serve=broker'",
     "fdn bridge --file bridge.conf",
 )
 @click.command("bridge")
@@ -40,6 +41,7 @@ _socket_option = functools.partial(click.option, multiple=True, metavar="SOCKET"
 @_socket_option("--sub", help="A SUB receives the events that it subscribes to.")
 @_socket_option("--push", help="A PUSH sends to cast=SERVICE, submit=TASK or publish=SUBJECT.")
 @_socket_option("--pull", help="A PULL receives subscribe=PATTERN as a member of queue=GROUP.")
+@_socket_option("--tunnel", help="Any socket: connections to bind= call=NAME reach connect= serve=NAME byte for byte.")
 @click.option("-f", "--file", type=UserPath(path_type=Path), help="A file with lines such as: req bind=5555 call=greet")
 @click.option("--key-file", type=UserPath(), help="The bridge's client key for the cluster.")
 @click.option("--insecure", is_flag=True, help="Bind beyond loopback without CURVE.")
@@ -51,31 +53,34 @@ def command(
 
     Each option names the type of your program's socket, and may be repeated. SOCKET is a list of KEY=VALUE. Give
     bind=ADDRESS if the program connects, and connect=ADDRESS if the program binds. ADDRESS is a port on loopback,
-    tcp://HOST:PORT or ipc://PATH. body= is raw (the default), text, json or msgpack. For CURVE, give secret=FILE and
-    keys=FILE. At its end, the command prints each socket's counts of messages.
+    tcp://HOST:PORT or ipc://PATH; separate several by commas. body= is raw (the default), text, json or msgpack. For
+    CURVE, give secret=FILE and keys=FILE. Between two ZeroMQ programs, --tunnel carries every pattern. At its end, the
+    command prints each socket's counts of messages.
     """
     described = [parse_socket(f"{kind} {text}", f"--{kind} {text!r}") for kind in kinds for text in kinds[kind]]
     described += read_sockets(file) if file else []
     if not described:
         raise click.UsageError("describe a socket, such as --req 'bind=5555 call=greet'")
     for options in described:
-        if options.binds and not (options.endpoint.is_loopback or options.secret or insecure):
+        exposed = [it for it in options.endpoints if options.binds and not it.is_loopback]
+        if exposed and not (options.secret or insecure):
+            curve = "" if options.kind == "tunnel" else " add secret=FILE keys=FILE for CURVE,"
             raise ConfigError(
-                f"every host that reaches {options.endpoint} could act with the bridge's permissions",
-                hint="bind 127.0.0.1, add secret=FILE keys=FILE for CURVE, or pass --insecure",
+                f"every host that reaches {exposed[0]} could act with the bridge's permissions",
+                hint=f"bind 127.0.0.1,{curve} or pass --insecure",
             )
     _report(invocation, asyncio.run(_run(invocation, described, key_file)))
 
 
-def _report(invocation: Invocation, sockets: list[BridgeSocket]) -> None:
-    rows = [{"socket": str(it), "received": it.received, "sent": it.sent, "dropped": it.drops.count} for it in sockets]
+def _report(invocation: Invocation, sockets: list[BridgeEnd]) -> None:
+    rows = [{"socket": str(it), **it.counts()} for it in sockets]
     if invocation.is_json:
         Printer(Output.NDJSON).emit({"sockets": rows})
     else:
         invocation.emit(rows, *map(Column, rows[0]))
 
 
-async def _run(invocation: Invocation, described: list[BridgeOptions], key_file: str | None) -> list[BridgeSocket]:
+async def _run(invocation: Invocation, described: list[BridgeOptions], key_file: str | None) -> list[BridgeEnd]:
     settings = invocation.load({"key_file": key_file}).settings
     configure(settings.log)
     new_client = functools.partial(
@@ -96,7 +101,7 @@ async def _run(invocation: Invocation, described: list[BridgeOptions], key_file:
             signal.raise_signal(number)
         stopped.set_result(None)
 
-    def on_ready(sockets: list[BridgeSocket]) -> None:
+    def on_ready(sockets: list[BridgeEnd]) -> None:
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, on_signal, number)
         for socket in sockets:

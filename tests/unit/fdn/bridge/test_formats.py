@@ -35,7 +35,11 @@ def test_spellings_of_one_socket(line):
         ("req tcp://127.0.0.1:1", "such as bind=ADDRESS"),
         ("req bind=1 cal=a", "did you mean call="),
         ("req bind=1 call= body=text", "not the name"),
-        ("req bind=1 bind=2", "twice"),
+        ("req bind=1 call=a call=b", "twice"),
+        ("req connect=1,2,1", "twice"),
+        ("tunnel bind=1", "call= or serve="),
+        ("tunnel connect=1 call=a", "connect= has no effect"),
+        ("tunnel bind=1 call=a secret=a keys=b", "secret= has no effect"),
         ("req bind=1 limit=0", "from 1"),
         ("req bind=inproc://a", "none of PORT"),
         ("req connect=tcp://*:1", "wildcard"),
@@ -101,7 +105,8 @@ def test_each_topic_has_a_subject_that_its_prefixes_cover(topic, length):
         (b"", "a.*.c", "a.*.c"),
         (b"a.b.", "a.*.c", "a.b.c"),
         (b"b.", "a.>", ""),
-        (b"a.", "a", ""),
+        (b"a.", "*", ""),
+        (b"1.5", "a", "a"),
     ],
 )
 def test_a_prefix_narrows_the_sockets_pattern(prefix, scope, pattern):

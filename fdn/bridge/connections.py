@@ -1,0 +1,152 @@
+"""The connections of one typed socket, as libzmq's monitor reports them.
+
+libzmq reports a wrong socket type only as a connection that ends before its handshake. It also never dials again
+after a protocol error, which shows as a disconnection that no retry follows.
+"""
+
+import asyncio
+import contextlib
+import os
+import select
+import socket
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import zmq
+
+from fdn.bridge.ends import BridgeEnd
+from fdn.transports.channel import Channel
+from fdn.transports.zmq.monitor import Monitor
+from fdn.transports.zmq.reactor import Reactor
+from fdn.values.backoff import Backoff
+
+__all__ = ("ProgramConnections", "borrowed")
+
+_HANDSHAKE_S: Final = 5.0  # an older connection has passed its handshake, also if libzmq reports none, as for ZMTP 2.0
+_DOUBT_S: Final = 0.5  # for the handshakes of other connections, whose events name no descriptor
+_REDIAL: Final = Backoff(0.25, 2.0)
+_CAUSES: Final[dict[int, str]] = {
+    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: "the program's CURVE settings or protocol differ from the bridge's",
+    zmq.EVENT_HANDSHAKE_FAILED_AUTH: "a key is refused; list the bridge's public key at the program, and check keys=",
+}
+
+
+class ProgramConnections(dict[int, float]):
+    """The opening time of each connection, by descriptor. The handshake may be unfinished.
+
+    Attributes:
+        on_disconnect: Each function gets the descriptor and the opening time of a connection that has ended.
+    """
+
+    def __init__(self, end: BridgeEnd, watched: "zmq.Socket[bytes]", reactor: Reactor) -> None:
+        super().__init__()
+        self.on_disconnect: list[Callable[[int, float], None]] = []
+        self._end = end
+        self._watched = watched
+        self._admitted = 0  # connections that have finished their handshake
+        self._suspected = 0  # ended connections that seem to have failed their handshake
+        self._cause = ""
+        self._failures = 0
+        self._redials: dict[str, asyncio.TimerHandle] = {}  # by address
+        self._monitor = Monitor(reactor, watched, Channel.DATA, self._on_event, zmq.EVENT_CONNECT_RETRIED)
+
+    def catch_up(self) -> None:
+        """Take in all events that have happened so far."""
+        self._monitor.catch_up()
+
+    def congested(self) -> set[int]:
+        """Return the connections whose kernel buffer is full. Only their messages wait in ZeroMQ's queue."""
+        poll = select.poll()
+        for descriptor in self:
+            poll.register(descriptor, select.POLLOUT)
+        return self.keys() - {descriptor for descriptor, events in poll.poll(0) if events == select.POLLOUT}
+
+    def hang_up(self) -> None:
+        """End all connections. ZeroMQ connects again, but a frozen program finishes no handshake."""
+        self.catch_up()
+        for descriptor in self:
+            with contextlib.suppress(OSError), borrowed(descriptor) as connection:
+                connection.shutdown(socket.SHUT_RDWR)
+
+    def set_send_buffers(self, size: int) -> None:
+        """Give each connection a kernel buffer of `size` bytes."""
+        self.catch_up()
+        for descriptor in self:
+            with contextlib.suppress(OSError), borrowed(descriptor) as connection:
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, size)
+
+    def close(self) -> None:
+        """Stop watching."""
+        self._monitor.close()
+        for timer in self._redials.values():
+            timer.cancel()
+
+    def _on_event(self, event: int, value: int) -> None:
+        if event in (zmq.EVENT_ACCEPTED, zmq.EVENT_CONNECTED):
+            self[value] = self._end.loop.time()
+        elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+            self._failures = 0
+            if self._admitted < len(self):
+                self._admitted += 1
+            elif self._suspected:  # the connection that has ended was an admitted one
+                self._suspected -= 1
+        elif event in _CAUSES:
+            self._cause = _CAUSES[event]
+        elif event == zmq.EVENT_DISCONNECTED and value in self:
+            self._on_disconnected(value)
+        elif event == zmq.EVENT_CONNECT_RETRIED:
+            for address in self._dialled() & self._redials.keys():
+                self._redials.pop(address).cancel()
+        self._end.changed.set()
+
+    def _on_disconnected(self, descriptor: int) -> None:
+        loop = self._end.loop
+        opened_at = self.pop(descriptor)
+        is_suspect = self._admitted <= len(self) and loop.time() - opened_at < _HANDSHAKE_S
+        self._admitted = min(self._admitted, len(self))
+        if is_suspect:
+            self._suspected += 1
+            loop.call_later(_DOUBT_S, self._report_handshake)
+        for address in self._dialled() - self._redials.keys():
+            self._failures += 1
+            self._redials[address] = loop.call_later(_REDIAL.pause_s(self._failures), self._redial, address, is_suspect)
+        for tell in self.on_disconnect:
+            tell(descriptor, opened_at)
+
+    def _report_handshake(self) -> None:
+        if self._suspected and not self._watched.closed:
+            self._suspected -= 1
+            kind = self._end.options.kind
+            cause = self._cause or f"check the CURVE keys, and that the program's own socket is a {kind.upper()}"
+            self._end.warn("a handshake has failed: %s", cause)
+            self._cause = ""
+
+    def _dialled(self) -> set[str]:
+        """Return the dialled address of the present event. libzmq may have replaced a host name in the event."""
+        if self._end.options.binds:
+            return set()
+        reported = self._monitor.endpoint.decode(errors="replace")
+        if reported in self._end.addresses:
+            return {reported}
+        return {it for it in self._end.addresses if it.rpartition(":")[2] == reported.rpartition(":")[2]}
+
+    def _redial(self, address: str, has_failed_handshake: bool) -> None:
+        self.catch_up()
+        if self._redials.pop(address, None) is None:
+            return
+        if not self and self._watched.poll(0):  # a disconnection would discard the unread messages
+            self._redials[address] = self._end.loop.call_later(_DOUBT_S, self._redial, address, has_failed_handshake)
+        else:
+            if not has_failed_handshake:
+                self._end.warn("%s broke the protocol, as with a frame above 64 MiB; the bridge dials again", address)
+            with contextlib.suppress(zmq.ZMQError):
+                self._watched.disconnect(address)
+            self._watched.connect(address)
+        self._end.changed.set()
+
+
+@contextlib.contextmanager
+def borrowed(descriptor: int) -> Iterator[socket.socket]:
+    """Yield a socket object for one of libzmq's descriptors, which stays open."""
+    with socket.socket(fileno=os.dup(descriptor)) as connection:
+        yield connection

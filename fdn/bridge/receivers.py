@@ -1,0 +1,51 @@
+"""How a PUSH learns whether its receivers exist and have room.
+
+Events have no back-pressure of their own. So a full PULL also subscribes in a second queue group, its *full group*.
+A PUSH counts the members of both groups, and waits while they are equal. That needs no further permission.
+"""
+
+import asyncio
+from collections.abc import Mapping
+from typing import Final
+
+from fdn.client.client import Client
+from fdn.errors import Error, is_outage
+
+__all__ = ("ReceiverCounts", "full_group", "has_room")
+
+_FULL: Final = ".zmq-full"
+_GROUP_CHARACTERS_MAX: Final = 100
+_UNSUPPORTED_S: Final = 10.0  # for which the bridge does not ask a node that has refused the request
+
+
+def full_group(group: str) -> str:
+    """Return the group in which the full PULLs of a group subscribe."""
+    return group[: _GROUP_CHARACTERS_MAX - len(_FULL)] + _FULL
+
+
+def has_room(counts: Mapping[str, int]) -> bool:
+    """Return whether each group has a member that is not full."""
+    members = {full_group(group): count for group, count in counts.items()}
+    return all(members.get(group, 0) > count for group, count in counts.items() if group.endswith(_FULL))
+
+
+class ReceiverCounts:
+    """Asks the node about one name. `act` is a key of the request `fdn.node.receivers`."""
+
+    def __init__(self, client: Client, act: str, name: str) -> None:
+        self._client = client
+        self._question = {act: name}
+        self._asks_at = 0.0
+
+    async def ask(self) -> dict[str, int] | None:
+        """Return the counts by group, or None if the node does not tell them. A node of 0.4.0 never does."""
+        now = asyncio.get_running_loop().time()
+        if now >= self._asks_at:
+            try:
+                return await self._client.call(
+                    "fdn.node.receivers", self._question, channel="coordination", retry=1, returns=dict[str, int]
+                )
+            except Error as error:
+                if not is_outage(error):
+                    self._asks_at = now + _UNSUPPORTED_S
+        return None

@@ -1,0 +1,140 @@
+"""SUB programs receive events. The bridge keeps one subscription for each pattern that their prefixes need.
+
+Of overlapping subscriptions only the oldest sends, so no event is doubled. Each subscription has its own position in
+the events. The oldest one therefore stays, also without a SUB of its own, while a younger one depends on it.
+"""
+
+import asyncio
+import functools
+import itertools
+import logging
+from typing import Any, Final
+
+from fdn.bridge.bodies import MessageParts, frames_of, pattern_of
+from fdn.bridge.ends import STOPPING
+from fdn.bridge.sockets import BridgeSocket
+from fdn.client.client import Client
+from fdn.errors import Error
+from fdn.messages.subjects import Patterns
+
+__all__ = ("SLOW", "feed_subs", "take_event")
+
+SLOW: Final = "events arrive faster than the bridge or the program takes them"
+_log = logging.getLogger("fdn.bridge.one_way")
+_PAUSES_S: Final = (0.001, 0.003, 0.01, 0.03, 0.05)  # a full SUB may delay the other SUBs by their sum
+_BACKLOG_MAX: Final = 2048  # events that may wait for a full SUB; more would overflow for the other SUBs too
+_SUBSCRIBE: Final = b"\1"
+_UNSUBSCRIBE: Final = b"\0"
+
+
+async def feed_subs(socket: BridgeSocket, client: Client) -> None:
+    """Send the SUBs their events, until the bridge stops."""
+    await _Subs(socket, client).run()
+
+
+def take_event(socket: BridgeSocket, event: Any, shape: str) -> MessageParts | None:
+    """Count an event and the missed events before it. Return its message, unless it is dropped."""
+    socket.received += 1
+    missed = 0 if socket.options.durable else event.missed
+    if missed > 0:
+        socket.received += missed
+        socket.drop(SLOW, missed)
+    elif missed:
+        socket.warn("an unknown number of events was missed while the node was lost")
+    try:
+        return frames_of(event, socket.body, shape)
+    except Error as error:
+        socket.drop(error)
+        return None
+
+
+class _Subs:
+    def __init__(self, socket: BridgeSocket, client: Client) -> None:
+        self._socket = socket
+        self._client = client
+        self._prefixes: dict[str, set[bytes]] = {}  # by pattern
+        self._feeds: dict[str, asyncio.Task[None]] = {}  # by pattern
+        self._ages: dict[str, int] = {}  # of the open subscriptions; the oldest has the lowest number
+        self._open = Patterns[tuple[int, str]]()  # the items of `_ages`, age first
+        self._numbers = itertools.count()
+
+    async def run(self) -> None:
+        socket = self._socket
+        scope = socket.options.name or ">"
+        # An XPUB reports the first subscription to a prefix, and the end of the last subscription.
+        async for frames in socket.messages():
+            change, prefix = frames[0][:1], frames[0][1:]
+            pattern = scope if socket.options.topic == "none" else pattern_of(prefix, scope)
+            if change == _SUBSCRIBE:
+                self._add(pattern, prefix)
+            elif change == _UNSUBSCRIBE and pattern in self._prefixes:
+                self._remove(pattern, prefix)
+        for task in self._feeds.values():
+            task.cancel()
+
+    def _add(self, pattern: str, prefix: bytes) -> None:
+        socket = self._socket
+        if pattern and pattern not in self._feeds and len(self._feeds) < socket.options.limit:
+            self._feeds[pattern] = socket.spawn(socket.persist(functools.partial(self._feed, pattern)))
+        if pattern in self._feeds:
+            self._prefixes.setdefault(pattern, set()).add(prefix)
+        else:
+            _log.warning("%s: the prefix %.100r exceeds %s=", socket, prefix, "limit" if pattern else "subscribe")
+
+    def _remove(self, pattern: str, prefix: bytes) -> None:
+        self._prefixes[pattern].discard(prefix)
+        if not self._prefixes[pattern]:
+            del self._prefixes[pattern]
+            for unwanted in self._feeds.keys() - self._prefixes.keys():
+                if not self._sends_for_others(unwanted):
+                    self._forget(unwanted)
+                    self._feeds.pop(unwanted).cancel()
+
+    def _sends_for_others(self, pattern: str) -> bool:
+        own = self._ages.get(pattern)
+        return own is not None and any(
+            age > own and it in self._prefixes for age, it in self._open.overlapping(pattern)
+        )
+
+    def _forget(self, pattern: str) -> None:
+        if pattern in self._ages:
+            self._open.discard(pattern, (self._ages.pop(pattern), pattern))
+
+    async def _feed(self, pattern: str) -> None:
+        socket = self._socket
+        async with await self._client.subscribe(pattern) as events:
+            _log.info("%s has subscribed to %s", socket, pattern)
+            age = self._ages[pattern] = next(self._numbers)
+            self._open.add(pattern, (age, pattern))
+            try:
+                async for event in events:
+                    if len(self._ages) > 1 and min(self._open.matching(event.subject))[0] != age:
+                        if event.missed:
+                            socket.warn("an unknown number of events of %s was missed", pattern)
+                    elif frames := take_event(socket, event, socket.options.topic):
+                        if socket.send(frames):
+                            await self._send_to_full(frames, events)
+                        else:
+                            socket.queued += 1
+            finally:
+                if self._ages.get(pattern) == age:
+                    self._forget(pattern)
+                if socket.is_stopping:
+                    socket.received += events.pending
+                    socket.drop(STOPPING, events.pending)
+
+    async def _send_to_full(self, frames: MessageParts, events: Any) -> None:
+        socket = self._socket
+        try:
+            for pause_s in _PAUSES_S:  # an XPUB has no signal for room
+                if events.pending >= _BACKLOG_MAX:
+                    break
+                await asyncio.sleep(pause_s)
+                if not socket.send(frames):
+                    socket.queued += 1
+                    return
+        except asyncio.CancelledError:
+            socket.drop("the SUB or the bridge has ended")
+            raise
+        socket.send_lossily(frames)
+        socket.drop("a SUB is too slow, and misses an unknown number of further events until it catches up")
