@@ -155,11 +155,11 @@ class _Repliers:
             number = b"%d" % next(self._numbers)
             body = socket.body.write(payload)
             await self._slots.acquire()
-            if not self._send(number, body):
-                self._slots.release()
-                raise Unreachable(f"no program takes requests at {socket}", hint="start the program, or raise limit=")
             timer = socket.loop.call_later(self._timeout_s, self._on_timeout, number)
             request = self._open[number] = _OpenRequest(socket.loop.create_future(), socket.loop.time(), timer)
+            if not self._send(number, body):
+                self._end(number)
+                raise Unreachable(f"no program takes requests at {socket}", hint="start the program, or raise limit=")
             result = socket.body.read_reply(fitting(await request.reply))
         except BaseException:
             socket.refused += 1

@@ -114,9 +114,12 @@ RUNS = {
         {"lost": 1, "phantom": 1, "repeated": 1, "committed_with_django": 0, "rolled_back": 0},
     ),
     "soaks.bridge.command": (
-        zeros("lost wrong_answers two_holders hung")
+        zeros("lost wrong_answers two_holders hung worse_than_direct miscounted")
+        | {"comparisons": [{"arrived": 1}]}
         | {"acknowledged": {"kv": 1}, "successes": {"call": {"c": 6}}, "kills": ones("node program bridge")},
-        ones("lost wrong_answers two_holders hung") | zeros("acknowledged.kv successes.call.c kills.bridge"),
+        ones("lost wrong_answers two_holders hung worse_than_direct miscounted")
+        | zeros("acknowledged.kv successes.call.c kills.bridge")
+        | {"comparisons": []},
     ),
     "soaks.polyglot": (
         ones("results_compared interrupted")

@@ -1,1 +1,1 @@
-"""`soak bridge`: programs in C and Java that know only ZeroMQ use a cluster with keys, while processes are killed."""
+"""`soak bridge`: programs that know only ZeroMQ use a cluster, and must fare as well as on direct connections."""

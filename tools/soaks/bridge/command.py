@@ -1,5 +1,11 @@
-"""A program in C and a program in Java use every kind of socket, each through a bridge with a narrow key.
+"""Compares the bridge with plain ZeroMQ, and kills processes under its typed sockets.
 
+In `comparisons`, each seed runs the programs of one pattern twice: connected directly, and through two bridges.
+A seed draws the order of starts, restarts, slow readers, several replies, heartbeats, and a node's or bridge's death.
+`worse_than_direct` counts the seeds with a lost, wrong or reordered message, or a stall.
+`lost`, `wrong_answers` and `hung` include them. `miscounted` counts the sockets whose counters do not add up.
+
+In `kills`, a program in C and a program in Java use every kind of socket, each through a bridge with a narrow key.
 Each node, each program and a bridge are killed. After each kill, every socket must work again.
 `lost` counts the acknowledged keys, registers, tasks and events that are missing at the end. It also counts the tasks
 of a PUSH and the durable events of a PUB that went missing while only nodes died.
@@ -23,6 +29,7 @@ from fdn.soak.keyed import KeyedCluster
 from fdn.sync import Client
 from fdn.testing.node_process import first_line
 from tools.runs import NONE, SOME, RunParser, Targets, at_least, report, say
+from tools.soaks.bridge.oracle import compare
 from tools.soaks.bridge.records import ROWS, Exchange, hung, two_holders, wrong_answers
 from tools.testing import components
 
@@ -42,14 +49,20 @@ _RULES: Final = {
 _STALL_S: Final = 60.0
 _SUCCESSES: Final = 6  # of each socket between two kills
 
-verdict: Final = Targets(
-    {
+_TARGETS: Final = {
+    "comparisons": {
+        "comparisons.*.arrived": SOME,
+        **dict.fromkeys(("lost", "wrong_answers", "hung", "worse_than_direct", "miscounted"), NONE),
+    },
+    "kills": {
         "acknowledged.*": SOME,
         "successes.*.*": at_least(_SUCCESSES),
         **{f"kills.{it}": SOME for it in ("node", "program", "bridge")},
         **dict.fromkeys(("lost", "wrong_answers", "two_holders", "hung"), NONE),
-    }
-)
+    },
+}
+
+verdict: Final = Targets(_TARGETS["comparisons"] | _TARGETS["kills"])
 
 
 class _Side:
@@ -122,16 +135,35 @@ def run(arguments: Sequence[str]) -> int:
     """Run the soak and print its figures. Returns 1 if a guarantee was broken."""
     parser = RunParser("soak bridge", __doc__)
     parser.option("--minutes", 0.5, "after which no further round of kills begins; a round takes about a minute")
+    parser.option("--seeds", 21, "to compare; this many take each pattern in each mode", least=1)
+    parser.option("--first", 0, "seed", least=0)
+    parser.add_argument("--seed", type=int, help="compare only this seed")
+    parser.names("--parts", _TARGETS, "what to run", tuple(_TARGETS))
     parser.new_folder()
     options = parser.parse_args(arguments)
-    if missing := components.missing_c(_HERE.parents[2]) or components.missing_script("java", _HERE.parents[2]):
+    parts = options.parts if options.seed is None else ("comparisons",)
+    root = _HERE.parents[2]
+    if "kills" in parts and (missing := components.missing_c(root) or components.missing_script("java", root)):
         parser.error(missing)
-    cluster = KeyedCluster(options.folder)
+    result = _kill(options.folder, options.minutes) if "kills" in parts else {}
+    if "comparisons" in parts:
+        seeds = range(options.first, options.first + options.seeds) if options.seed is None else [options.seed]
+        rows = compare(seeds, options.folder and options.folder / "comparisons")
+        for name, column in (("lost", "lost"), ("wrong_answers", "wrong"), ("hung", "hung"), ("miscounted",) * 2):
+            result[name] = result.get(name, 0) + sum(row[column] for row in rows)
+        result["worse_than_direct"] = sum(any(it[key] for key in ("lost", "wrong", "reordered", "hung")) for it in rows)
+        result["comparisons"] = rows
+    targets = Targets({path: target for part in parts for path, target in _TARGETS[part].items()})
+    return report(options.json, result, targets(result))
+
+
+def _kill(folder: Path | None, minutes: float) -> dict[str, Any]:
+    cluster = KeyedCluster(folder)
     with cluster, contextlib.ExitStack() as stack:
         commands = _build(cluster.folder)
         _start(cluster)
         sides = [stack.enter_context(contextlib.closing(_Side(*it, cluster))) for it in commands.items()]
-        kills, stalled, lost = _cause(cluster, sides, options.minutes * 60)
+        kills, stalled, lost = _cause(cluster, sides, minutes * 60)
         records = _records(sides)
         with cluster[0].client() as client:
             acknowledged, missing_work = _verify(client, records)
@@ -144,7 +176,7 @@ def run(arguments: Sequence[str]) -> int:
         for case in cases[:10]:
             say(f"{name}: {case}")
     successes = _successes(records, 0)
-    result = {
+    return {
         "kills": kills,
         "acknowledged": acknowledged,
         "successes": {row: {it: successes[row, it] for it in commands} for row in ROWS},
@@ -152,7 +184,6 @@ def run(arguments: Sequence[str]) -> int:
         "two_holders": two_holders(records),
         **{name: len(cases) for name, cases in failures.items()},
     }
-    return report(options.json, result, verdict(result))
 
 
 def _build(folder: Path) -> dict[str, list[str]]:
