@@ -12,6 +12,9 @@ feature `event_runs` pauses its reading. For any other client, the node keeps th
 follow each share, because shares that pile up in the connection would reach the queue together. The kept jobs hold no
 credit, so a slow client blocks no sender. What the node cannot keep leaves at once.
 
+A large job stays in the mailbox until it is the next to leave. It holds its credit there, so its sender waits for a
+client whose window is closed. A cast with `latest=` stays too, where a newer cast can replace it.
+
 Interceptors and observers need a context for each job. A node that has any gives the name ordinary workers.
 """
 
@@ -27,7 +30,7 @@ from fdn.calls.switch import SwitchedCall
 from fdn.errors import BadRequest
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.handler_tasks import GRACE_S, Workers
-from fdn.handlers.jobs import CallJob, Job, scope_of
+from fdn.handlers.jobs import KEPT_BYTES_MAX, CallJob, Job, scope_of
 from fdn.messages.latest import LATEST
 from fdn.runtime.data.data_plane import NoTicket, Origin
 from fdn.runtime.data.outlets import send_to_client
@@ -44,7 +47,6 @@ _SHARE_MIN: Final = 64
 _PINGS: Final = 2  # behind a share: a client needs two passes of its event loop to begin and end the handlers
 _PATIENCE_S: Final = 0.5  # for one ping
 _KEPT_FACTOR: Final = 16  # times `concurrency`: the jobs of a burst that the node keeps
-_KEPT_BYTES_MAX: Final = 4096  # of each such job beyond `concurrency`
 # Plain numbers: looking up an enum member costs as much as making an envelope.
 _ORIGIN: Final = int(MetaKey.ORIGIN)
 _PARENT_SPAN: Final = int(MetaKey.PARENT_SPAN)
@@ -92,13 +94,19 @@ class ClientJobs(Workers):
     """The mailbox of a name that clients serve. `concurrency` bounds the jobs that have begun."""
 
     def __init__(
-        self, clients: ServingClients, dispatcher: Dispatcher, streams: StreamCaller, loop: asyncio.AbstractEventLoop
+        self,
+        clients: ServingClients,
+        dispatcher: Dispatcher,
+        streams: StreamCaller,
+        loop: asyncio.AbstractEventLoop,
+        large_casts_max: int,
     ) -> None:
         service = clients.service
         super().__init__(
             dispatcher.begin_job, dispatcher.end_job, service.concurrency, service.mailbox_max, loop, service.name
         )
         self._clients = clients
+        self._large_casts_max = large_casts_max
         self._dispatcher = dispatcher
         self._streams = streams
         self._switch = streams.switch
@@ -120,6 +128,21 @@ class ClientJobs(Workers):
         await asyncio.sleep(0)  # a job whose clients have left answers with that reason
         await super().close()
 
+    @property
+    def unsent(self) -> int:
+        """The number of jobs that wait for a client."""
+        return len(self._unsent) + self.queued
+
+    def put(self, job: Any) -> bool:
+        """See `Workers.put`. The credit of their senders bounds large casts, so they may pass the mailbox's limit."""
+        if super().put(job):
+            return True
+        is_large_cast = not job.is_call and len(job.envelope.body) > KEPT_BYTES_MAX
+        if not is_large_cast or self._closing or len(self._jobs) >= self._large_casts_max:
+            return False
+        self._jobs.append(job)
+        return True
+
     def take_local(
         self, call: SwitchedCall, here: Origin, envelope: Envelope, began: float, deadline_at: float
     ) -> Callable[[], object] | None:
@@ -129,6 +152,8 @@ class ClientJobs(Workers):
             What the gateway must call before it promotes the call. None if the call was not taken.
         """
         if self._jobs or len(self._running) >= self._concurrency or self._closing:
+            return None
+        if self._unsent and len(envelope.body) > KEPT_BYTES_MAX:
             return None
         scope, call_id = scope_of(envelope, deadline_at), self._streams.next_id()
         passage = _Passage(self, here, envelope, scope, began, deadline_at, None, call, call_id=call_id)
@@ -209,7 +234,8 @@ class ClientJobs(Workers):
         """Begin the jobs that `concurrency` allows, and send those for which a client has room."""
         jobs, running, unsent = self._jobs, self._running, self._unsent
         while True:
-            if jobs and (len(running) < self._concurrency or self._may_keep(jobs[0])):
+            has_place = jobs and (len(running) < self._concurrency or self._may_keep(jobs[0]))
+            if has_place and not (unsent and _waits_in_mailbox(jobs[0])):
                 job: Any = jobs.popleft()
                 if self._dispatcher.begin_switched(job):
                     passage = running[job] = _Passage(
@@ -265,6 +291,7 @@ class ClientJobs(Workers):
                 return False
         except BadRequest:
             return False  # the task reports that the body is too large
+        provider.window.on_sent(len(envelope.body))
         if is_call:
             passage.callee = session
             self._switch.calls[passage.call_id] = passage
@@ -278,7 +305,7 @@ class ClientJobs(Workers):
     def _may_keep(self, job: Any) -> bool:
         if self._pause is None or len(self._running) >= _KEPT_FACTOR * self._concurrency:
             return False
-        return len(job.envelope.body) <= _KEPT_BYTES_MAX
+        return len(job.envelope.body) <= KEPT_BYTES_MAX
 
     def _pace(self) -> None:
         self._share_left -= 1 / max(1, len(self._clients.providers))
@@ -305,3 +332,7 @@ class ClientJobs(Workers):
         self._switch.remove(passage)
         del self._running[job]
         self._end(job, result, error, passage.is_expired)
+
+
+def _waits_in_mailbox(job: Any) -> bool:
+    return job.series is not None or len(job.envelope.body) > KEPT_BYTES_MAX

@@ -6,7 +6,7 @@ Wire format: spec 0001, section 4.7.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -15,11 +15,14 @@ from fdn.background import TaskSet, cancel, cancel_all, start_task
 from fdn.calls.client_jobs import ClientJobs
 from fdn.calls.client_liveness import ClientLiveness
 from fdn.calls.client_probe import ClientProbe
+from fdn.calls.client_window import ClientWindow
 from fdn.calls.serving_clients import Provider, ServingClients
 from fdn.calls.stream_calls import StreamCaller
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
 from fdn.handlers.dispatch import Dispatcher
+from fdn.handlers.holdup_watch import Receiver
 from fdn.handlers.services import Service
+from fdn.messages.holdups import Holdup
 from fdn.messages.payloads import encode
 from fdn.parts import DURABLE_PREFIX, TASK_PREFIX
 from fdn.runtime.data.data_plane import Origin, Ticket
@@ -92,6 +95,9 @@ class ClientServices:
         self._each_max = settings.events.client_subscriptions_max
         self._owner_max = max(1, self._max // 2)  # a client that connects often leaves room for others
         self._under_way_max = settings.calls.client_service_calls_max
+        self._mailbox_max = settings.calls.mailbox_max
+        self._window_bytes = settings.data.client_window_bytes
+        self._windows: dict[tuple[Session, int], ClientWindow] = {}
         self._served: dict[str, ServingClients] = {}
         self._by_number: dict[tuple[Session, int], str] = {}
         self._unannounced: list[tuple[Session, int]] = []  # names that arrive together share one announcement
@@ -132,6 +138,20 @@ class ClientServices:
         if liveness is not None and (on_notice := liveness.unannounced.pop(envelope.id, None)):
             on_notice()
 
+    def on_notice(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """A client returns a mark, or answers a question for a holdup."""
+        if isinstance(origin, Session) and (window := self._windows.get((origin, envelope.id))) is not None:
+            window.on_notice(envelope)
+
+    def holdups(self) -> Iterator[tuple[Receiver, Holdup]]:
+        """Ask the busy clients for their holdups, and yield those that they have reported."""
+        for name, served in list(self._served.items()):
+            jobs = self._dispatcher.workers_of(name)
+            waiting = jobs.unsent if isinstance(jobs, ClientJobs) else served.waiting
+            for provider in list(served.providers):
+                if (holdup := provider.window.holdup(waiting)) is not None:
+                    yield Receiver(provider, name, is_service=True, client=provider.session.peer), holdup
+
     def session_closed(self, session: Session) -> None:
         """A client is gone, or has said goodbye."""
         if (liveness := self._liveness.pop(session, None)) is not None:
@@ -154,6 +174,8 @@ class ClientServices:
         """Give up what is under way."""
         for liveness in self._liveness.values():
             liveness.close()
+        for window in self._windows.values():
+            window.close()
         cancel(self._judging)
         await cancel_all(*self._tasks)
         if self._workers is not None:
@@ -178,10 +200,10 @@ class ClientServices:
         cancel(self._judging)
         is_changed = is_any_blocked = False
         for name, served in self._served.items():
-            is_blocked = all(it.liveness.is_blocked for it in served.providers)
+            is_blocked = all(it.is_blocked for it in served.providers)
             is_any_blocked |= is_blocked
             is_avoided = is_blocked and self._is_offered_elsewhere(name)
-            trouble = "the event loop of its client is blocked" if is_avoided else ""
+            trouble = "the event loop or the handler of its client is blocked" if is_avoided else ""
             is_changed |= trouble != served.service.trouble
             served.service.trouble = trouble
         if is_changed:
@@ -217,7 +239,10 @@ class ClientServices:
         served = self._served.get(name)
         if served is None:
             served = self._offer(name, serving)
-        served.providers.append(Provider(session, self._liveness_of(session), number, serving.concurrency))
+        window = self._windows[session, number] = ClientWindow(session, number, self._window_bytes, self._loop)
+        window.on_taken = served.wake_all
+        window.on_stuck = self._on_liveness
+        served.providers.append(Provider(session, self._liveness_of(session), number, serving.concurrency, window))
         self._by_number[session, number] = name
         self._probe.watch(session)
         served.service.trouble = ""
@@ -234,7 +259,8 @@ class ClientServices:
             mailbox_max=self._under_way_max,
             relay=served.relay,
         )
-        self._dispatcher.add(service, ClientJobs(served, self._dispatcher, self._streams, self._loop))
+        jobs = ClientJobs(served, self._dispatcher, self._streams, self._loop, self._mailbox_max)
+        self._dispatcher.add(service, jobs)
         self._served[name] = served
         return served
 
@@ -257,6 +283,7 @@ class ClientServices:
         if name is None:
             return
         self._probe.release(session)
+        self._windows.pop((session, number)).close()
         served = self._served[name]
         provider = next(p for p in served.providers if p.session is session and p.number == number)
         served.providers.remove(provider)

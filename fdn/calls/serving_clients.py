@@ -14,6 +14,7 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.calls.client_liveness import ClientLiveness
+from fdn.calls.client_window import ClientWindow
 from fdn.calls.relay import relay
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.errors import Unreachable, to_wire
@@ -49,13 +50,19 @@ class Provider:
     liveness: ClientLiveness
     number: int
     concurrency: int
+    window: ClientWindow
     running: int = 0
     calls: set[OpenCall] = dataclasses.field(default_factory=set)
     is_full: bool = False
 
+    @property
+    def is_blocked(self) -> bool:
+        """Whether its event loop is blocked, or its handlers hold up their messages."""
+        return self.liveness.is_blocked or self.window.is_stuck
+
     def load(self) -> float:
         """Return the used share of its concurrency; 1 if it takes no job now."""
-        return 1.0 if self.is_full else self.running / self.concurrency
+        return 1.0 if self.is_full or self.window.is_closed else self.running / self.concurrency
 
 
 class ServingClients:
@@ -82,6 +89,11 @@ class ServingClients:
         self._loop = asyncio.get_running_loop()
         self._waiting: collections.deque[asyncio.Future[None]] = collections.deque()  # until a provider has room
 
+    @property
+    def waiting(self) -> int:
+        """The number of tasks that wait for a client with room."""
+        return sum(not waiter.done() for waiter in self._waiting)
+
     def take_turn(self) -> Provider | None:
         """Count a job for the client whose turn it is, until `release`. Return None if no client has room."""
         providers = self.providers
@@ -89,8 +101,8 @@ class ServingClients:
             return None
         provider = providers[0]
         if len(providers) > 1:
-            provider = min([it for it in providers if not it.liveness.is_blocked] or providers, key=Provider.load)
-        if provider.running >= provider.concurrency or provider.is_full:
+            provider = min([it for it in providers if not it.is_blocked] or providers, key=Provider.load)
+        if provider.running >= provider.concurrency or provider.is_full or provider.window.is_closed:
             return None
         if provider is not providers[-1]:  # to the end of the line, so that clients with equal loads take turns
             providers.remove(provider)
@@ -114,7 +126,7 @@ class ServingClients:
         liveness = provider.liveness
         if now - liveness.heard_at < _QUIET_S or not liveness.is_told:
             return False
-        return not all(it is provider or it.liveness.is_blocked for it in self.providers)
+        return not all(it is provider or it.is_blocked for it in self.providers)
 
     async def relay(self, job: Job, provider: Provider | None = None, call: OpenCall | None = None) -> object:
         """Pass a job to a client, and return the body of the answer or `STREAMED`.
@@ -171,11 +183,14 @@ class ServingClients:
     async def _open(self, provider: Provider, job: CallJob) -> OpenCall:
         items = None if job.incoming is None else RequestItems(job.incoming, _raw)
         try:
-            return await self._streams.open_to_client(
+            call = await self._streams.open_to_client(
                 provider.session, job.envelope.to, job.envelope.body, items, _meta_of(job), job.deadline_at
             )
         except Unreachable as untaken:
             raise _Untaken from untaken
+        provider.window.on_sent(len(job.envelope.body))
+        job.release_kept()
+        return call
 
     async def _answer_of(self, provider: Provider, job: CallJob, call: OpenCall) -> object:
         assert job.sender is not None
@@ -199,6 +214,7 @@ class ServingClients:
             while not outlet.try_send(cast):
                 provider.is_full = True
                 await outlet.wait_room()
+            provider.window.on_sent(len(job.envelope.body))
         except Unreachable as untaken:
             raise _Untaken from untaken
         finally:

@@ -548,6 +548,9 @@ class Client(ClientVerbs):
         else:
             self._core.reply(job, answer, self._clock())
 
+    def _runners(self) -> dict[ClientJob, Any]:
+        return {} if self._jobs is None else self._jobs.running
+
     def _stop(self, effect: Stop) -> None:
         if self._jobs is not None:
             self._jobs.stop(effect.job)

@@ -14,9 +14,11 @@ import threading
 from collections.abc import Callable, Hashable
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from fdn.client.backlog import locator
 from fdn.client.verbs import resolved
 from fdn.events.handler_options import OrderedBy, field_of, own_subscription_var
 from fdn.events.key_order import KeyOrder
+from fdn.messages.holdups import Holdup
 from fdn.values.arrays import is_array
 
 if TYPE_CHECKING:
@@ -47,6 +49,7 @@ class ConcurrentRuns:
         self._ordered_by = ordered_by
         self._warn = warn
         self._running = 0
+        self._runners: dict[Hashable, tuple[object, Any]] = {}  # each key's run and its task or thread, oldest first
         self._lock = threading.Lock()
         self._changed = reader._new_flag()
 
@@ -76,6 +79,17 @@ class ConcurrentRuns:
                 "the subscription to %s ends with %d unhandled event(s)", self._reader.pattern, dropped
             )
 
+    def holdup(self, waiting: int) -> Holdup | None:
+        """Return the oldest run for which events of its key wait. Without one, the youngest run if all are taken."""
+        with self._lock:
+            for key, (run, runner) in self._runners.items():
+                if self.order.held_by(key):
+                    return Holdup(run, waiting, locator(runner))
+            if not waiting or len(self._runners) < self._concurrency:
+                return None
+            run, runner = next(reversed(self._runners.values()))
+        return Holdup(run, waiting, locator(runner))
+
     def _key_of(self, event: Any) -> Hashable:
         if self._ordered_by is None or not hasattr(event, "payload"):  # a gap has none
             return object()
@@ -85,12 +99,16 @@ class ConcurrentRuns:
 
     async def _run(self, key: Hashable, taken: _Taken | None) -> None:
         own_subscription_var.set(self._reader)
+        runner = self._reader._current_runner()
         try:
             while taken is not None:
                 event, report = taken
+                with self._lock:
+                    self._runners[key] = object(), runner
                 await self._reader._handle(event)
                 report()
                 with self._lock:
+                    del self._runners[key]
                     taken = None if self._reader._is_closed() else self.order.done(key)
                 self._changed.set()
         finally:

@@ -9,10 +9,12 @@ from contextvars import copy_context
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from fdn.client.backlog import locator
 from fdn.client.scopes import enter
 from fdn.client.verbs import resolved
 from fdn.errors import Error
 from fdn.events.handler_options import OrderedBy, own_subscription_var
+from fdn.messages.holdups import Holdup
 from fdn.messages.latest import Series
 from fdn.messages.rerun_pauses import rerun_pauses
 from fdn.scopes.stepping import SteppedCoroutine
@@ -35,6 +37,8 @@ class EventReader(Generic[_Event]):
     _BLOCKS = False
     _runs: "ConcurrentRuns | None" = None
     _superseded = 0  # of the events that `ordered_by` has held back
+    _begun = 0  # the number of events that the handler has begun
+    _runner: Any = None  # of the handler's loop
     _ended: Any = None  # with a handler, a flag that is set at the end of its loop
     _reported: object = None  # stands for the last event that a new loop has found unhandled
 
@@ -52,6 +56,7 @@ class EventReader(Generic[_Event]):
         async def _read(self) -> _Event | None: ...
         async def _pause(self, seconds: float) -> None: ...
         def _start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None: ...
+        def _current_runner(self) -> Any: ...  # the running task, or the id of the running thread
         def _new_flag(self) -> Any: ...  # an `Event` of asyncio or threading
         def _ends_task(self, error: BaseException) -> bool: ...
 
@@ -99,6 +104,7 @@ class EventReader(Generic[_Event]):
 
     async def _handle_all(self) -> None:
         own_subscription_var.set(self)
+        self._runner = self._current_runner()
         enter({})  # leaves the trace and the deadline of the code that has subscribed
         handle = self._handle if self._runs is None else self._runs.begin
         take = self._taker()
@@ -115,6 +121,14 @@ class EventReader(Generic[_Event]):
         finally:
             self._on_loop_ended()
 
+    def _holdup(self, waiting: int) -> Holdup | None:
+        """Return the run that the `waiting` events wait for, if the subscription has a handler."""
+        if self._runs is not None:
+            return self._runs.holdup(waiting)
+        if not waiting or self._runner is None:
+            return None
+        return Holdup(self._begun, waiting, locator(self._runner))
+
     def _taker(self) -> Callable[[], _Event | None]:
         """Return a function that takes a queued event for less than `_read` costs, or returns None."""
         return lambda: None
@@ -124,6 +138,7 @@ class EventReader(Generic[_Event]):
 
     async def _handle(self, event: _Event) -> None:
         """Run the handler until it returns, or has used up its retries. Its context is a copy of the loop's."""
+        self._begun += 1
         pauses = None
         run = copy_context().run
         if meta := self._meta_of(event):

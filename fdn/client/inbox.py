@@ -5,6 +5,7 @@ import types
 from collections.abc import Mapping
 from typing import Any, Final, Generic, NamedTuple
 
+from fdn.client.backlog import Backlog
 from fdn.client.codec import Meta, ReceivedEnvelope
 from fdn.client.decoded import Decoded
 from fdn.client.signals import Signal
@@ -128,6 +129,8 @@ class Inbox:
         self.unreported = 0
         self.is_draining = self.is_drained = False
         self.signal = Signal()
+        self.backlog = Backlog()
+        self.title = f"the subscription to {pattern}"
         self._running: dict[object, int] = {}  # the numbers of the events in concurrent runs, in ascending order
         self._finished = 0  # the highest number of a handled event
         self._waiting: collections.deque[ClientEvent] = collections.deque()
@@ -136,6 +139,11 @@ class Inbox:
 
     def __len__(self) -> int:
         """Events to read."""
+        return len(self._waiting)
+
+    @property
+    def queued(self) -> int:
+        """The number of events to read."""
         return len(self._waiting)
 
     @property
@@ -200,6 +208,7 @@ class Inbox:
         """Mark a gap after a lost connection: events published until the next connection are missed."""
         self.unreported = self._finished = 0
         self._running.clear()
+        self.backlog.clear()
         for event in self._waiting:
             event._number = 0  # the next connection numbers its events from 1
         if self.confirmed:
@@ -250,7 +259,7 @@ class Inbox:
         """Return the oldest event, unless there is none or the last one awaits its report."""
         if not self._waiting or self.unreported:
             return None
-        event = self._pop() if self._newest else self._waiting.popleft()
+        event = self._pop() if self._newest or self.backlog else self._waiting.popleft()
         self.unreported = event._number
         return event
 
@@ -262,10 +271,12 @@ class Inbox:
 
     def _pop(self) -> ClientEvent:
         event = self._waiting.popleft()
-        if event._series is None:
-            return event
-        newest = self._newest.pop(event._series)
-        return newest._changed(missed=_sum(event.missed, newest.missed)) if event.missed else newest
+        if event._series is not None:
+            newest = self._newest.pop(event._series)
+            event = newest._changed(missed=_sum(event.missed, newest.missed)) if event.missed else newest
+        if self.backlog:
+            self.backlog.on_taken()
+        return event
 
 
 def _sum(*missed: int) -> int:

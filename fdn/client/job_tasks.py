@@ -28,13 +28,17 @@ _SLICE_S: Final = 0.005  # for which a series also takes the jobs that have wait
 
 
 class JobTasks:
-    """The jobs of one client whose handlers may suspend."""
+    """The jobs of one client whose handlers may suspend.
+
+    Attributes:
+        running: The task of each job that has begun.
+    """
 
     def __init__(self, client: "Client") -> None:
         self._client = client
         self._queued: collections.deque[ClientJob] = collections.deque()
         self._series: asyncio.Task[None] | None = None  # until its first step has ended
-        self._tasks: dict[ClientJob, asyncio.Task[None]] = {}
+        self.running: dict[ClientJob, asyncio.Task[None]] = {}
 
     def start(self, job: ClientJob) -> None:
         """Begin a job in the next pass of the loop."""
@@ -47,8 +51,8 @@ class JobTasks:
 
     def stop(self, job: ClientJob) -> None:
         """Cancel a job's handler."""
-        if job in self._tasks:
-            self._tasks[job].cancel()
+        if job in self.running:
+            self.running[job].cancel()
         elif job in self._queued:
             self._queued.remove(job)
             self._on_done(job)
@@ -56,7 +60,7 @@ class JobTasks:
     def tasks(self) -> "list[asyncio.Task[None]]":
         """Return a task for each job."""
         self._end_series()
-        return list(self._tasks.values())
+        return list(self.running.values())
 
     async def _serve_series(self, context: contextvars.Context) -> None:
         client, queued, task = self._client, self._queued, asyncio.current_task()
@@ -67,7 +71,7 @@ class JobTasks:
             if queued[0].service.context is not context and _differ(queued[0].service.context, context):
                 return
             job = queued.popleft()
-            self._tasks[job] = task
+            self.running[job] = task
             _enter_scope(job)
             before = contextvars.copy_context()
             try:
@@ -90,11 +94,11 @@ class JobTasks:
         context = job.service.context.copy()
         context.run(_enter_scope, job)
         task = start_task(serve_job(self._client, job), name=f"fdn-client-{job.service.name}", context=context)
-        self._tasks[job] = task
+        self.running[job] = task
         task.add_done_callback(lambda _: self._on_done(job))
 
     def _on_done(self, job: ClientJob) -> None:
-        self._tasks.pop(job, None)
+        self.running.pop(job, None)
         if not job.done:
             client = self._client
             client._now(client._core.fail, job, Error("the handler was cancelled"), client._clock())

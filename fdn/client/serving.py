@@ -5,6 +5,7 @@ import contextvars
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 
+from fdn.client.backlog import Backlog
 from fdn.client.codec import Meta, ReceivedEnvelope, pair_of
 from fdn.client.flow import Inflow, Outflow
 from fdn.client.pending import WINDOW_BYTES, WINDOW_ITEMS
@@ -151,9 +152,16 @@ class ServedName:
         self.running = 0
         self.dropped = self.superseded = self.expired = self.refusals = 0
         self._was_confirmed = False
+        self.backlog = Backlog()
+        self.title = f"service {name}"
         self.signal = Signal()
         self._waiting: collections.deque[ClientJob] = collections.deque()
         self._places: dict[Series, ClientJob] = {}
+
+    @property
+    def queued(self) -> int:
+        """The number of jobs that wait for the handler."""
+        return len(self._waiting)
 
     def on_confirmed(self) -> None:
         """The node offers it."""
@@ -171,6 +179,7 @@ class ServedName:
     def on_lost(self) -> None:
         """Handle a lost connection: no answer can reach its caller any more. Casts need none, so they stay."""
         self.confirmed = False
+        self.backlog.clear()
         self._waiting = collections.deque(job for job in self._waiting if not job.number)
 
     def clear(self) -> int:
@@ -227,6 +236,8 @@ class ServedName:
         """One to begin now: `running` counts it until `on_done`."""
         while self._waiting and self.running < self.concurrency:
             job = self._waiting.popleft()
+            if self.backlog:
+                self.backlog.on_taken()
             if job.series is not None:
                 del self._places[job.series]
             if job.over or (job.deadline_at and job.deadline_at <= now):

@@ -8,6 +8,7 @@ import sys
 from collections.abc import AsyncIterable, Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic
 
+from fdn.client.backlog import locator
 from fdn.client.decoded import Decoded
 from fdn.client.event_reader import EventReader
 from fdn.client.inbox import ClientEvent, Inbox
@@ -16,6 +17,7 @@ from fdn.client.serving import ServedName
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.errors import BadRequest, Cancelled
 from fdn.events.handler_options import OrderedBy
+from fdn.messages.holdups import Holdup
 from fdn.messages.latest import Series
 from fdn.values.durations import Duration, to_seconds
 
@@ -43,6 +45,7 @@ class BaseService:
         self.name = service.name
         self._client = client
         self._service = service
+        service.backlog.find_holdup = self._holdup
 
     def __repr__(self) -> str:
         return f"<service {self.name!r} running={self.running}>"
@@ -61,6 +64,15 @@ class BaseService:
     def running(self) -> int:
         """The number of running calls."""
         return self._service.running
+
+    def _holdup(self, at_node: int) -> Holdup | None:
+        """Return the youngest run, if messages wait because `concurrency` runs are under way."""
+        service = self._service
+        runs = [(job, runner) for job, runner in self._client._runners().items() if job.service is service]
+        if len(runs) < service.concurrency or not (waiting := service.queued + at_node):
+            return None
+        job, runner = runs[-1]
+        return Holdup(job, waiting, locator(runner))
 
 
 class ClientService(BaseService):
@@ -211,6 +223,10 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         self._client = client
         self._convert = convert
         self._inbox = inbox
+        if not client._BLOCKS:  # a blocking client sends after each step
+            inbox.backlog.on_returned = client._push
+        if handler is not None:
+            inbox.backlog.find_holdup = lambda at_node: self._holdup(self.pending + at_node)
         self._begin_handling(handler, retries, concurrency, ordered_by, lambda: client._warnings)
 
     def __repr__(self) -> str:
@@ -387,6 +403,9 @@ class ClientSubscription(BaseSubscription[Decoded]):
     def _tasks(self) -> "dict[asyncio.Task[None], None]":
         """The handler's loop and its concurrent runs."""
         return {}
+
+    def _current_runner(self) -> Any:
+        return load_asyncio().current_task()
 
     def _new_flag(self) -> Any:
         return load_asyncio().Event()

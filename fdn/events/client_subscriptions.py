@@ -1,26 +1,32 @@
 """The subscriptions of clients: this node subscribes in their stead, and passes the events on.
 
-Their queues drop their oldest events: a client that does not read must cost bounded memory, and must not hold up
-publishers. The next event tells what the client has missed.
+A client's queue for a subscription has a window in bytes, and further events wait in the node's queue. That queue drops
+its oldest events, because a slow client must not hold up publishers. The next event tells what the client has missed.
+
+A burst of large events fills both queues before any client can handle it. So publishers wait while the client takes
+events briskly, for a limited time.
 
 Consecutive events without meta travel as runs to the clients that have the feature. A run goes straight to each
 subscribing client whose queue is empty.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
 
-from fdn.background import TaskSet, cancel_all, start_task
+from fdn.background import TaskSet, cancel_all, done_within, start_task
 from fdn.calls.client_probe import ClientProbe
+from fdn.calls.client_window import ClientWindow
 from fdn.errors import BadRequest, Error, Overloaded, to_wire
 from fdn.events.client_receipts import ClientReceipts
 from fdn.events.delivery.frames import HANDLED
-from fdn.events.queue import Gap, OverflowPolicy
+from fdn.events.queue import EventQueue, Gap, OverflowPolicy
 from fdn.events.service import Events
 from fdn.events.subscriptions import Subscription, meta_to_forward
+from fdn.handlers.holdup_watch import Receiver
+from fdn.messages.holdups import Holdup
 from fdn.messages.latest import LATEST
 from fdn.messages.payloads import encode
 from fdn.runtime.data.data_plane import Origin, Ticket
@@ -33,6 +39,8 @@ __all__ = ("ClientSubscriptions", "Wanted")
 
 _RUN: Final = int(Kind.RUN)  # looking up an enum member costs as much as making an envelope
 _RUN_BYTES_MAX: Final = 16 * 1024  # as in any batch to a client, because `answers_hwm` of them may wait
+_PATIENCE_S: Final = 2.0  # for which publishers wait for a client that takes nothing
+_BURST_S: Final = 30.0  # for which they wait for a client that does not catch up
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
 
@@ -49,6 +57,45 @@ class Wanted(msgspec.Struct, frozen=True):
 
 
 _wanted_decoder = msgspec.msgpack.Decoder(Wanted | None)
+
+
+class _Patience:
+    """Decides whether publishers wait for one client's full queue, or the queue drops its oldest events."""
+
+    def __init__(self, queue: EventQueue, window: ClientWindow, loop: asyncio.AbstractEventLoop) -> None:
+        self._queue = queue
+        self._window = window
+        self._loop = loop
+        self._taken = asyncio.Event()
+        self._behind_since = self._blocked_since = 0.0
+        self.is_tried = False  # until the client has caught up
+        window.on_taken = self._taken.set
+        queue.is_patient = window.has_marks
+
+    def on_blocked(self) -> None:
+        """Note that the client cannot be sent its next event."""
+        now = self._loop.time()
+        if not self.is_tried:
+            self.is_tried = True
+            self._behind_since = now
+        self._blocked_since = self._blocked_since or now
+        if now >= self._blocked_since + _PATIENCE_S or now >= self._behind_since + _BURST_S:
+            self._queue.lose_patience()
+
+    async def wait_open(self) -> None:
+        """Return when the window takes another event."""
+        self._blocked_since = 0.0
+        while self._window.is_closed:
+            self.on_blocked()
+            self._taken.clear()
+            await done_within(_PATIENCE_S if self._queue.is_patient else None, self._taken.wait())
+            if self._taken.is_set():
+                self._blocked_since = 0.0
+            else:
+                self._queue.lose_patience()
+        if not self._queue.count:
+            self.is_tried = False
+            self._queue.is_patient = self._window.has_marks
 
 
 class ClientSubscriptions:
@@ -68,6 +115,8 @@ class ClientSubscriptions:
         self._receipts: dict[tuple[Session, int], ClientReceipts] = {}
         self._forwarding: dict[tuple[Session, int], asyncio.Task[None]] = {}
         self._subscriptions: dict[tuple[Session, int], Subscription[Any]] = {}  # of what is in `_forwarding`
+        self._windows: dict[tuple[Session, int], ClientWindow] = {}  # of what is in `_forwarding`
+        self._window_bytes = settings.data.client_window_bytes
         self._draining: set[tuple[Session, int]] = set()
         self._drops = events.recorder.drops
         self._tasks = TaskSet()
@@ -116,6 +165,7 @@ class ClientSubscriptions:
             self._fail(origin, envelope.id, BadRequest(f"SUBSCRIBE cannot be read: {error}"))
             return
         timeout_s = None if wanted.timeout_ms is None else max(0.0, wanted.timeout_ms / 1000)
+        self._windows[key] = ClientWindow(origin, envelope.id, self._window_bytes, self._loop)
         task = self._start(self._serve(origin, envelope.id, subscription, timeout_s))
         self._forwarding[key], self._subscriptions[key] = task, subscription
         task.add_done_callback(lambda _: self._forget(key, subscription))
@@ -135,6 +185,18 @@ class ClientSubscriptions:
         if (receipts := self._receipts.get((session, envelope.id))) is not None:
             receipts.on_handled(envelope.body)
 
+    def on_notice(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """A client returns a mark, or answers a question for a holdup."""
+        if isinstance(origin, Session) and (window := self._windows.get((origin, envelope.id))) is not None:
+            window.on_notice(envelope)
+
+    def holdups(self) -> Iterator[tuple[Receiver, Holdup]]:
+        """Ask the busy clients for their holdups, and yield those that they have reported."""
+        for key, window in list(self._windows.items()):
+            subscription = self._subscriptions[key]
+            if (holdup := window.holdup(subscription.pending)) is not None:
+                yield Receiver(window, subscription.pattern, is_service=False, client=key[0].peer), holdup
+
     def session_closed(self, session: Session) -> None:
         """End the subscriptions of a client whose session has ended."""
         for key in [key for key in self._forwarding if key[0] is session]:
@@ -149,6 +211,7 @@ class ClientSubscriptions:
 
     def _forget(self, key: tuple[Session, int], subscription: Subscription[Any]) -> None:
         del self._forwarding[key], self._subscriptions[key]
+        self._windows.pop(key).close()
         self._draining.discard(key)
         if not subscription.closed:  # its task was cancelled before the first step
             self._start(subscription.close())
@@ -179,13 +242,18 @@ class ClientSubscriptions:
         queue, meters = subscription._queue, self._events.recorder.tables["event.in"]
         takes_runs = EVENT_RUNS in session.hello.features
         is_waiting = False  # for room, with an event that has left the queue
+        window = self._windows[session, number]
+        patience = _Patience(queue, window, self._loop)
 
         def pass_on(subject: str, bodies: Sequence[msgspec.Raw]) -> bool:
-            if len(bodies) == 1 or queue.items or missed or is_waiting or sum(map(len, bodies)) > _RUN_BYTES_MAX:
+            if len(bodies) == 1 or queue.items or missed or is_waiting:
+                return False
+            if (size := sum(map(len, bodies))) > _RUN_BYTES_MAX or window.is_closed:
                 return False
             if not outlet.try_send(Envelope(_RUN, subject, number, 0, {MetaKey.ORIGIN: self._node}, encode(bodies))):
                 return False
             meters[subject].untimed += len(bodies)
+            window.on_sent(size, len(bodies))
             return True
 
         subscription._pass_on = pass_on if takes_runs else None
@@ -206,20 +274,25 @@ class ClientSubscriptions:
             if missed:
                 meta[int(MetaKey.MISSED)] = missed
             envelope = Envelope(Kind.EVENT, event.subject, number, 0, meta, event.payload)
-            room = _RUN_BYTES_MAX - len(event.payload)
+            room, count = _RUN_BYTES_MAX - len(event.payload), 1
             may_run = takes_runs and len(meta) == 1 and type(event.payload) is msgspec.Raw
             if may_run and (bodies := queue.take_run(event.subject, event.origin, room)):
                 envelope = Envelope(_RUN, event.subject, number, 0, meta, encode([event.payload, *bodies]))
                 meters[event.subject].untimed += len(bodies)
+                count += len(bodies)
             is_waiting = True
             try:
                 while not outlet.try_send(envelope):
+                    patience.on_blocked()
                     await outlet.wait_room()  # what comes meanwhile waits in the subscription's queue, or is dropped
             except BadRequest as too_large:
                 self._drops.report("event", event.subject, too_large)
                 missed += 1
             else:
                 missed = 0
+                window.on_sent(len(envelope.body), count)
+            if window.is_closed or patience.is_tried:
+                await patience.wait_open()
             is_waiting = False
 
     def _receipts_of(self, session: Session, number: int) -> ClientReceipts:

@@ -24,6 +24,7 @@ from fdn.handlers.handler_tasks import Workers
 from fdn.handlers.inline_runs import run_observed
 from fdn.handlers.jobs import scope_of
 from fdn.handlers.reruns import run_with_retries
+from fdn.messages.holdups import Holdup
 from fdn.messages.interceptors import Dispatch, Incoming
 from fdn.messages.meters import Recorder
 from fdn.messages.observers import Activity, Observer, instant
@@ -200,6 +201,13 @@ class HandledSubscription(Subscription[Any]):
         await self._workers.close()
         if self._closing is not None:
             await self._closing
+
+    def _holdup(self) -> Holdup | None:
+        for turn in self._workers.running() if self._order is not None and self._order.held else ():
+            if self._order is not None and (held := self._order.held_by(turn.key)):
+                return Holdup(turn, held + self._queue.count, functools.partial(self._workers.locate, turn))
+        holdup = self._workers.holdup()
+        return holdup._replace(waiting=self.pending) if holdup is not None and self.pending else None
 
     def _on_idle(self) -> None:
         if self._idle_waiters and not self.busy:

@@ -101,6 +101,7 @@ class EventQueue:
         size: Bytes of payload of those.
         full: Whether an event that came now would wait or be dropped.
         dropped: Events dropped so far.
+        taken_while_full: The number of events that the reader has taken from the full queue.
         places: The waiting event of each series.
         is_patient: Whether `drop_oldest` waits as `wait` does, while only the limit on bytes is reached.
         on_superseded: Called for each event that a newer one has replaced. Must not raise.
@@ -125,6 +126,7 @@ class EventQueue:
         "on_superseded",
         "places",
         "size",
+        "taken_while_full",
     )
 
     def __init__(self, policy: OverflowPolicy, events_max: int, bytes_max: int) -> None:
@@ -135,7 +137,7 @@ class EventQueue:
         self.items: collections.deque[Delivery | Dropped] = collections.deque()
         self.count = 0
         self.size = 0
-        self.dropped = 0
+        self.dropped = self.taken_while_full = 0
         self.full = False
         self.places: dict[Series, Delivery] = {}
         self.is_patient = False
@@ -309,6 +311,7 @@ class EventQueue:
         self.full = False
 
     def _make_room(self) -> None:
+        self.taken_while_full += 1
         if self._held:
             self._held.popleft().release()  # one that came later has its place now
             return

@@ -8,6 +8,7 @@ import contextvars
 import functools
 import sys
 import types
+import weakref
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar
 
@@ -17,6 +18,7 @@ from fdn.errors import BadRequest, ConfigError
 from fdn.events.queue import Delivery, Dropped, EventQueue, Gap, OverflowPolicy
 from fdn.handlers.handler_tasks import loop_pass
 from fdn.messages.drops import EXPIRED
+from fdn.messages.holdups import Holdup
 from fdn.messages.latest import LATEST, Series, series_of
 from fdn.messages.loop_check import report_new_loop
 from fdn.messages.meters import Recorder
@@ -172,6 +174,10 @@ class Subscription(Generic[I_co]):
         self._readers: list[asyncio.Future[None]] = []
         self._senders: list[asyncio.Future[None]] = []
         self._reads = 0
+        self._reader: Callable[[], asyncio.Task[Any] | int | None] | None = (
+            None  # returns the task or thread that reads
+        )
+        self._find_holdup: Callable[[], Holdup | None] = self._holdup
         self._unhandled: dict[asyncio.Task[Any] | None, Receipt] = {}  # of the last event of each reading task
         self.deliver: Callable[[Delivery, Ticket], None] = self._queue.put
         self._takes = self._queue.takes
@@ -193,6 +199,8 @@ class Subscription(Generic[I_co]):
         await self.close()
 
     def __aiter__(self) -> "Subscription[I_co]":
+        if (task := asyncio.current_task(self._loop)) is not None:
+            self._reader = weakref.ref(task)
         if self._unhandled and (held := self._unhandled.get(asyncio.current_task())) is not None:
             is_repeated = self._reported == held
             self._reported = held
@@ -286,6 +294,18 @@ class Subscription(Generic[I_co]):
         """Return the series of the event that was read last. For readers that pass events on."""
         series, self._series = self._series, None
         return series
+
+    def _holdup(self) -> Holdup | None:
+        """Return the holdup of a reader that makes publishers wait. Any other reader may take its time."""
+        if self.policy is not OverflowPolicy.WAIT or not self.full:
+            return None
+        return Holdup(self._queue.taken_while_full, self.pending, self._locate)
+
+    def _locate(self) -> str:
+        from fdn.runner.waiting_line import waiting_line
+
+        reader = self._reader and self._reader()
+        return "" if reader is None else waiting_line(reader)
 
     def _count_superseded(self) -> None:
         self.superseded += 1

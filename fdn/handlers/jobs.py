@@ -13,8 +13,9 @@ from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.scopes.context import Scope, new_span, new_trace, received_scope, scope_var
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("STREAMED", "CallJob", "Job", "scope_of")
+__all__ = ("KEPT_BYTES_MAX", "STREAMED", "CallJob", "Job", "scope_of")
 
+KEPT_BYTES_MAX: Final = 4096  # of a job that may wait for a client without holding its sender's credit
 STREAMED: Final[Any] = object()  # the result of a job that has sent its answer itself
 _CALL: Final = int(Kind.CALL)  # looking up an enum member costs as much as making an envelope
 _WINDOW: Final = int(MetaKey.WINDOW)
@@ -38,6 +39,18 @@ class Job(msgspec.Struct, eq=False):  # made for every message: a plain class co
     began: float = 0.0  # loop time at which the handler began
     scope: Scope | None = None  # of the handler
     series: Series | None = None  # of a cast with `latest=`
+    is_ticket_kept: bool = False
+
+    def keep_ticket(self) -> None:
+        """Hold the sender's credit beyond the mailbox, until `release_kept`."""
+        self.is_ticket_kept = True
+        self.ticket.held += 1
+
+    def release_kept(self) -> None:
+        """End the hold of `keep_ticket`, if there is one. Idempotent."""
+        if self.is_ticket_kept:
+            self.is_ticket_kept = False
+            self.ticket.release()
 
     def report_unbegun(self, observer: Observer, error: Exception) -> None:
         """Tell `observer`, in this job's span, why its handler will not run."""

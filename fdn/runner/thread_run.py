@@ -29,6 +29,7 @@ class ThreadRun:
     Attributes:
         ended: Resolves when the call has really ended.
         context: The context of the call.
+        thread: The id of the thread while the call runs, or 0.
         abandoned_at: The loop time at which the run has stopped waiting for the call.
     """
 
@@ -38,11 +39,11 @@ class ThreadRun:
         "_is_interrupted",
         "_lock",
         "_result",
-        "_thread",
         "abandoned_at",
         "context",
         "ended",
         "name",
+        "thread",
     )
 
     def __init__(self, name: str, call: Callable[[], Any], loop: asyncio.AbstractEventLoop) -> None:
@@ -52,7 +53,7 @@ class ThreadRun:
         self.abandoned_at = 0.0
         self._call = call
         self._lock = threading.Lock()
-        self._thread = 0
+        self.thread = 0
         self._is_interrupted = False
         self._result: Any = None
         self._error: BaseException | None = None
@@ -64,11 +65,11 @@ class ThreadRun:
                 with self._lock:
                     if self._is_interrupted:
                         return
-                    self._thread = threading.get_ident()
+                    self.thread = threading.get_ident()
                 self._result = self.context.run(self._call)
             finally:
                 with self._lock:
-                    self._thread = 0
+                    self.thread = 0
                     if self._is_interrupted:
                         _absorb_interrupt()
         except BaseException as error:
@@ -83,8 +84,8 @@ class ThreadRun:
     def interrupt(self) -> None:
         """End the call at its next Python instruction. A call that blocks in C code goes on until it returns."""
         with self._lock:
-            if self._thread and not self._is_interrupted:
-                _interrupt(self._thread)
+            if self.thread and not self._is_interrupted:
+                _interrupt(self.thread)
             self._is_interrupted = True
 
     def result(self) -> Any:
@@ -101,7 +102,7 @@ class ThreadRun:
 
     def stack(self) -> str:
         """Return the innermost frames of the call's thread, on one line."""
-        frame = current_frames().get(self._thread)
+        frame = current_frames().get(self.thread)
         shown = []
         while frame is not None:
             if not str(frame.f_globals.get("__name__")).startswith(("fdn.runner.", "threading")):

@@ -90,6 +90,10 @@ class DataSettings:
     # peer run further ahead of slow handlers, and uses more memory.
     bulk_window_bytes: int = within(64 * _MIB, 1 * _MIB, 64 * _GIB)
 
+    # Bytes that may wait inside a client for one subscription or service; one message may exceed the limit. Further
+    # messages wait at the node. Higher absorbs larger bursts, and uses more of each client's memory.
+    client_window_bytes: int = within(64 * _MIB, 64 * _KIB, 64 * _GIB)
+
     # Bytes of incomplete or unhandled large messages from all peers. At the limit the sender of a large message gets
     # Overloaded.
     assembly_bytes_max: int = within(2 * _GIB, 1 * _MIB, 256 * _GIB)

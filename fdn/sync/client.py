@@ -106,6 +106,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         self._watch_changes = 0
         self._waiter: Waiter | None = None
         self._workers: WorkerThreads | None = None
+        self._threads: dict[ClientJob, int] = {}  # of the running jobs
         self._abandoned: collections.deque[ReplyStream] = collections.deque()
         self._wires = Wires(
             self._core,
@@ -421,9 +422,16 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
 
         def serve() -> None:
             enter(effect.job.meta, effect.job.deadline_at)
-            run_at_once(lambda: serve_job(self, effect.job))
+            self._threads[effect.job] = threading.get_ident()
+            try:
+                run_at_once(lambda: serve_job(self, effect.job))
+            finally:
+                del self._threads[effect.job]
 
         self._workers.submit(functools.partial(contextvars.Context().run, serve))
+
+    def _runners(self) -> dict[ClientJob, Any]:
+        return self._threads.copy()  # in one step, because the handlers' threads change it without the lock
 
     def _requests(self, job: ClientJob) -> Iterator[Any]:
         while (item := self._do(self._verbs.next_request(job))) is not END:

@@ -75,6 +75,9 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         self._series: Series | None = None  # of that event
         self._receipts: dict[Receipt, None] = {}  # of all fetched, unhandled events; belongs to the loop
         self._was_closed = False
+        subscription._reader = lambda: self._reader
+        if handler is not None:
+            subscription._find_holdup = lambda: self._holdup(self.pending)
         self._begin_handling(handler, retries, concurrency, ordered_by, lambda: subscription._warnings)
 
     def __repr__(self) -> str:

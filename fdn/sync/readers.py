@@ -107,6 +107,9 @@ class BlockingReader(EventReader[T]):
         self._threads.end()
         super()._on_loop_ended()
 
+    def _current_runner(self) -> int:
+        return threading.get_ident()
+
     def _new_flag(self) -> threading.Event:
         return threading.Event()
 

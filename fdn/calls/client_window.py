@@ -1,0 +1,122 @@
+"""Flow control from a node to one subscription or service of a client. Wire format: spec 0001, section 6.3.
+
+The node counts the bytes that it sends, and puts a *mark* behind each step of them. The client returns a mark when its
+handler has taken the messages before it. So the client needs no sizes, and a small message costs next to nothing.
+
+A client reads its connection whatever its handlers do, so a closed window delays no other subscription or service.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from fdn.background import cancel
+from fdn.messages.holdups import HOLDUP, LASTING_S, MARK, MARKS, Holdup
+from fdn.messages.payloads import encode
+from fdn.runtime.links.sessions import Session
+from fdn.scopes.context import DEADLINE_S_MAX
+from fdn.transports.wire.envelope import Envelope, Kind
+
+__all__ = ("ClientWindow",)
+
+_STEP_BYTES_MAX: Final = 1024 * 1024
+_RETRY_S: Final = 0.05  # for a mark that has found the connection full
+_LINE_CHARACTERS_MAX: Final = 1000
+_SILENT: Final = "a line that its client cannot tell, because its event loop is blocked or its process is stopped"
+_total_decoder = msgspec.msgpack.Decoder(int)
+_answer_decoder = msgspec.msgpack.Decoder(tuple[int, float, str])
+
+
+class ClientWindow:
+    """What one subscription or service has been sent, and has not taken. It never closes without the feature `marks`.
+
+    Args:
+        number: The id of the client's SUBSCRIBE.
+
+    Attributes:
+        has_marks: Whether the client has the feature.
+        is_closed: Whether further messages must wait at the node.
+        is_stuck: Whether the client has reported a lasting holdup.
+        on_taken: Called when the client has returned a mark.
+        on_stuck: Called at each change of `is_stuck`.
+    """
+
+    def __init__(self, session: Session, number: int, bytes_max: int, loop: asyncio.AbstractEventLoop) -> None:
+        self.has_marks = MARKS in session.hello.features
+        self.is_closed = self.is_stuck = False
+        self.on_taken: Callable[[], None] = lambda: None
+        self.on_stuck: Callable[[], None] = lambda: None
+        self._session = session
+        self._number = number
+        self._loop = loop
+        self._bytes_max = bytes_max
+        self._step = min(_STEP_BYTES_MAX, bytes_max // 4)
+        self._sent = self._marked = self._taken = 0  # totals of bytes
+        self._retry: asyncio.TimerHandle | None = None
+        self._messages = 0  # sent since the last question that has an answer
+        self._asked: int | None = None  # `_messages` at the first unanswered question
+        self._answer = (0, 0.0, "")  # the waiting messages, the seconds of their holdup, and the handler's line
+
+    def on_sent(self, size: int, messages: int = 1) -> None:
+        """Count messages that have left for the client."""
+        self._messages += messages
+        self._sent += size
+        if self._sent - self._marked >= self._step and self.has_marks:
+            self.is_closed = self._sent - self._taken >= self._bytes_max
+            if self._retry is None:
+                self._mark()
+
+    def on_notice(self, envelope: Envelope) -> None:
+        """Take a returned mark, or the answer to a question. An unreadable notice has no effect."""
+        try:
+            if envelope.to == MARK:
+                self._on_mark(_total_decoder.decode(envelope.body))
+            else:
+                self._on_answer(*_answer_decoder.decode(envelope.body))
+        except (msgspec.DecodeError, UnicodeError):
+            self._session.listener.blame(self._session.source, 1)
+
+    def holdup(self, waiting_here: int) -> Holdup | None:
+        """Return the holdup that the client has last reported, and ask again. An idle client is not asked."""
+        waiting, held_s, line = self._answer
+        if not self.has_marks or not (self._messages or waiting or waiting_here):
+            return None
+        is_silent = self._asked is not None
+        if self._asked is None:
+            self._asked = self._messages
+        self._send(HOLDUP, waiting_here)
+        if is_silent:
+            waiting = max(waiting, waiting_here + self._messages - 1)  # the first message may be the one that runs
+            return Holdup(self, waiting, lambda: _SILENT) if waiting > 0 else None
+        return Holdup(line, waiting, lambda: line, held_s) if self.is_stuck else None
+
+    def close(self) -> None:
+        """Send no further mark."""
+        cancel(self._retry)
+        self.has_marks = False
+
+    def _mark(self) -> None:
+        self._retry = None
+        if self._send(MARK, self._sent):
+            self._marked = self._sent
+        else:
+            self._retry = self._loop.call_later(_RETRY_S, self._mark)
+
+    def _send(self, to: str, value: int) -> bool:
+        return self._session.outlet().try_send(Envelope(Kind.CORE, to, self._number, 0, None, encode(value)))
+
+    def _on_mark(self, total: int) -> None:
+        if self._taken < total <= self._marked:
+            self._taken = total
+            self.is_closed = self._sent - total >= self._bytes_max
+            self.on_taken()
+
+    def _on_answer(self, waiting: int, held_s: float, line: str) -> None:
+        self._messages -= self._asked or 0
+        self._asked = None
+        self._answer = waiting, held_s if 0 <= held_s < DEADLINE_S_MAX else 0.0, line[:_LINE_CHARACTERS_MAX]
+        if self.is_stuck != (self._answer[1] >= LASTING_S):
+            self.is_stuck = not self.is_stuck
+            self.on_stuck()

@@ -1,0 +1,83 @@
+"""Logs and reports the handlers that hold up waiting messages: a node's own, and those of its clients."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, NamedTuple
+
+from fdn.messages.holdups import LASTING_S, Holdup, HoldupClock, describe
+from fdn.problems import Problem
+
+__all__ = ("HoldupWatch", "Receiver")
+
+_log = logging.getLogger("fdn.messaging.holdups")
+_LOOK_S: Final = 5.0
+
+
+class Receiver(NamedTuple):
+    """A subscription or a service.
+
+    Attributes:
+        owner: The object that stands for the receiver from one look to the next.
+        name: The name of the service, or the pattern of the subscription.
+        client: The id of its client, or empty for this node.
+    """
+
+    owner: object
+    name: str
+    is_service: bool
+    client: str = ""
+
+
+class HoldupWatch:
+    """Belongs to the user's loop, which also runs the handlers whose await chains it reads.
+
+    Attributes:
+        sources: Each yields the receivers that have a holdup now.
+    """
+
+    def __init__(self, node_name: str, loop: asyncio.AbstractEventLoop) -> None:
+        self.sources: list[Callable[[], Iterable[tuple[Receiver, Holdup]]]] = []
+        self._node = node_name
+        self._loop = loop
+        self._clocks: dict[Receiver, HoldupClock] = {}
+        self._problems: dict[str, Problem] = {}
+        self._timer = loop.call_later(_LOOK_S, self._look)
+
+    def problems(self) -> Iterator[Problem]:
+        """Return the lasting holdups of the last look."""
+        return iter(self._problems.values())
+
+    async def close(self) -> None:
+        """Stop looking."""
+        self._timer.cancel()
+
+    def _look(self) -> None:
+        self._timer = self._loop.call_later(_LOOK_S, self._look)
+        now = self._loop.time()
+        clocks, self._clocks = self._clocks, {}
+        earlier, self._problems = self._problems, {}
+        for receiver, holdup in (found for source in self.sources for found in source()):
+            clock = self._clocks[receiver] = clocks.get(receiver) or HoldupClock()
+            if (held_s := clock.measure(holdup, now)) >= LASTING_S:
+                problem = self._problem(receiver, holdup, held_s)
+                self._problems[problem.subject] = problem
+                if clock.is_news(held_s):
+                    _log.warning("%s", problem.sentence)
+        for subject in sorted(earlier.keys() - self._problems.keys()):
+            _log.info("the handler of %s holds up no messages any more", subject)
+
+    def _problem(self, receiver: Receiver, holdup: Holdup, held_s: float) -> Problem:
+        what = f"service {receiver.name}" if receiver.is_service else f"the subscription to {receiver.name}"
+        where = f"client {receiver.client} of {self._node}" if receiver.client else self._node
+        option = "timeout" if receiver.is_service else "handler_timeout"
+        return Problem(
+            kind="handler_stuck",
+            subject=f"{receiver.name}@{receiver.client or self._node}",
+            sentence=describe(f"{what} on {where}", holdup.waiting, held_s, holdup.locate()),
+            reason=f"fdn does not cancel a long run; limit it with {option}=, or raise concurrency=",
+            look=f"fdn logs {self._node}" if receiver.client else f"fdn debug stacks {self._node}",
+            numbers={"waiting_messages": holdup.waiting, "held_s": round(held_s, 1)},
+            node=self._node,
+            service=receiver.name if receiver.is_service else "",
+        )

@@ -1,0 +1,64 @@
+"""A *holdup* is a handler's run for which other messages wait. One that lasts is logged, and is a problem.
+
+Receivers keep no clock for this, because that would cost each message. A watch asks each receiver for the run that
+blocks it, and notices when the answer stays the same. The module imports nothing heavy, so clients use it too.
+"""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from fdn.values.units import format_duration
+
+__all__ = ("HOLDUP", "LASTING_S", "MARK", "MARKS", "Holdup", "HoldupClock", "describe")
+
+LASTING_S: Final = 20.0  # after which a holdup is reported
+# Between a node and its client. Wire format: spec 0001, section 6.3.
+MARKS: Final = "marks"  # the feature of clients that answer the next two
+MARK: Final = "fdn.mark"  # the `to` of a CORE that the client returns when it has taken the earlier messages
+HOLDUP: Final = "fdn.holdup"  # the `to` of a CORE that asks for a holdup, and of its answer
+
+
+class Holdup(NamedTuple):
+    """The run that blocks one subscription or service now.
+
+    Attributes:
+        run: A value that stays equal for as long as the receiver makes no progress.
+        waiting: The number of messages that wait for the run.
+        locate: Returns the line at which the handler waits, or an empty text.
+        known_s: The least duration of the holdup, where a client has measured it.
+    """
+
+    run: object
+    waiting: int
+    locate: Callable[[], str]
+    known_s: float = 0.0
+
+
+class HoldupClock:
+    """Measures the holdups of one receiver, from one look to the next."""
+
+    def __init__(self) -> None:
+        self._run: object = None
+        self._since = 0.0
+        self._is_logged = False
+
+    def measure(self, holdup: Holdup | None, now: float) -> float:
+        """Return the seconds since the first look at this holdup, or 0 without a holdup."""
+        if holdup is None or holdup.run != self._run:
+            self._run = None if holdup is None else holdup.run
+            self._since = now
+            self._is_logged = False
+        return 0.0 if holdup is None else max(now - self._since, holdup.known_s)
+
+    def is_news(self, held_s: float) -> bool:
+        """Return True once for each holdup that lasts."""
+        is_news = held_s >= LASTING_S and not self._is_logged
+        self._is_logged |= is_news
+        return is_news
+
+
+def describe(receiver: str, waiting: int, held_s: float, line: str) -> str:
+    """Return the sentence for a lasting holdup of a receiver, such as "service orders on n1"."""
+    messages = "1 message" if waiting == 1 else f"{waiting:,} messages"
+    sentence = f"the handler of {receiver} has held up {messages} for {format_duration(round(held_s))}"
+    return f"{sentence}, in {line}" if line else sentence
