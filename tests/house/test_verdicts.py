@@ -135,8 +135,10 @@ RUNS = {
     "soaks.restore": (
         zeros("missing doubled inconsistent gone_back failed_writers command_growth_mib node_growth_mib")
         | ones("backup_time_ratio restore_time_ratio")
-        | {"rounds": [ones("keys steps_during_backup")]},
-        {"rounds.0.steps_during_backup": 0, "missing": 1, "backup_time_ratio": 13, "node_growth_mib": 21},
+        | {"rounds": [ones("keys steps_during_backup")]}
+        | {"options": ones("streams tasks keys"), "wrong_with_options": 0},
+        {"rounds.0.steps_during_backup": 0, "missing": 1, "backup_time_ratio": 13, "node_growth_mib": 21}
+        | {"wrong_with_options": 1, "options.streams": 0},
     ),
     "soaks.snapshot": (
         {"mib": 9, "before": {"write": {"count": 5}}, "during": {"write": {"count": 5}}, "elections": 0},

@@ -2,6 +2,7 @@
 
 The soak runs twice, the second time with ten times the data. In a third round, the `drill`, the restore's command and
 node are killed, and then old nodes return: first one, and then a majority. The soak does whatever fdn advises.
+The round `options` restores streams, tasks and keys with every option, so slowly that the sweeps run meanwhile.
 
 `missing` counts what was acknowledged before the backup began and is absent or different after the restore. `doubled`
 counts events that occur twice. `inconsistent` counts the writers whose key, events, tasks and actor show different
@@ -31,6 +32,7 @@ import fdn
 from fdn.testing import ProcessCluster
 from fdn.testing.node_process import NodeProcess, eventually
 from tools.runs import NONE, SOME, RunParser, Targets, at_most, report, say
+from tools.soaks import restore_options
 
 __all__ = ("Tally", "app", "run", "verdict")
 
@@ -72,6 +74,8 @@ verdict: Final = Targets(
         "restore_time_ratio": at_most(_TIME_RATIO_MAX),
         "command_growth_mib": at_most(_COMMAND_GROWTH_MIB_MAX),
         "node_growth_mib": at_most(_NODE_GROWTH_MIB_MAX),
+        "wrong_with_options": NONE,
+        **{f"options.{it}": SOME for it in ("streams", "tasks", "keys")},
         "rounds.*.keys": SOME,
         "rounds.*.steps_during_backup": SOME,
     }
@@ -84,9 +88,13 @@ def run(arguments: Sequence[str]) -> int:
     parser.option("--events", 10_000, "events of 2 kB in the first round")
     parser.option("--before", 3, "nodes of the backed-up cluster")
     parser.option("--after", 5, "nodes of the restored cluster")
+    parser.option("--seed", 0, "draws the combinations of options")
     options = parser.parse_args(arguments)
     if options.before < 3:
         parser.error("--before needs 3 nodes, so that a majority can return after the first")
+    drawn = restore_options.play(options.seed)
+    for sentence in drawn["wrong"]:
+        say(f"soak: {sentence}")
     small, large = rounds = [_round(options.events * factor, options.before, options.after) for factor in (1, 10)]
     drill = _round(options.events, options.before, options.after, is_drill=True)
     faults = {name: small[name] + large[name] + drill[name] for name in _FAULTS}
@@ -98,6 +106,7 @@ def run(arguments: Sequence[str]) -> int:
         for it in ("command", "node")
     }
     result = {**faults, **ratios, **growths, "rounds": rounds, "drill": drill}
+    result |= {"wrong_with_options": len(drawn["wrong"]), "options": drawn}
     misses = verdict(result)
     return report(options.json, result | {"met": not misses}, misses)
 
