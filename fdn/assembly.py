@@ -47,6 +47,7 @@ from fdn.runner.runner import Runner
 from fdn.runtime.clocks.cluster_clock import ClusterClock
 from fdn.runtime.control.data_side import LoopSide
 from fdn.runtime.data.data_plane import DATA_FEATURES, DataPlane, Origin, Ticket
+from fdn.runtime.data.flow_credit import ALLOWANCES
 from fdn.runtime.data.send_options import MATCH, NO_OPTIONS
 from fdn.runtime.data.sharing import SHM, Sharing
 from fdn.runtime.diagnostics.call_site import call_site
@@ -363,7 +364,9 @@ class Assembly:
     def _put_requests_on_top(self, kept: NodeIdentity) -> None:
         from fdn.calls.client_probe import ClientProbe
         from fdn.calls.client_services import ClientServices
+        from fdn.calls.flow_queues import FlowQueues
         from fdn.calls.gateway import Gateway
+        from fdn.calls.stall_fence import StallFence
         from fdn.registry.balancing.service import Balancing
         from fdn.registry.resilience.service import Resilience
 
@@ -392,7 +395,13 @@ class Assembly:
         self._streams = StreamCaller(self._caller, kept.node, settings, self._loop)
         self._closers.append(self._close_streams)
         self._client_probe = probe = ClientProbe(self._data.give_up, self._loop)
-        self._gateway = Gateway(self._caller, self._streams, probe, kept.node, settings, self._loop, self._parts.load)
+        fence = StallFence(lambda: len(self._view.members) > 1, self._loop)
+        self._data.on_client_session_opened = fence.session_opened
+        self._flow_queues = queues = FlowQueues(fence, self._recorder.drops, settings.links.sessions_max, self._loop)
+        self._closers.append(queues.close)
+        self._gateway = Gateway(
+            self._caller, self._streams, queues, probe, kept.node, settings, self._loop, self._parts.load
+        )
         self._closers.append(self._gateway.close)
         self._dispatcher.for_clients = self._gateway
         give_up = self._data.give_up
@@ -472,6 +481,7 @@ class Assembly:
             self._rng,
             self._facts.publish,
             self._caller.here,
+            self._caller.allowances,
         )
         self._closers.append(self._courier.close)
         self._events.on_numbered = self._dispatcher.on_numbered = self._courier.intake.on_message
@@ -484,7 +494,7 @@ class Assembly:
 
         self._data.handlers[Kind.ACK] = on_ack
         self._event_gateway = EventGateway(
-            self._events, self._courier, self._client_probe, kept.node, self.settings, self._loop
+            self._events, self._courier, self._flow_queues, self._client_probe, kept.node, self.settings, self._loop
         )
         self._closers.append(self._event_gateway.close)
         self._events.for_clients = self._event_gateway
@@ -497,6 +507,11 @@ class Assembly:
         self._data.handlers[Kind.UNSUBSCRIBE] = by_channel(
             self._client_services.on_unsubscribe, self._event_gateway.on_unsubscribe
         )
+        self._data.protocols[ALLOWANCES] = by_channel(
+            self._caller.allowances.on_notice, self._events.publisher.allowances.on_notice
+        )
+        self._caller.allowances.publish = self._events.publisher.allowances.publish = self._facts.publish
+        self._data.flows.receiver_of = self._receiver_of
         self._data.on_client_session_closed = self._on_client_session_closed
 
     def _put_registry_on_top(self, kept: NodeIdentity) -> None:
@@ -605,7 +620,11 @@ class Assembly:
 
     # -- what comes in for more than one component
 
+    def _receiver_of(self, session: Session, target: str) -> str:
+        return target if session.channel is Channel.DATA else self._event_gateway.receiver_of(session, target)
+
     def _on_client_session_closed(self, session: Session) -> None:
+        self._flow_queues.session_closed(session)
         self._gateway.session_closed(session)
         self._event_gateway.session_closed(session)
         self._client_services.session_closed(session)

@@ -519,8 +519,13 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             self._host.post(self._control.send_clients_away)
 
         async def drain_clients() -> None:
-            await self._gateway.drain()
-            await self._event_gateway.drain()
+            while clients_left():  # an event that its stream has stored may enter a flow
+                await self._gateway.drain()
+                await self._event_gateway.drain()
+                await self._flow_queues.drain()
+
+        def clients_left() -> int:
+            return self._gateway.count + self._event_gateway.publishing + self._flow_queues.count
 
         async def drain_handlers() -> None:
             # Handlers of events and of casts may each leave work for the other kind.
@@ -536,7 +541,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         of_kernel = (
             Stage("members", tell_members, lambda: len(unaware)),
             Stage("calls", self._dispatcher.drain, lambda: self._dispatcher.unfinished),
-            Stage("clients", drain_clients, lambda: self._gateway.count + self._event_gateway.publishing),
+            Stage("clients", drain_clients, clients_left),
             Stage("events", drain_handlers, lambda: self._events.handling),
             Stage("deliveries", self._courier.drain, lambda: self._courier.unacked),
             Stage("sends", leave, self._data.links.queued),

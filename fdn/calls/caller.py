@@ -75,8 +75,10 @@ class Caller(PendingCalls):
         node: Our own node id: calls to it do not touch the network.
 
     Attributes:
+        allowances: The limits that full services have set.
         attempts: The open attempts that have a retry left.
         here: This node as the origin of its own calls.
+        limited: The nodes with a full service; see `NodeAllowances.by_node`.
         links: The links that calls have used, by node.
         next_id: Returns an id that no open call has.
         rng: The source of randomness for pauses.
@@ -95,6 +97,7 @@ class Caller(PendingCalls):
         "_sent",
         "_small_bytes",
         "_timeout_s",
+        "limited",
         "observer",
     )
 
@@ -113,6 +116,9 @@ class Caller(PendingCalls):
         self._data_links = links
         links.service_of = directory.service_of
         self.links = self._links
+        self.allowances = self._connector.allowances
+        self.limited = self.allowances.by_node
+        self.service_of = directory.service_of
         self._samples = PayloadSamples()
         self._backlogs = CallBacklogs()
         self._directory = directory
@@ -178,7 +184,7 @@ class Caller(PendingCalls):
             return self._cast_late(route, node, body, scope)
         link = self._links.get(node)
         connection = None if link is None else link.connection
-        if connection is None or connection.full:
+        if connection is None or connection.full or (self.limited and self.allowances.limits(node, route.to)):
             return self._cast_late(route, node, body, scope)
         if self._run_route is not None:
             self._leave_run()
@@ -241,7 +247,7 @@ class Caller(PendingCalls):
         self._n_casts += 1
         ends_at = (scope and scope.deadline_at) or self._loop.time() + self._timeout_s
         first = route.next() if options.key is None else node_of_key(options.key, route.nodes)  # which keeps the order
-        node, connection = await self._connector.reach(route, first, (), ends_at)
+        node, connection = await self._connector.reach(route, first, (), ends_at, options)
         if connection is None:
             self.here.send(envelope, expires_at)
         else:
@@ -310,6 +316,8 @@ class Caller(PendingCalls):
                         backlog = self._backlogs.enter(node, route.to, deadline_at - started, started)
                     link, pending = self._links.get(node), self._pending
                     connection = None if link is None else link.connection
+                    if self.limited and self.allowances.limits(node, route.to):
+                        connection = None  # `reach` waits for an allowance
                     if (
                         is_small
                         and options is None
@@ -325,7 +333,7 @@ class Caller(PendingCalls):
                         connection.send(Envelope(_CALL, route.to, call_id, 0, meta, body), deadline_at)
                     else:
                         if connection is None or options is not None:
-                            node, connection = await self._connector.reach(route, node, tried, deadline_at)
+                            node, connection = await self._connector.reach(route, node, tried, deadline_at, options)
                             if attempt is not None:
                                 attempt.node = node
                         elif connection.full or (
@@ -432,7 +440,7 @@ class Caller(PendingCalls):
         key = None if options is None or tried else options.key
         if tried or first not in route.nodes:
             first = route.next_but(tried) if key is None else route.of_key(key)
-        node, connection = await self._connector.reach(route, first, tried, deadline_at)
+        node, connection = await self._connector.reach(route, first, tried, deadline_at, options)
         if connection is None:
             return Way(route, node, None, self.here.send, lambda: DirectOutlet(self.here.send))
         if options is not None:
@@ -464,6 +472,8 @@ class Caller(PendingCalls):
         """Send a client's casts at once. Return False, and send none, unless every node of the route has room."""
         connections: dict[str, Connection] = {}
         for node in route.nodes:
+            if self.limited and self.allowances.limits(node, route.to):
+                return False
             if node != self._node:
                 link = self._links.get(node)
                 if link is None or link.connection is None or link.connection.full:
@@ -575,7 +585,7 @@ class Caller(PendingCalls):
         wait_until = (scope and scope.deadline_at) or began + self._timeout_s
         self._n_casts += 1
         try:
-            if connection is None:
+            if connection is None or (self.limited and self.allowances.limits(node, route.to)):
                 node, connection = await self._connector.reach(route, node, (), wait_until)
             if connection is None:
                 self.here.send(envelope, expires_at)

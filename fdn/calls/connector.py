@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from fdn.errors import DeadlineExceeded, Overloaded, Unreachable
 from fdn.messages.directory import Route
+from fdn.messages.node_allowances import NodeAllowances
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.lanes import Lanes
 from fdn.runtime.data.outlets import Outlet
@@ -72,31 +73,40 @@ class Connector:
         refuses: Whether a full queue raises Overloaded instead of making its senders wait (`data.when_full`).
 
     Attributes:
+        allowances: The limits that full services have set, also those on this node.
         links: Those that ways have led over, by node.
     """
 
     def __init__(self, node: str, data_links: DataLinks, loop: asyncio.AbstractEventLoop, *, refuses: bool) -> None:
         self.links: dict[str, Link] = {}
+        self.allowances = NodeAllowances(loop, of_events=False)
         self._node = node
         self._data_links = data_links
         self._loop = loop
         self._refuses = refuses
 
     async def reach(
-        self, route: Route, first: str, avoid: Sequence[str], deadline_at: float
+        self, route: Route, first: str, avoid: Sequence[str], deadline_at: float, options: SendOptions | None = None
     ) -> tuple[str, Connection | None]:
         """`first` and the open connection to it (None: it is this node), or another of the route's nodes.
 
-        Nothing has been sent to a node that cannot be dialled, so any other may be asked instead.
+        Nothing has been sent to a node that cannot be dialled, so any other may be asked instead. A message without
+        a key also avoids an instance that is full. If it cannot, it waits for an allowance.
 
         Raises:
-            DeadlineExceeded: The link did not open in time.
+            DeadlineExceeded: The link did not open in time, or the instance took no message.
+            Overloaded: The instance is full, and the sender does not wait.
             Unreachable: None of them can be dialled.
         """
         failure: Unreachable | None = None
         avoided = list(avoid)
         node = first
         for _ in route.nodes:
+            if self.allowances.by_node:
+                if options is None or options.key is None:
+                    node = self.allowances.choose(route, node, avoided)
+                refuses = self._refuses if options is None else options.refuse
+                await self.allowances.spend(node, route.to, deadline_at, refuses=refuses)
             if node == self._node:
                 return node, None
             try:

@@ -1,5 +1,7 @@
 """Passes each incoming frame of a call to the side that it concerns: this node's caller or its dispatcher."""
 
+import functools
+
 from fdn.calls.caller import Caller
 from fdn.calls.stream_calls import StreamCaller
 from fdn.handlers.dispatch import Dispatcher
@@ -30,6 +32,10 @@ class FrameRouter:
         data.handlers[Kind.ERROR] = self._caller.on_error
         data.handlers[Kind.ITEM] = self._on_item
         data.handlers[Kind.END] = self._on_item
+        here = self._caller.here
+        tell = functools.partial(self._caller.allowances.put, here.peer)
+        here.on_waiting = functools.partial(data.flows.add_local, tell=tell)
+        self._dispatcher.hold_local = here.hold
         data.on_stream_credit = self._on_stream_credit
         data.links.on_peer_lost = self._on_peer_lost
         data.links.on_rerouted = self._on_rerouted
@@ -64,6 +70,7 @@ class FrameRouter:
             self._streams.fail_services(node, services, reason)
 
     def _on_peer_lost(self, node: str, reason: str) -> None:
+        self._caller.allowances.put(node, {})
         self._caller.fail_peer(node, reason)
         self._dispatcher.fail_streams(node, reason)
 

@@ -4,17 +4,18 @@ A client's CALL or CAST is made again by this node, balanced like its own, with 
 headers. Payloads and the items of streams pass through as they are, each stream within the windows of both sides.
 
 A plain message leaves at once, without a task: see `fdn.calls.switch`. Streams, retries, send options, observers and
-full links take the general path. While a task has yet to send a client's message, that client's later messages get
-tasks too, so that none overtakes it.
+full links take the general path.
 
-A cast waits for room without a timeout, and keeps its batch's credit meanwhile, which slows its client down.
-The node logs a cast that it must drop. It sends no ERROR, because that would make a released client's `flush` raise.
+A cast that cannot leave at once waits in its flow, without a timeout: see `fdn.calls.flow_queues`. The node logs a cast
+that it must drop. It sends no ERROR, because that would make a released client's `flush` raise.
+A call on the general path has a task, for its deadline and its cancellation. That task takes its turn in the same flow.
 
 A call belongs to the session that it came in on, and not to the client's id: a client chooses its own id, so two may
 have the same.
 """
 
 import asyncio
+import collections
 import contextlib
 import contextvars
 import functools
@@ -27,6 +28,7 @@ from fdn.background import start_task
 from fdn.calls.caller import Caller
 from fdn.calls.client_jobs import ClientJobs
 from fdn.calls.client_probe import ClientProbe
+from fdn.calls.flow_queues import Flow, FlowQueues, WaitingMessage
 from fdn.calls.pending_calls import error_in
 from fdn.calls.relay import relay
 from fdn.calls.retry import Retries, Retry
@@ -40,9 +42,9 @@ from fdn.messages.directory import Route
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.parts import DATA_REQUESTS, MEMBERS_ONLY
-from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.outlets import send_to_client
-from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
+from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, key_of, node_of_key, options_from_wire
 from fdn.runtime.links.link import Link
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.context import Scope, forwarded_scope, inherited_meta, patient_scope, scope_var
@@ -56,6 +58,7 @@ __all__ = ("Gateway",)
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 _TRIES_MAX = 3  # at nodes that are about to stop
 _REFUSAL_BYTES_MAX: Final = 1024
+_SMALL_CALL_BYTES: Final = 4096  # `calls.client_calls_max` bounds the memory of such calls, so they hold no ticket
 _BURST_S: Final = 0.05  # for which equal refusals share a span
 _SYSTEM: Final = (*MEMBERS_ONLY, *DATA_REQUESTS)
 _PLAIN_META: Final = frozenset({MetaKey.TRACE, MetaKey.TRACESTATE, MetaKey.HEADERS, MetaKey.EXPIRES_MS})
@@ -75,7 +78,8 @@ class _Forwarded(SwitchedCall, eq=False):
         link: The link to that node; None for this node.
         first: See `OpenCall.first`.
         task: None while the call is switched.
-        ticket: The credit of its batch, until the task begins.
+        ticket: The credit of its batch, until the task begins; for a large call, until it is sent.
+        turn: Done when the earlier casts of its flow have left; None if none waited.
         sender: Of the streamed reply; None while the call is switched.
         incoming: The request stream, or None.
         watched: Whether the client is probed as long as this is under way.
@@ -93,6 +97,7 @@ class _Forwarded(SwitchedCall, eq=False):
     first: "asyncio.Future[None] | None" = None
     task: "asyncio.Task[None] | None" = None
     ticket: Ticket | None = None
+    turn: "asyncio.Future[None] | None" = None
     sender: StreamSender | None = None
     incoming: StreamReceiver | None = None
     watched: bool = False
@@ -117,10 +122,8 @@ class _Forwarded(SwitchedCall, eq=False):
 class Gateway:
     """Forwards for clients; at most `calls.in_flight_max` calls at once, and `calls.client_calls_max` for one.
 
-    Casts count apart from calls, up to `calls.in_flight_max`, so that a stuck service blocks no other client's calls.
-
     Attributes:
-        dropped: Casts past their bound.
+        dropped: Casts that were sent without credit, past `calls.in_flight_max` waiting messages of their client.
         overruns: Items of clients' request streams past what was granted.
     """
 
@@ -128,6 +131,7 @@ class Gateway:
         self,
         caller: Caller,
         streams: StreamCaller,
+        queues: FlowQueues,
         probe: ClientProbe,
         node: str,
         settings: Settings,
@@ -139,6 +143,9 @@ class Gateway:
         self._cast = observed(caller.observer, "cast.out", caller.cast)
         self._cast_with = observed(caller.observer, "cast.out", caller.cast_with)
         self._streams = streams
+        self._queues = queues
+        self._backlogs = queues.backlogs
+        self._fence = queues.fence
         self._probe = probe
         self._node = node
         self._loop = loop
@@ -148,7 +155,7 @@ class Gateway:
         self._by_client: dict[Origin, dict[int, _Forwarded]] = {}
         self._by_owner: dict[object, int] = {}  # one owner may have several connections
         self._in_flight = 0
-        self._unsent: dict[Origin, set[object]] = {}  # the tasks that have yet to send their message
+        self._starting: collections.Counter[Origin] = collections.Counter()  # tasks of calls, until their first step
         self._default_timeout_s = settings.calls.timeout_s
         self._retries = Retries(Retry(settings.calls.retries), loop.time())
         self._window: Window = (settings.calls.stream_window_items, settings.calls.stream_window_bytes)
@@ -160,7 +167,6 @@ class Gateway:
         self._meters = caller.recorder.tables["call.out"] if caller.recorder.is_on else None
         self._context = contextvars.copy_context()  # a local handler's answer may start a task
         self._no_options = NO_OPTIONS if settings.data.parallelism > 1 else None
-        self._casts: dict[asyncio.Task[None], None] = {}
         self._drops = caller.recorder.drops
         self._n_calls = 0
         self.dropped = 0
@@ -168,15 +174,15 @@ class Gateway:
 
     @property
     def count(self) -> int:
-        """Calls and casts of clients under way."""
-        return self._in_flight + len(self._casts)
+        """Calls of clients under way."""
+        return self._in_flight
 
     def forward(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Take a client's CALL or CAST."""
+        assert isinstance(origin, Session)
         if envelope.kind != _CALL:
             self._take_cast(origin, envelope, ticket)
             return
-        assert isinstance(origin, Session)
         calls, owner = self._by_client.get(origin) or {}, origin.owner
         owned = self._by_owner.get(owner, 0)
         if self._in_flight >= self._in_flight_max or len(calls) >= self._client_max or owned >= self._owner_max:
@@ -193,15 +199,20 @@ class Gateway:
         self._in_flight += 1
         if envelope.meta:
             forwarded.scope = forwarded_scope(envelope.meta, forwarded.began + timeout_s)
-        route = self._plain_route(origin, envelope)
+        route = self._plain_route(origin, envelope, forwarded.began)
         if route is None or not self._streams.has_room() or not self._pass_call(forwarded, route):
             ticket.held += 1
             forwarded.ticket = ticket
-            self._unsent.setdefault(origin, set()).add(self._start(forwarded, None))
+            if self._must_queue(origin, envelope, forwarded.began):
+                forwarded.turn = self._queues.turn(origin, self._flow_of(envelope))
+            self._starting[origin] += 1
+            self._loop.call_soon(self._on_started, origin)  # in the pass of the task's first step
+            self._start(forwarded, None)
 
     def pass_run(self, origin: Origin, run: Envelope) -> int:
         """Send the casts of a client's RUN at once. Return their number, or 0 if they must be forwarded singly."""
-        if (route := self._plain_route(origin, run)) is None:
+        assert isinstance(origin, Session)
+        if (route := self._plain_route(origin, run, self._now())) is None:
             return 0
         bodies = bodies_of(run)
         return len(bodies) if self._caller.pass_casts(route, bodies, None) else 0
@@ -259,6 +270,11 @@ class Gateway:
             call.on_end = functools.partial(self._caller.recorder.end, recorded, node, call_id=call.call_id)
         return task
 
+    def answer_when_sent(self, origin: Origin, call_id: int) -> None:
+        """Answer a client's ping when none of its messages waits here. A later ping replaces an earlier ping."""
+        assert isinstance(origin, Session)
+        self._queues.when_empty(origin, functools.partial(origin.answer, Envelope(_REPLY, "", call_id)))
+
     def cancel(self, origin: Origin, call_id: int) -> None:
         """The client gave this call up."""
         forwarded = self._by_client.get(origin, {}).get(call_id)
@@ -285,9 +301,7 @@ class Gateway:
             forwarded.sender.grant(window)
 
     def session_closed(self, session: Session) -> None:
-        """Cancel the calls of a client whose session has ended. Its casts continue, because they have no waiting
-        caller.
-        """
+        """Cancel the calls of a client whose session has ended."""
         for forwarded in self._by_client.get(session, {}).values():
             forwarded.promote().cancel()
 
@@ -316,11 +330,35 @@ class Gateway:
         return [forwarded for calls in self._by_client.values() for forwarded in calls.values()]
 
     def _tasks(self) -> list[asyncio.Task[None]]:
-        return [*(forwarded.promote() for forwarded in self._calls()), *self._casts]
+        return [forwarded.promote() for forwarded in self._calls()]
 
-    def _plain_route(self, origin: Origin, envelope: Envelope) -> Route | None:
+    def _must_queue(self, origin: Session, envelope: Envelope, now: float) -> bool:
+        """Return whether a message must wait behind earlier casts of its flow, or for the end of a stall."""
+        if now >= self._fence.open_until:
+            return True
+        return origin in self._backlogs and self._queues.holds(origin, self._flow_of(envelope))
+
+    def _flow_of(self, envelope: Envelope) -> Flow:
+        """Return the flow to a message's service, or to the one instance that its target or key chooses."""
+        name, _, instance = envelope.to.partition("@")
+        service = self._caller.service_of(name)
+        try:
+            route = self._caller.route(envelope.to, None)
+        except Error:
+            return Flow((("to", service, ""),))  # the general path reports the error
+        key = None if route.only else key_of(envelope.meta)
+        node = route.only if key is None else node_of_key(key, route.nodes)
+        receiver = service, node if instance or key is not None else ""
+        # The first key keeps a service's messages in order while the number of its instances changes.
+        path = (("to", *receiver), node) if node else (("to", *receiver),)
+        nodes, blocker = (node,) if node else route.nodes, self._caller.allowances.blocker
+        return Flow(path, (receiver,), lambda: all(blocker(each, route.to) for each in nodes))
+
+    def _plain_route(self, origin: Session, envelope: Envelope, now: float) -> Route | None:
         """Return the route of a message that needs no task, or None."""
-        if origin in self._unsent or self._no_options is not None or envelope.to.startswith(_SYSTEM):
+        if origin in self._starting or self._no_options is not None or envelope.to.startswith(_SYSTEM):
+            return None
+        if (self._backlogs or now >= self._fence.open_until) and self._must_queue(origin, envelope, now):
             return None
         if envelope.meta and not _PLAIN_META.issuperset(envelope.meta):
             return None
@@ -330,6 +368,8 @@ class Gateway:
         """Switch a call. Return False if the node whose turn it is cannot take it at once."""
         envelope = forwarded.envelope
         node = forwarded.node = route.only or route.next()
+        if self._caller.limited and self._caller.allowances.limits(node, route.to):
+            return False
         send: Callable[[Envelope, float], None]
         if node == self._node:
             try:
@@ -361,48 +401,36 @@ class Gateway:
             send(call, deadline_at)
         return True
 
-    def _on_sent(self, origin: Origin, task: object) -> None:
-        """Note that a task has sent its message, or never will. Idempotent."""
-        if (unsent := self._unsent.get(origin)) is not None:
-            unsent.discard(task)
-            if not unsent:
-                del self._unsent[origin]
+    def _on_started(self, origin: Origin) -> None:
+        self._starting[origin] -= 1
+        if not self._starting[origin]:
+            del self._starting[origin]
 
-    def _take_cast(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        if (route := self._plain_route(origin, envelope)) is not None:
+    def _take_cast(self, origin: Session, envelope: Envelope, ticket: Ticket) -> None:
+        now = self._now()
+        if (route := self._plain_route(origin, envelope, now)) is not None:
             has_scope = envelope.meta or envelope.deadline_ms
-            scope = patient_scope(envelope.meta, envelope.deadline_ms, self._now()) if has_scope else None
+            scope = patient_scope(envelope.meta, envelope.deadline_ms, now) if has_scope else None
             if self._caller.pass_casts(route, (envelope.body,), scope):
                 return
-        if len(self._casts) >= self._in_flight_max:
+        if isinstance(ticket, NoTicket) and (waiting := self._queues.count_of(origin)) >= self._in_flight_max:
             self.dropped += 1
-            self._drops.report("cast", envelope.to, f"{len(self._casts)} casts of clients wait (calls.in_flight_max)")
-            return
+            self._drops.report("cast", envelope.to, f"{waiting} casts of a client without credit wait")
+        else:
+            self._queues.put(origin, WaitingMessage(self._flow_of(envelope), envelope, ticket, self._forward_cast))
 
-        def on_done(task: asyncio.Task[None]) -> None:
-            del self._casts[task]
-            self._on_sent(origin, task)
-            ticket.release()
-            if reason := "the node has stopped" if task.cancelled() else task.exception():
-                self._drops.report("cast", envelope.to, reason)
-
-        ticket.held += 1
-        task = start_task(self._forward_cast(origin, envelope), self._loop, name="fdn-gateway")
-        self._casts[task] = None
-        self._unsent.setdefault(origin, set()).add(task)
-        task.add_done_callback(on_done)
-
-    async def _forward_cast(self, origin: Origin, envelope: Envelope) -> None:
+    async def _forward_cast(self, message: WaitingMessage) -> None:
+        envelope = message.envelope
         _check_public(envelope.to)
-        scope_var.set(patient_scope(envelope.meta, envelope.deadline_ms, self._loop.time()))
+        scope = patient_scope(envelope.meta, envelope.deadline_ms, message.arrived_at)
+        scope_var.set(scope)
         options = options_from_wire(envelope.meta) or self._no_options
         if options is not None:
             await self._cast_with(envelope.to, envelope.body, options)
         elif (route := self._caller.plain_route(envelope.to, envelope.body)) is None or not self._caller.pass_casts(
-            route, (envelope.body,), scope_var.get()
+            route, (envelope.body,), scope if envelope.meta or envelope.deadline_ms else None
         ):
             await self._cast(envelope.to, envelope.body)
-        self._on_sent(origin, asyncio.current_task())  # before the next batch is read, which `on_done` is not
 
     def _full(self, origin: Origin) -> Overloaded:
         count, whose, bound = self._owner_max, "clients of one name", "half of calls.in_flight_max"
@@ -432,7 +460,6 @@ class Gateway:
             forwarded.release()
             if call is not None:
                 call.close()
-            self._on_sent(origin, task)
             self._forget(forwarded)
 
         work = self._forward(forwarded, forwarded.sender, call)
@@ -455,19 +482,21 @@ class Gateway:
             self._probe.release(origin)
 
     async def _forward(self, forwarded: _Forwarded, sender: StreamSender, call: OpenCall | None) -> None:
-        forwarded.release()
         envelope, timeout_s = forwarded.envelope, forwarded.timeout_s
+        if len(envelope.body) <= _SMALL_CALL_BYTES:
+            forwarded.release()
         scope_var.set(forwarded.scope)
         options = options_from_wire(envelope.meta) or self._no_options
         try:
+            if forwarded.turn is not None:
+                timeout_s = await self._wait_turn(forwarded, forwarded.turn)
             if call is None:
                 _check_public(envelope.to)
                 self._caller.check_ready(envelope.to)  # the stop would cut new work off; a refusal is safe to repeat
             if envelope.to in DATA_REQUESTS:
-                self._on_sent(forwarded.origin, forwarded.task)
+                forwarded.release()
                 answer = await self._ask_part(forwarded, sender, timeout_s)
             elif not forwarded.node and options is self._no_options and self._is_plain(forwarded):
-                self._on_sent(forwarded.origin, forwarded.task)
                 answer = await self._caller.call(envelope.to, envelope.body, timeout_s, _raw, None, options)
             else:
                 answer = await self._call(forwarded, sender, options, call)
@@ -477,6 +506,19 @@ class Gateway:
             kind = Kind.REPLY
         if answer is not STREAMED:
             await self._answer(forwarded.origin, Envelope(kind, "", envelope.id, 0, None, answer))
+
+    async def _wait_turn(self, forwarded: _Forwarded, turn: "asyncio.Future[None]") -> float:
+        """Wait behind the earlier casts of a call's flow. Return the seconds that are left of its timeout."""
+        deadline_at = forwarded.began + forwarded.timeout_s
+        try:
+            async with asyncio.timeout_at(deadline_at):
+                await turn
+        except TimeoutError:
+            raise DeadlineExceeded(
+                f"the call of {forwarded.envelope.to} has waited behind earlier casts until its deadline",
+                hint="nothing was sent; the receiver's handlers cannot keep up: slow down, or add nodes",
+            ) from None
+        return max(deadline_at - self._now(), 0.001)
 
     def _is_plain(self, forwarded: _Forwarded) -> bool:
         """Whether a call needs neither streams nor the watch over an attempt that has a retry."""
@@ -515,7 +557,7 @@ class Gateway:
                 call = call or await self._streams.open(
                     envelope.to, envelope.body, items, timeout_s, tried, options, forwarded.node
                 )
-                self._on_sent(forwarded.origin, forwarded.task)
+                forwarded.release()
                 if incoming is not None:
                     incoming.open()
                 has_retry = incoming is None and (envelope.meta or {}).get(MetaKey.RETRIES)

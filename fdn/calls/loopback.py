@@ -13,6 +13,7 @@ from fdn.calls.open_calls import OpenCalls
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.payloads import arrive
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
+from fdn.runtime.data.flow_credit import FlowTicket
 from fdn.runtime.data.outlets import Outlet
 from fdn.transports.wire.envelope import Envelope, Kind
 
@@ -20,6 +21,7 @@ __all__ = ("DirectOutlet", "Loopback", "ReplySink")
 
 _NO_TICKET: Final = NoTicket()
 _CALL, _CAST, _REPLY = int(Kind.CALL), int(Kind.CAST), int(Kind.REPLY)  # members of an enum are slow to look up
+_SMALL_BYTES: Final = 1024  # the count of a mailbox bounds the memory of such messages
 _EPSILON_MS: Final = 1  # a deadline written as 0 would mean "the receiver's default"
 
 
@@ -42,15 +44,17 @@ class Loopback:
 
     Attributes:
         peer: Our own node id.
+        on_waiting: Counts a message of this size that waits in a mailbox, so that a full flow slows its senders.
     """
 
-    __slots__ = ("_answers", "_dispatcher", "_now", "answer", "outlet", "peer")
+    __slots__ = ("_answers", "_dispatcher", "_now", "answer", "on_waiting", "outlet", "peer")
     is_client = False
 
     def __init__(self, node: str, dispatcher: Dispatcher, answers: ReplySink) -> None:
         self.peer = node
         self.answer: Callable[[Envelope], None] = self._on_answer
         self.outlet: Callable[[], Outlet] = lambda: DirectOutlet(self.answer)
+        self.on_waiting: Callable[[FlowTicket, int], None] = lambda ticket, size: None
         self._dispatcher = dispatcher
         self._answers = answers
         self._now = dispatcher.recorder.now
@@ -66,6 +70,8 @@ class Loopback:
         if deadline_at:
             envelope.deadline_ms = max(_EPSILON_MS, int((deadline_at - self._now()) * 1000))
         match envelope.kind:
+            case kind if len(envelope.body) > _SMALL_BYTES and kind in (_CALL, _CAST):
+                self._send_counted(envelope)
             case kind if kind == _CALL:
                 self._dispatcher.on_call(self, envelope, _NO_TICKET)
             case kind if kind == _CAST:
@@ -76,6 +82,19 @@ class Loopback:
                 self._dispatcher.on_credit(self, envelope)
             case _:
                 self._dispatcher.on_item(self, envelope, _NO_TICKET)
+
+    def hold(self, envelope: Envelope) -> FlowTicket:
+        """Return the held ticket of a small cast that waits beyond a full mailbox."""
+        ticket = FlowTicket(None, envelope.to)
+        self.on_waiting(ticket, len(envelope.body))
+        return ticket
+
+    def _send_counted(self, envelope: Envelope) -> None:
+        ticket, size = FlowTicket(None, envelope.to), len(envelope.body)
+        (self._dispatcher.on_call if envelope.kind == _CALL else self._dispatcher.on_cast)(self, envelope, ticket)
+        ticket.release()
+        if ticket.held:
+            self.on_waiting(ticket, size)
 
     def withdraw(self, call_id: int) -> None:
         """Nothing is ever on its way."""

@@ -25,6 +25,7 @@ from fdn.client.outbox import ClientOutbox, Credit
 from fdn.client.parts import FEATURE
 from fdn.client.signals import Signal
 from fdn.errors import ConfigError, Denied, Error, Unreachable, VersionMismatch
+from fdn.messages.allowances import Allowances
 
 __all__ = (
     "ATTEMPT_S_MAX",
@@ -48,6 +49,9 @@ _ATTEMPT_S_LEAST: Final = 0.5
 ATTEMPT_S_MAX: Final = 30.0  # even without a time limit, a silent address yields to the next one
 _ADDRESS_S_LEAST: Final = 0.25
 _FAREWELL: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed"}))])
+_MOVED: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed", "code": "moved"}))])
+_FLOWS: Final = "flows"  # the feature of allowances
+_ALLOWANCES: Final = "fdn.flows"
 _GOODBYE_S: Final = 0.25  # between a BYE and the end of what is under way
 _STALL_HINT: Final = (
     "a slow `def` or a blocking client may be blocking the node's event loop, or its process is stopped; "
@@ -102,6 +106,8 @@ class ClientLink:
     """One channel. Its outbox outlives connections.
 
     Attributes:
+        allowances: The limits that the node has set for full receivers.
+        has_flows: Whether the node queues each flow by itself.
         epoch: Of this connection.
         dialled: Whether it has a socket.
         ready: Whether the node has said WELCOME.
@@ -118,11 +124,12 @@ class ClientLink:
     def __init__(self, name: str) -> None:
         self.name = name
         self.outbox = ClientOutbox()
+        self.allowances = Allowances(are_patterns=name == "events")
         self.credit = Credit((0, 0), 0)
         self.epoch = 0
         self.dialled = False
         self.ready = False
-        self.matches = self.has_streams = self.ends_subscriptions = False
+        self.matches = self.has_streams = self.ends_subscriptions = self.has_flows = False
         self.endpoint = ""
         self.gives_up_at = 0.0
         self.resolving = self.accepted = False
@@ -171,6 +178,7 @@ class ClientLink:
         """The socket is gone."""
         self.dialled = self.ready = False
         self._held = None
+        self.allowances.clear()
 
 
 class Owner:
@@ -293,7 +301,7 @@ class ClientConnection:
     def move_on(self, why: str, now: float, is_warning: bool = False) -> None:
         """Say goodbye to the node, and find another. Requests in flight fail."""
         self._sweeps = False
-        self._hang_all(_FAREWELL)
+        self._hang_all(_MOVED)
         self._lose(why, now, is_warning)
 
     def make_scout(self, owner: Owner) -> "ClientConnection":
@@ -336,6 +344,8 @@ class ClientConnection:
                 self._on_bye(link, received.body, now)
             elif received.kind == Kind.CREDIT and not received.to:
                 link.credit.on_credit(received.body)
+            elif received.kind == Kind.CORE and received.to == _ALLOWANCES:
+                link.allowances.on_notice(received.body, now)
             else:
                 self._owner.on_envelope(channel, received, now)
 
@@ -445,7 +455,7 @@ class ClientConnection:
             "channel": link.name,
             "epoch": self._epoch,
             "role": "client",
-            "features": [FEATURE, "handled", "begun", _RUNS["events"]],
+            "features": [FEATURE, "handled", "begun", _FLOWS, _RUNS["events"]],
         }
         frame = batch([envelope(Kind.HELLO, "", 0, 0, None, encode(hello))])
         link.begin(endpoint, self._epoch, frame, now + seconds)
@@ -506,6 +516,7 @@ class ClientConnection:
             link.matches = isinstance(features := body.get("features"), list) and "match" in features
             link.has_streams = isinstance(features, list) and "streams" in features
             link.outbox.takes_runs = isinstance(features, list) and _RUNS[link.name] in features
+            link.has_flows = isinstance(features, list) and _FLOWS in features
             link.ends_subscriptions = isinstance(features, list) and "subscription_end" in features
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))
             self._announce(link, now)

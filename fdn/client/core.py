@@ -43,6 +43,7 @@ from fdn.values.backoff import Backoff
 __all__ = ("Core", "Effect", "StartJob", "Stop", "closed_meanwhile")
 
 _MEMBERS: Final = "fdn.node.members"
+_PING: Final = "fdn.node.ping"
 _MEMBERS_EVERY_S: Final = 30.0
 _REFUSED_S: Final = 0.1  # before a refused service tries again; it doubles
 _REFUSED_S_MAX: Final = 5.0
@@ -129,6 +130,7 @@ class Core(Owner):
         self._alone_every_s = _ALONE_EVERY_S
         self.members_asked: Pending | None = None
         self._rests_until = 0.0  # while our node drains, and may be left as soon as nothing is under way
+        self._flow_pings: dict[str, Pending] = {}  # by channel, while the client rests
         self._serves_again_at = 0.0  # after a node has refused a service or a worker
         self.casts = 0
         self.events_unconfirmed = 0
@@ -729,18 +731,30 @@ class Core(Owner):
         """Our node will stop: begin nothing new there, and go to another once nothing is under way."""
         if not self.connection.addresses.beside(self.connection.endpoint):
             return
+        if not self._rests_until:
+            for link in self.connection.links.values():
+                if link.ready and link.has_flows:
+                    self._await_flows(link.name, now)
+                link.outbox.rest()
         self._rests_until = now + _REST_S
-        for link in self.connection.links.values():
-            link.outbox.rest()
+
+    def _await_flows(self, channel: str, now: float) -> None:
+        """Ask the node to answer when it has passed on this client's messages, which a move would overtake."""
+        if (earlier := self._flow_pings.pop(channel, None)) is not None:
+            self.forget(earlier)
+        self._flow_pings[channel] = ping = Pending(_PING, channel, self.new_number(), now + _REST_S)
+        self.call(ping, encode(True))
 
     def _move_on(self, now: float) -> None:
         sent = (each for each in self._calls.values() if each.sent)
         under_way = any(each.channel != "coordination" or _is_brief(each.target) for each in sent)
-        if not under_way and not self._jobs:
+        if not under_way and not self._jobs and all(ping.over for ping in self._flow_pings.values()):
             why = "drains" if self.node_drains else "refuses a service"
             self.connection.move_on(f"the node at {self.connection.endpoint} {why}", now)
         elif now >= self._rests_until:  # something takes its time; the node waits for it, and for what is new too
             self._rests_until = 0.0
+            while self._flow_pings:
+                self.forget(self._flow_pings.popitem()[1])
             for link in self.connection.links.values():
                 link.outbox.go_on()
             self._serve_again()

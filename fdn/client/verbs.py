@@ -116,7 +116,7 @@ class Verbs:
 
         It saves the generators of `call`. Unless the answer is a success, pass the result to `call` as `begun`.
         """
-        if channel not in CHANNELS or not self._has_room(channel) or Meta.MATCH in wishes:
+        if channel not in CHANNELS or not self._has_room(channel, target) or Meta.MATCH in wishes:
             return None
         valid_target(target)
         if target not in self._samples.settled:
@@ -154,7 +154,7 @@ class Verbs:
             moves = pending.moves if pending else self.core.failover.moves
             try:
                 if pending is None:
-                    link = yield from self._linked(channel, deadline_at)
+                    link = yield from self._linked(channel, deadline_at, target)
                     if wishes and Meta.MATCH in wishes:
                         _check_match(link)
                     pending = Pending(target, link.name, self.core.new_number(), deadline_at)
@@ -225,7 +225,7 @@ class Verbs:
 
     def try_cast(self, target: str, payload: Any, headers: Any, wishes: Mapping[int, Any]) -> bool:
         """Queue a cast, if that needs no wait. Otherwise return False: use `cast` then."""
-        if not self._has_room("data") or Meta.MATCH in wishes:
+        if not self._has_room("data", target) or Meta.MATCH in wishes:
             return False
         valid_target(target)
         if target not in self._samples.settled:
@@ -245,7 +245,7 @@ class Verbs:
         if target not in self._samples.settled:
             self._samples.inspect(target, payload, self._warn)
         body, headers = encode(payload), headers_of(headers)
-        link = yield from self._linked("data", self._deadline_at(None))
+        link = yield from self._linked("data", self._deadline_at(None), target)
         if wishes and Meta.MATCH in wishes:
             _check_match(link)
         self.core.cast(target, body, headers, wishes)
@@ -274,7 +274,7 @@ class Verbs:
         valid_target(target)
         body, headers = encode(payload), headers_of(headers)
         deadline_at = self._deadline_at(timeout)
-        link = yield from self._linked("data", deadline_at)
+        link = yield from self._linked("data", deadline_at, target)
         if wishes and Meta.MATCH in wishes:
             _check_match(link)
         made = ReplyStream if streams_reply else Pending
@@ -320,9 +320,9 @@ class Verbs:
     def try_publish(self, subject: str, payload: Any, headers: Any, wishes: Mapping[int, Any]) -> bool:
         """Queue an event that no stream stores, if that needs no wait. Otherwise return False: use `publish` then."""
         core = self.core
-        if not self._has_room("events") or core.failover.due_at:
+        if type(subject) is not str or not self._has_room("events", subject) or core.failover.due_at:
             return False
-        if self._stored_as_of != core.stream_changes or type(subject) is not str or self._is_stored(subject):
+        if self._stored_as_of != core.stream_changes or self._is_stored(subject):
             return False
         core.publish(subject, encode(payload), headers and headers_of(headers), wishes)
         return True
@@ -337,8 +337,8 @@ class Verbs:
         """Send an event."""
         valid_subject(subject)
         body, headers = encode(payload), headers_of(headers)
-        if not self._has_room("events"):
-            yield from self._linked("events", self._deadline_at(None))
+        if not self._has_room("events", subject):
+            yield from self._linked("events", self._deadline_at(None), subject)
         if (
             not self.core.stream_changes
             or (yield from self._store(subject, body, headers, wishes, None, False)) is None
@@ -362,7 +362,7 @@ class Verbs:
         """
         if not self._is_stored(subject) or self._stored_as_of != self.core.stream_changes:
             return None
-        if not self._has_room("events") or not self._connection.links["events"].has_streams:
+        if not self._has_room("events", subject) or not self._connection.links["events"].has_streams:
             return None
         pending = self._new_event(subject)
         self._send_event(pending, encode(payload), None, {**wishes, Meta.DEDUP_ID: self._id_of(pending)}, False)
@@ -399,7 +399,7 @@ class Verbs:
             sequence = self.core.new_number() & _SEQUENCE_MASK or 1
             wishes = {**(wishes or {}), Meta.ORIGIN: self.core.node, Meta.SEQUENCE: sequence}
         deadline_at = self._deadline_at(None)
-        yield from self._linked("events", deadline_at)
+        yield from self._linked("events", deadline_at, subject)
         published = yield from self._store(subject, body, headers, wishes, id, delivery != _DELIVERIES[0])
         if published is None:
             pending = Pending(subject, "events", self.core.new_number(), deadline_at)
@@ -687,13 +687,37 @@ class Verbs:
 
     # -- waiting
 
-    def _has_room(self, channel: str) -> bool:
-        """Whether `_linked` would return at once."""
+    def _has_room(self, channel: str, target: str) -> bool:
+        """Whether a message needs no `_linked`."""
         link = self._connection.links[channel]
+        if link.allowances.left and (type(target) is not str or link.allowances.full_receivers(target)):
+            return False
         return link.ready and self._connection.phase is _READY and link.outbox.admits()
 
-    def _linked(self, channel: str, deadline_at: float) -> Steps[ClientLink]:
-        """The channel, ready and with room; connects if need be."""
+    def _linked(self, channel: str, deadline_at: float, target: str = "") -> Steps[ClientLink]:
+        """Return the channel when it is ready, and has room for one message to `target`. Connect if need be."""
+        while True:
+            link = yield from self._writable(channel, deadline_at)
+            allowances = link.allowances
+            if not target or not allowances.left:
+                return link
+            if not (receiver := allowances.blocker(target, self._clock())):
+                allowances.spend(target)
+                return link
+            if self._clock() >= deadline_at:
+                raise DeadlineExceeded(
+                    f"{self._connection.endpoint} takes no more messages for {receiver!r}, whose receiver is behind",
+                    hint="nothing was sent; send fewer, or allow more time. `fdn problems` names a receiver that hangs",
+                )
+            allowances.wait(receiver, wake := (turn := Signal()).fire)
+            try:
+                yield Wait(turn, min(deadline_at, allowances.void_at))
+            finally:
+                allowances.stop_waiting(receiver, wake)
+            self._check_open()
+
+    def _writable(self, channel: str, deadline_at: float) -> Steps[ClientLink]:
+        """Return the channel when it is ready, and its queue has room."""
         failed_rounds, outbox = self._connection.failed_rounds, self._connection.links[channel].outbox
         turn: Signal | None = None  # this sender's place in the line for room
         try:

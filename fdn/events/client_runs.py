@@ -4,23 +4,23 @@ A run holds only events that no subscription waits for, and that have no meta bu
 """
 
 import asyncio
-import collections
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from typing import Any, Final
 
+from fdn.calls.flow_queues import FlowQueues, WaitingMessage
 from fdn.errors import BadRequest, Error
+from fdn.events.flows import ClientSender
 from fdn.events.service import Events
 from fdn.events.stream_gate import RunEvent
 from fdn.messages.payloads import encode
 from fdn.messages.subjects import valid_event_id
-from fdn.runtime.data.data_plane import Ticket
 from fdn.runtime.data.send_options import NO_OPTIONS, key_of, options_from_wire
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.context import Scope, scope_var
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("ID_REUSED_ACK", "ClientRuns", "WaitingEvent")
+__all__ = ("ID_REUSED_ACK", "ClientRuns")
 
 _EVENTS_MAX: Final = 512
 _BYTES_MAX: Final = 128 * 1024  # a run ends with the event that passes this size
@@ -28,7 +28,6 @@ _DEADLINE_SPREAD: Final = 1.02  # a run has the timeout of its first event; late
 _ACK, _DEDUP_ID = int(Kind.ACK), int(MetaKey.DEDUP_ID)  # members of an enum are slow to look up
 _STORED, _DUPLICATE = encode((0, False)), encode((0, True))  # bodies of an ACK: the receivers, and whether it was known
 ID_REUSED_ACK: Final = encode((0, True, True))  # another subject has used the id
-WaitingEvent = tuple[Envelope, Ticket, float]  # with the loop time of its arrival
 
 
 class ClientRuns:
@@ -45,12 +44,14 @@ class ClientRuns:
     def __init__(
         self,
         events: Events,
+        queues: FlowQueues,
         default_timeout_s: float,
         loop: asyncio.AbstractEventLoop,
         start: Callable[[Coroutine[Any, Any, None]], object],
         refuse: Callable[[Session, Envelope, Error], None],
     ) -> None:
         self._events = events
+        self._queues = queues
         self._meters = events.recorder.tables["event.out"]
         self._default_timeout_s = default_timeout_s
         self._loop = loop
@@ -58,13 +59,13 @@ class ClientRuns:
         self._refuse = refuse
         self.waiting = 0
 
-    def take(self, session: Session, waiting: collections.deque[WaitingEvent]) -> bool:
-        """Remove a run from the head of a client's queue, and store it. Return False if no run begins there."""
-        sink, first = self._events.gate.sink, waiting[0][0]
+    def take(self, session: Session, first: Envelope, waiting: Iterable[WaitingMessage]) -> bool:
+        """Store the run that begins with `first`, at the head of a client's queue. Return False if there is none."""
+        sink = self._events.gate.sink
         stream = self._events.gate.sure_stream(first.to)
         if sink is None or not stream or self._events.observer is not None:
             return False
-        events = self._gather(stream, waiting)
+        run, events = self._gather(stream, first.deadline_ms, waiting)
         if not events:
             return False
         began = self._events.recorder.now()
@@ -74,15 +75,21 @@ class ClientRuns:
         except Error:
             return False  # published singly, each event gets its own answer
         self.waiting += len(events)
-        self._start(self._finish(session, [waiting.popleft() for _ in events], storing, scope, began))
+        for message in run:
+            message.send = None
+            message.ticket.held += 1
+        self._start(self._finish(session, run, storing, scope, began))
         return True
 
-    def _gather(self, stream: str, waiting: collections.deque[WaitingEvent]) -> list[RunEvent]:
+    def _gather(
+        self, stream: str, shortest_ms: int, waiting: Iterable[WaitingMessage]
+    ) -> tuple[list[WaitingMessage], list[RunEvent]]:
+        run: list[WaitingMessage] = []
         events: list[RunEvent] = []
-        shortest_ms = waiting[0][0].deadline_ms
         longest_ms, size, subject = shortest_ms * _DEADLINE_SPREAD, 0, None
         with contextlib.suppress(BadRequest):
-            for envelope, _, _ in waiting:
+            for message in waiting:
+                envelope = message.envelope
                 meta = envelope.meta or {}
                 key = key_of(meta) if len(meta) == 2 else None
                 if len(meta) != 1 + (key is not None) or not shortest_ms <= envelope.deadline_ms <= longest_ms:
@@ -92,28 +99,35 @@ class ClientRuns:
                     if self._events.gate.sure_stream(subject) != stream or self._is_wanted(subject):
                         break
                 events.append((subject, envelope.body, key, valid_event_id(meta.get(_DEDUP_ID))))
+                run.append(message)
                 size += len(envelope.body)
                 if size >= _BYTES_MAX or len(events) >= _EVENTS_MAX:
                     break
-        return events
+        return run, events
 
     def _is_wanted(self, subject: str) -> bool:
         route = self._events.publisher.route(subject)
         return bool(route.nodes or route.groups)
 
     async def _finish(
-        self, session: Session, run: list[WaitingEvent], storing: Awaitable[Collection[int]], scope: Scope, began: float
+        self,
+        session: Session,
+        run: list[WaitingMessage],
+        storing: Awaitable[Collection[int]],
+        scope: Scope,
+        began: float,
     ) -> None:
         scope_var.set(scope)
         try:
             duplicates = frozenset(await storing)
         except Error as error:
-            for envelope, _, _ in run:
-                self._fail(session, envelope, error, scope, began)
+            for message in run:
+                self._fail(session, message.envelope, error, scope, began)
         else:
             meters, publisher = self._meters, self._events.publisher
-            wanted = set(filter(self._is_wanted, {envelope.to for envelope, _, _ in run}))  # since the run began
-            for position, (envelope, _, _) in enumerate(run):
+            wanted = set(filter(self._is_wanted, {it.envelope.to for it in run}))  # since the run began
+            for position, message in enumerate(run):
+                envelope = message.envelope
                 receipt = _DUPLICATE if position in duplicates else _STORED
                 if ~position in duplicates and (sink := self._events.gate.sink) is not None:
                     receipt = ID_REUSED_ACK
@@ -126,7 +140,9 @@ class ClientRuns:
                     options = options_from_wire(envelope.meta) or NO_OPTIONS
                     try:
                         route = publisher.route(envelope.to)
-                        receipt = encode((await publisher.announce(route, envelope.to, envelope.body, options), False))
+                        client = ClientSender(self._queues, session, message.ticket)
+                        sent = await publisher.announce(route, envelope.to, envelope.body, options, client)
+                        receipt = encode((sent, False))
                     except Error as error:
                         self._fail(session, envelope, error, scope, began)
                         continue
@@ -137,8 +153,8 @@ class ClientRuns:
                     session.answer(Envelope(_ACK, "", envelope.id, 0, None, receipt))
         finally:
             self.waiting -= len(run)
-            for _, ticket, _ in run:
-                ticket.release()
+            for message in run:
+                message.ticket.release()
 
     def _fail(self, session: Session, envelope: Envelope, error: Error, scope: Scope, began: float) -> None:
         self._meters[envelope.to].failed(began, scope, "", error)

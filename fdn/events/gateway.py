@@ -3,40 +3,46 @@
 A client's events are published by this node, in their order, with the client's expiry and trace. Consecutive events
 without meta travel as runs. A receiver that cannot take a whole run gets its events singly.
 
-An event that wants no ACK waits for room without a timeout. It keeps its batch's credit, which slows its client down.
+An event that cannot pass at once goes through its client's *intake* queue, which waits for no receiver. There the
+event is stored, or enters the flow of each receiver that has no room: see `fdn.events.flows`. It then waits without a
+timeout.
+
 The deadline of an event for a stream limits only the wait for its ACK, because clients derive it from their timeout.
 """
 
 import asyncio
-import collections
+import functools
 from typing import Any, Final
 
 import msgspec
 
 from fdn.background import start_task
 from fdn.calls.client_probe import ClientProbe
-from fdn.errors import Error, Overloaded, to_wire
-from fdn.events.client_runs import ID_REUSED_ACK, ClientRuns, WaitingEvent
+from fdn.calls.flow_queues import Flow, FlowQueues, WaitingMessage
+from fdn.errors import BadRequest, Error, Overloaded, to_wire
+from fdn.events.client_runs import ID_REUSED_ACK, ClientRuns
 from fdn.events.client_subscriptions import ClientSubscriptions
 from fdn.events.delivery.classes import Promise
 from fdn.events.delivery.courier import Courier
 from fdn.events.delivery.frames import read_message_id
+from fdn.events.flows import ClientSender
 from fdn.events.service import Events
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.messages.published import ID_REUSED, Published
-from fdn.messages.subjects import valid_event_id
+from fdn.messages.subjects import valid_event_id, valid_subject
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.context import forwarded_scope, patient_scope, scope_var
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
-from fdn.transports.wire.runs import bodies_of, members, split_run
+from fdn.transports.wire.runs import bodies_of, split_run
 
 __all__ = ("EventGateway",)
 
-_GIVEN_UP = "a subscriber had no room until the node stopped, or until links.sessions_max departed clients waited"
+_INTAKE: Final = Flow((("intake",),))
+_ACKNOWLEDGED: Final = ("acknowledged",)  # the path of the events that the courier takes over
 _RUN: Final = int(Kind.RUN)  # looking up an enum member costs as much as making an envelope
 
 
@@ -47,6 +53,7 @@ class EventGateway:
         self,
         events: Events,
         courier: Courier,
+        queues: FlowQueues,
         probe: ClientProbe,
         node: str,
         settings: Settings,
@@ -54,7 +61,8 @@ class EventGateway:
     ) -> None:
         self._events = events
         self._courier = courier
-        self._publish = observed(events.observer, "event.out", events.publisher.publish)
+        self._queues = queues
+        self._flows = events.publisher.flows
         self._publish_with = observed(events.observer, "event.out", events.publisher.publish_with)
         self._publish_kept = observed(events.observer, "event.out", events.recorder.timed("event.out", courier.publish))
         self.subscriptions = ClientSubscriptions(events, probe, node, settings, loop)
@@ -66,14 +74,11 @@ class EventGateway:
         self._waiting_max = settings.data.credit_messages
         self._default_timeout_s = settings.calls.timeout_s
         self._no_options = NO_OPTIONS if settings.events.parallelism > 1 else None
-        self._publishing: dict[Session, collections.deque[WaitingEvent]] = {}
+        self._storing_singly: set[Session] = set()  # whose intake has given an event a task, which a run would overtake
         self._tasks: set[asyncio.Task[None]] = set()
         self._storing = 0
-        self._runs = ClientRuns(events, self._default_timeout_s, loop, self._start, self._refuse)
+        self._runs = ClientRuns(events, queues, self._default_timeout_s, loop, self._start, self._refuse)
         self._drops = events.recorder.drops
-        self._publishers: dict[Session, asyncio.Task[None]] = {}  # the tasks that empty `_publishing`
-        self._departed: dict[Session, None] = {}  # the closed sessions in `_publishing`, oldest first
-        self._departed_max = settings.links.sessions_max
 
     # -- what a client publishes
 
@@ -88,65 +93,72 @@ class EventGateway:
     def publish(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Take a client's EVENT or RUN."""
         assert isinstance(origin, Session)
-        waiting = self._publishing.get(origin)
-        if waiting is None:
-            if self._pass_on(envelope):
+        queues = self._queues
+        if not queues.holds(origin, _INTAKE):
+            if not queues.fence.is_shut() and self._pass_on(origin, envelope):
                 return
-            waiting = self._publishing[origin] = collections.deque()
-            self._publishers[origin] = self._start(self._publish_all(origin, waiting))
+            self._storing_singly.discard(origin)
         # The last batch within the credit may pass the limit.
-        if len(waiting) >= self._waiting_max and isinstance(ticket, NoTicket):
+        if isinstance(ticket, NoTicket) and queues.count_of(origin) >= self._waiting_max:
             self._refuse(origin, envelope, Overloaded("the client has sent more than its credit"))
+        else:
+            queues.put(origin, WaitingMessage(_INTAKE, envelope, ticket, functools.partial(self._take_in, origin)))
+
+    def receiver_of(self, session: Session, subject: str) -> str:
+        """See `EventFlows.receiver_of`."""
+        return self._flows.receiver_of(self._queues, session, subject)
+
+    async def _take_in(self, session: Session, message: WaitingMessage) -> None:
+        """Publish the first message of a client's intake."""
+        envelope = message.envelope
+        has_room = self._storing + self._runs.waiting < self._waiting_max
+        may_run = self._events.gate.is_active and has_room and session not in self._storing_singly
+        if may_run and self._runs.take(session, envelope, self._queues.queued(session, _INTAKE.path[0])):
             return
-        ticket.held += 1
-        waiting.append((envelope, ticket, self._loop.time()))
+        if self._pass_on(session, envelope):
+            return
+        for event in split_run(envelope, Kind.EVENT) if envelope.kind == _RUN else (envelope,):
+            try:
+                await self._publish_one(session, event, message)
+            except Error as error:
+                self._refuse(session, event, error)
 
-    async def _publish_all(self, session: Session, waiting: "collections.deque[WaitingEvent]") -> None:
-        """One task a client, for as long as it has something to publish: that keeps the order."""
-        gate = self._events.gate
+    async def _publish_one(self, session: Session, event: Envelope, message: WaitingMessage) -> None:
+        ticket = message.ticket
+        if (self._events.gate.is_active or event.id) and await self._begin_storing(session, event, ticket):
+            self._storing_singly.add(session)
+            return
+        options = options_from_wire(event.meta) or self._no_options
+        if event.id and (meta := event.meta) is not None and MetaKey.DELIVERY in meta:
+            valid_subject(event.to)
+            flow = Flow((_ACKNOWLEDGED,), ((_ACKNOWLEDGED, event.to),), lambda: self._must_wait(session, event.to))
+
+            async def send(_: WaitingMessage) -> None:
+                await self._publish_surely(session, event, meta, options or NO_OPTIONS)
+
+            self._queues.put(session, WaitingMessage(flow, event, ticket, send))
+            return
+        scope_var.set(patient_scope(event.meta, event.deadline_ms, message.arrived_at))
+        await self._publish_with(event.to, event.body, options, ClientSender(self._queues, session, ticket))
+
+    def _must_wait(self, session: Session, subject: str) -> bool:
+        return self._is_behind(session, subject) or self._flows.is_blocked(subject)
+
+    def _is_behind(self, session: Session, subject: str) -> bool:
+        """Return whether an earlier event of this client waits for a receiver of `subject`."""
+        backlog = self._queues.backlogs.get(session)
+        if backlog is None or backlog.queues.keys() == {_INTAKE.path[0]}:
+            return False
         try:
-            may_run = True  # until an event gets a task, which a run would overtake
-            while waiting:
-                has_room = self._storing + self._runs.waiting < self._waiting_max
-                if gate.is_active and may_run and has_room and self._runs.take(session, waiting):
-                    continue
-                envelope, ticket, arrived_at = waiting.popleft()
-                try:
-                    if self._pass_on(envelope):
-                        continue
-                    if envelope.kind == _RUN:
-                        envelope, *rest = split_run(envelope, Kind.EVENT)
-                        ticket.held += len(rest)
-                        waiting.extendleft((event, ticket, arrived_at) for event in reversed(rest))
-                    options = options_from_wire(envelope.meta) or self._no_options
-                    if (gate.is_active or envelope.id) and await self._begin_storing(session, envelope, ticket):
-                        may_run = False
-                        continue
-                    if envelope.id and envelope.meta is not None and MetaKey.DELIVERY in envelope.meta:
-                        await self._publish_surely(session, envelope, envelope.meta, options or NO_OPTIONS)
-                        continue
-                    scope_var.set(patient_scope(envelope.meta, envelope.deadline_ms, arrived_at))
-                    if options is None:
-                        await self._publish(envelope.to, envelope.body)
-                    else:
-                        await self._publish_with(envelope.to, envelope.body, options)
-                except Error as error:
-                    self._refuse(session, envelope, error)
-                except asyncio.CancelledError:
-                    for unsent in (envelope, *(each[0] for each in waiting)):
-                        self._drops.report("event", unsent.to, _GIVEN_UP, members(unsent) if unsent.kind == _RUN else 1)
-                    raise
-                finally:
-                    ticket.release()
-        finally:
-            del self._publishing[session], self._publishers[session]
-            self._departed.pop(session, None)
+            return any(self._queues.holds(session, flow) for flow in self._flows.of(subject))
+        except BadRequest:
+            return True  # the general path reports the invalid subject
 
-    def _pass_on(self, envelope: Envelope) -> bool:
+    def _pass_on(self, session: Session, envelope: Envelope) -> bool:
         """See `Publisher.pass_on`."""
         if envelope.meta is not None or envelope.id or envelope.deadline_ms:
             return False
-        if self._no_options is not None or self._events.observer is not None:
+        if self._no_options is not None or self._events.observer is not None or self._is_behind(session, envelope.to):
             return False
         bodies = bodies_of(envelope) if envelope.kind == _RUN else [envelope.body]
         return self._events.publisher.pass_on(envelope.to, bodies)
@@ -173,7 +185,8 @@ class EventGateway:
             if envelope.id and envelope.meta is not None and MetaKey.DELIVERY in envelope.meta:
                 await self._publish_surely(session, envelope, envelope.meta, options)
                 return
-            result = await self._publish_with(envelope.to, envelope.body, options)
+            client = ClientSender(self._queues, session, ticket)
+            result = await self._publish_with(envelope.to, envelope.body, options, client)
             if envelope.id:
                 session.answer(_acknowledgement(envelope.id, result))
         except Error as error:
@@ -200,6 +213,9 @@ class EventGateway:
             identity = None  # a client's word for another's counts for nothing
         asked = Promise(key=options.key or "", priority=options.priority, id=options.id)
         try:
+            for flow in self._flows.of(envelope.to) if session in self._queues.backlogs else ():
+                if self._queues.holds(session, flow):
+                    await self._queues.turn(session, flow)
             result = await self._publish_kept(envelope.to, envelope.body, asked, identity)
         except Error as error:
             self._fail(session, envelope.id, error)
@@ -219,22 +235,17 @@ class EventGateway:
     def session_closed(self, session: Session) -> None:
         """A client's session has ended, and with it what it wanted. What it published is still sent."""
         self.subscriptions.session_closed(session)
-        if session in self._publishing:
-            self._departed[session] = None
-            if len(self._departed) > self._departed_max:
-                oldest = next(iter(self._departed))
-                del self._departed[oldest]
-                self._publishers[oldest].cancel()
+        self._storing_singly.discard(session)
 
     # -- the end
 
     @property
     def publishing(self) -> int:
-        """Clients whose events are being published, and events that wait for their stream."""
-        return len(self._publishing) + self._storing + self._runs.waiting
+        """The events that wait for their stream."""
+        return self._storing + self._runs.waiting
 
     async def drain(self) -> None:
-        """Return when all that clients have published is sent; bound it with a timeout."""
+        """Return when no event waits for its stream; bound it with a timeout."""
         while self._tasks:
             await asyncio.wait(self._tasks)
 

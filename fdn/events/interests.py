@@ -57,15 +57,17 @@ class SubjectRoute:
         groups: Queue groups: one node of each gets an event.
         only: The one node, if there is but one and no group; else empty.
         is_stored: Whether the events must pass the stream gate first.
+        patterns: The subscribed patterns that match, by node.
     """
 
-    __slots__ = ("groups", "is_stored", "nodes", "only")
+    __slots__ = ("groups", "is_stored", "nodes", "only", "patterns")
 
     def __init__(self, nodes: tuple[str, ...], groups: tuple[QueueGroup, ...]) -> None:
         self.nodes = nodes
         self.groups = groups
         self.only = nodes[0] if len(nodes) == 1 and not groups else ""
         self.is_stored = False
+        self.patterns: dict[str, list[str]] = {}
 
 
 class Interests:
@@ -91,7 +93,7 @@ class Interests:
         self._decoded: dict[bytes, tuple[Interest, ...]] = {}  # filled when this node publishes
         self._wants: dict[str, tuple[bytes, bool]] = {}  # node -> its interests, and whether it is well
         self._own_drains = False
-        self._patterns: Patterns[tuple[str, str]] | None = None  # (node, group) by pattern; None: to be made
+        self._patterns: Patterns[tuple[str, str, str]] | None = None  # of `_all`; None: to be made
         self._groups: dict[tuple[str, tuple[str, ...]], QueueGroup] = {}
         self._changes = 0
         self.routes: dict[str, SubjectRoute] = {}
@@ -129,6 +131,10 @@ class Interests:
             routes[subject] = route
         return route
 
+    def patterns_of(self, subject: str) -> dict[str, list[str]]:
+        """Return the subscribed patterns that match a subject, by node."""
+        return self.route(subject).patterns
+
     def groups_elsewhere(self, pattern: str) -> list[str]:
         """Return the queue group of each other node's interest in exactly this pattern. Empty text is no group."""
         return [group for wanted, node, group in self._all() if wanted == pattern and node != self._me]
@@ -147,16 +153,21 @@ class Interests:
     def _make(self, subject: str) -> SubjectRoute:
         if self._patterns is None:
             self._patterns = Patterns()
-            for pattern, node, group in self._all():
-                self._patterns.add(pattern, (node, group))
+            for interest in self._all():
+                self._patterns.add(interest[0], interest)
         plain: dict[str, None] = {}
         groups: dict[str, dict[str, None]] = {}
-        for node, name in self._patterns.matching(subject):
+        patterns: dict[str, list[str]] = {}
+        for pattern, node, name in self._patterns.matching(subject):
+            if pattern not in patterns.setdefault(node, []):
+                patterns[node].append(pattern)
             if name:
                 groups.setdefault(name, {})[node] = None
             else:
                 plain[node] = None
-        return SubjectRoute(tuple(plain), tuple(self._group(name, nodes) for name, nodes in sorted(groups.items())))
+        route = SubjectRoute(tuple(plain), tuple(self._group(name, nodes) for name, nodes in sorted(groups.items())))
+        route.patterns = patterns
+        return route
 
     def _group(self, name: str, nodes: Iterable[str]) -> QueueGroup:
         well = tuple(sorted(node for node in nodes if self._well(node))) or tuple(sorted(nodes))

@@ -115,6 +115,10 @@ class LocalSubscriptions:
         """Return the queue group of each announced subscription to exactly this pattern. Empty text is no group."""
         return [it.queue for it in self._all if it.pattern == pattern and it not in self._withdrawn]
 
+    def matching(self, subject: str) -> list[Subscription[Any]]:
+        """Return all local subscriptions that match a subject, with all members of each queue group."""
+        return self._patterns.matching(subject)
+
     def of(self, subject: str) -> Local:
         """Return the local subscriptions that match a subject."""
         return self.by_subject.get(subject) or self._match(subject)

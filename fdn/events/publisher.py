@@ -2,13 +2,16 @@
 
 import asyncio
 import contextlib
+import functools
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, Final
 
 from msgspec import Raw
 
+from fdn.calls.flow_queues import Flow, WaitingMessage
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable, may_have_run
+from fdn.events.flows import ClientSender, EventFlows
 from fdn.events.interests import Interests, QueueGroup, SubjectRoute
 from fdn.events.local_subscriptions import LocalSubscriptions
 from fdn.events.queue import Delivery
@@ -18,6 +21,7 @@ from fdn.events.subscriptions import Subscription
 from fdn.events.trees import EventTrees
 from fdn.handlers.handler_tasks import loop_pass
 from fdn.messages.meters import Recorder
+from fdn.messages.node_allowances import NodeAllowances
 from fdn.messages.payloads import arrive, encode
 from fdn.messages.published import ID_REUSED, Published
 from fdn.messages.receipt import Receipt
@@ -29,7 +33,7 @@ from fdn.runtime.data.outlets import does_not_fit_frame
 from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions, node_of_key
 from fdn.runtime.links.link import Link, LinkState
 from fdn.runtime.membership.view import View
-from fdn.scopes.context import expiry_of, get_scope, inherited_meta
+from fdn.scopes.context import DEADLINE_S_MAX, Scope, expiry_of, get_scope, inherited_meta, set_scope
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
@@ -57,6 +61,8 @@ class Publisher:
         published: Events since the start.
         sent: Envelopes to other nodes; an event that nobody wants is not sent.
         unreachable: Nodes that wanted an event and could not be reached.
+        allowances: The limits that full subscriptions on other nodes have set.
+        flows: Tells where the events of clients wait.
         savings: Compares the envelopes with those of a broadcast.
     """
 
@@ -96,6 +102,9 @@ class Publisher:
         self._links: dict[str, Link] = {}
         self._failing: dict[str, Link] = {}  # those that could not be opened the last time
         self.published = self.sent = self.unreachable = 0
+        self.allowances = NodeAllowances(loop, of_events=True)
+        self._limited = self.allowances.by_node
+        self.flows = EventFlows(node, here, wanted, self.allowances)
         self.savings = TrafficSavings()
 
     def publish(self, subject: str, payload: Any = None) -> Awaitable[int]:
@@ -137,7 +146,7 @@ class Publisher:
         self.published = published = self.published + 1
         link = self._links.get(route.only)
         connection = None if link is None else link.connection
-        if connection is not None and not connection.full:
+        if connection is not None and not connection.full and not self._limited:
             connection.send(Envelope(_EVENT, subject, 0, 0, meta, body), deadline_at)
             self.sent += 1
             sent, done = 1, self._sent_to_one
@@ -150,10 +159,13 @@ class Publisher:
         (self._meters.known.get(subject) or self._meters[subject]).untimed += 1
         return done if published < self._turn_at else self._after_a_turn(sent)
 
-    async def _publish_with(self, subject: str, payload: Any, options: SendOptions | None) -> int:
+    async def _publish_with(
+        self, subject: str, payload: Any, options: SendOptions | None, client: ClientSender | None = None
+    ) -> int:
         """`publish` with a key, a priority or a name, over one of the lanes to each node.
 
         Within a queue group, events of one key go to one node as long as its nodes stay the same.
+        The event of a `client` never waits for a receiver here: it enters that receiver's flow.
 
         Raises:
             As `publish`; and Overloaded: There is no room to a node, and `options.refuse`; the others have got it.
@@ -178,12 +190,14 @@ class Publisher:
                 return Published(0, duplicate=True)
             route = self._stored_routes.get(subject) or self.route(subject)
             self._turn_at += bool(is_new)  # the loop has had its turn
-        sent = await self.announce(route, subject, body, options)
+        sent = await self.announce(route, subject, body, options, client)
         if asked.id is not None:
             return Published(sent)
         return sent if self.published < self._turn_at else await self._after_a_turn(sent)
 
-    def announce(self, route: SubjectRoute, subject: str, body: Any, options: SendOptions | None) -> Awaitable[int]:
+    def announce(
+        self, route: SubjectRoute, subject: str, body: Any, options: SendOptions | None, client: ClientSender | None
+    ) -> Awaitable[int]:
         """Send an encoded event to its subscribers, after any stream has stored it. Return the number of nodes."""
         self.published += 1
         if not route.nodes and not route.groups:
@@ -192,7 +206,7 @@ class Publisher:
         meta = None if scope is None else inherited_meta(scope)
         deadline_at = 0.0 if scope is None else expiry_of(scope)
         event = Envelope(_EVENT, subject, 0, 0, meta if options is None else options.add_to(meta), body)
-        return self._send_to_all(route, event, deadline_at, options)
+        return self._send_to_all(route, event, deadline_at, options, client)
 
     def pass_on(self, subject: str, bodies: Sequence[Raw]) -> bool:
         """Send a client's events without meta at once.
@@ -207,7 +221,7 @@ class Publisher:
         for subscription in here:
             if not subscription._takes(len(bodies), size):
                 return False
-        connections = self._connections([node for node in route.nodes if node != self._node])
+        connections = self._connections([node for node in route.nodes if node != self._node], subject)
         if connections is None:
             return False
         for connection in connections:
@@ -261,8 +275,8 @@ class Publisher:
         """
         errand = _Errand(self._node, plain, groups)
         errand.issue = issue
-        if not self._try_here(errand, event, deadline_at):
-            await self._wait_and_send(errand, event, deadline_at)
+        for waiting in self._send_here_at_once(errand, event, deadline_at, None):
+            await self._wait_and_send(waiting, event, deadline_at)
         return any(not subscription.closed for subscription in errand.here)
 
     def on_view(self, view: View) -> None:
@@ -272,6 +286,9 @@ class Publisher:
         for links in (self._links, self._failing):
             for node in [node for node in links if node not in view.members]:
                 del links[node]
+        for node in list(self._limited):
+            if not self._data_links.is_member(node):
+                self.allowances.put(node, {})
 
     async def _publish_slowly(self, subject: str, payload: Any) -> int:
         self._wanted.route(valid_subject(subject))  # remembered, so that `publish` finds it
@@ -300,7 +317,7 @@ class Publisher:
         """Send to all if all are other nodes that can take it now, and to none otherwise."""
         if route.groups or len(route.nodes) > self._direct_max:
             return False
-        connections = self._connections(route.nodes)
+        connections = self._connections(route.nodes, event.to)
         if connections is None:
             return False
         for connection in connections:
@@ -310,42 +327,51 @@ class Publisher:
         self.sent += len(connections)
         return True
 
-    def _connections(self, nodes: Sequence[str]) -> list[Connection] | None:
+    def _connections(self, nodes: Sequence[str], subject: str) -> list[Connection] | None:
         """Return the connections to some nodes, or None unless all are open and have room."""
         connections = []
         for node in nodes:
             link = self._links.get(node)
             connection = None if link is None else link.connection
-            if connection is None or connection.full:
+            if connection is None or connection.full or (self._limited and self.allowances.limits(node, subject)):
                 return None
             connections.append(connection)
         return connections
 
     async def _send_to_all(
-        self, route: SubjectRoute, event: Envelope, deadline_at: float, options: SendOptions | None = None
+        self,
+        route: SubjectRoute,
+        event: Envelope,
+        deadline_at: float,
+        options: SendOptions | None = None,
+        client: ClientSender | None = None,
     ) -> int:
-        """Send to the nodes that have room, then to the rest concurrently, so that a slow node delays no other."""
+        """Send to the receivers that have room, then to the rest concurrently, so that a slow one delays no other."""
         reached: set[str] = set()
         if len(route.nodes) > self._direct_max and await self._trees.spread(event, deadline_at):
             self.savings.on_spread()
             reached.update(route.nodes)
             route = SubjectRoute((self._node,) if self._node in reached else (), route.groups)
         later: list[_Errand] = []
-        links = self._links
-        size = 0 if event.body is None else len(event.body)
         plainly = not route.groups and options is None
         for errand in map(_Errand, route.nodes) if plainly else self._errands(route, event.to, options):
-            link = links.get(errand.node)
-            connection = None if link is None else link.connection
-            if connection is not None and options is not None:
-                lanes = self._data_links.lanes(errand.node, Channel.EVENTS)
-                connection = lanes.try_reach(options, size)
-            if connection is not None and connection.has_room(size):
-                self._send(connection, errand, event, deadline_at)
-            elif errand.node != self._node or not self._try_here(errand, event, deadline_at):
+            if errand.node == self._node:
+                waiting = self._send_here_at_once(errand, event, deadline_at, client)
+                later += waiting
+                if not waiting or len(waiting) < len(errand.here):
+                    reached.add(errand.node)
+            elif self._send_there_at_once(errand, event, deadline_at, client):
+                reached.add(errand.node)
+            else:
                 later.append(errand)
-                continue
-            reached.add(errand.node)
+        if later and client is not None:
+            for errand in later:
+                send = functools.partial(self._send_queued, errand, deadline_at)
+                client.queues.put(
+                    client.session, WaitingMessage(self._flow_of(errand, event), event, client.ticket, send)
+                )
+                reached.add(errand.node)
+            return len(reached)
         if len(later) == 1:
             try:
                 await self._see_to(later[0], {later[0].node}, reached, event, deadline_at)
@@ -360,6 +386,53 @@ class Publisher:
             if failures:
                 raise may_have_run(failures[0]) if reached else failures[0]
         return len(reached)
+
+    def _send_there_at_once(
+        self, errand: "_Errand", event: Envelope, deadline_at: float, client: ClientSender | None
+    ) -> bool:
+        """Send an event to another node, unless it must wait. Return whether it was sent."""
+        link = self._links.get(errand.node)
+        connection = None if link is None else link.connection
+        if connection is None or (client and client.queues.holds(client.session, self._flow_of(errand, event))):
+            return False
+        size = 0 if event.body is None else len(event.body)
+        if errand.options is not None:
+            connection = self._data_links.lanes(errand.node, Channel.EVENTS).try_reach(errand.options, size)
+        if connection is None or not connection.has_room(size):
+            return False
+        if self._limited and not self.allowances.try_spend(errand.node, event.to):
+            return False
+        self._send(connection, errand, event, deadline_at)
+        return True
+
+    def _send_here_at_once(
+        self, errand: "_Errand", event: Envelope, deadline_at: float, client: ClientSender | None
+    ) -> "list[_Errand]":
+        """Deliver an event to the local subscriptions that have room. Return an errand for each other subscription."""
+        errand.here = self._targets_here(event.to, errand)
+        ready, waiting = [], []
+        for subscription in errand.here:
+            if subscription.full or (
+                client and client.queues.holds(client.session, self.flows.to_subscription(subscription))
+            ):
+                waiting.append(errand.only_for(subscription))
+            else:
+                ready.append(subscription)
+        if ready:
+            self._deliver_here(ready, errand, event, deadline_at)
+        return waiting
+
+    def _flow_of(self, errand: "_Errand", event: Envelope) -> Flow:
+        return self.flows.to_subscription(errand.here[0]) if errand.here else self.flows.to_node(errand.node, event.to)
+
+    async def _send_queued(self, errand: "_Errand", deadline_at: float, message: WaitingMessage) -> None:
+        """Send a client's event from its flow. The client's verb has returned, so only an expiry limits the wait."""
+        event = message.envelope
+        if errand.here and not errand.here[0].full:
+            self._deliver_here(errand.here, errand, event, deadline_at)
+        elif errand.here or not self._send_there_at_once(errand, event, deadline_at, None):
+            set_scope(Scope(deadline_at=deadline_at or self._loop.time() + DEADLINE_S_MAX))
+            await self._see_to(errand, {errand.node}, set(), event, deadline_at)
 
     async def _see_to(
         self, errand: "_Errand", tried: set[str], reached: set[str], event: Envelope, deadline_at: float
@@ -408,6 +481,8 @@ class Publisher:
         link = self._links.get(node)
         if link is not None and link.connection is not None and not link.connection.has_credit:
             return False
+        if self._limited and self.allowances.limits(node, subject):
+            return False
         return node not in self._failing or not self._still_fails(node, self._failing[node])
 
     def _still_fails(self, node: str, link: Link) -> bool:
@@ -420,23 +495,19 @@ class Publisher:
         self._failing.pop(node, None)
         return False
 
-    def _try_here(self, errand: "_Errand", event: Envelope, deadline_at: float) -> bool:
-        errand.here = targets = self._targets_here(event.to, errand)
-        if any(subscription.full for subscription in targets):
-            return False
-        self._deliver_here(targets, errand, event, deadline_at)
-        return True
-
     async def _wait_and_send(self, errand: "_Errand", event: Envelope, deadline_at: float) -> None:
         scope = get_scope()
         ends_at = (scope and scope.deadline_at) or self._loop.time() + self._timeout_s
         if errand.node == self._node:
-            targets = errand.here or self._targets_here(event.to, errand)
+            targets = errand.here or self._targets_here(event.to, errand)  # of a group whose other member has failed
             async with self._until(ends_at, "a subscription on this node took nothing in", errand.node):
                 while (blocked := next((each for each in targets if each.full), None)) is not None:
                     await blocked.wait_room()  # another may have become full meanwhile
             self._deliver_here(targets, errand, event, deadline_at)
             return
+        if self._limited:
+            refuses = errand.options is not None and errand.options.refuse
+            await self.allowances.spend(errand.node, event.to, ends_at, refuses=refuses)
         link = self._data_links.link(errand.node, Channel.EVENTS)
         if self._failing.get(errand.node) is link and self._still_fails(errand.node, link):
             raise Unreachable(f"the events link to node {errand.node} cannot be opened: {link.last_failure}")
@@ -537,6 +608,13 @@ class _Errand:
         self.options = options
         self.here: Sequence[Subscription[Any]] = ()
         self.issue: _Issue | None = None
+
+    def only_for(self, subscription: Subscription[Any]) -> "_Errand":
+        """Return the part of a local errand that is for one subscription."""
+        part = _Errand(self.node, self.plain, self.groups, self.options)
+        part.here = (subscription,)
+        part.issue = self.issue
+        return part
 
     def meta(self, common: dict[int, Any] | None) -> dict[int, Any] | None:
         if not self.groups:

@@ -41,6 +41,7 @@ from fdn.messages.payloads import MISFITS, does_not_fit
 from fdn.messages.receipt import Receipt
 from fdn.runtime.data.data_plane import Handler, NoTicket, Origin, Ticket
 from fdn.scopes.context import Scope, end_deadline, lifted_with, new_span, new_trace, set_scope
+from fdn.settings import CallSettings
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.runs import split_run
 from fdn.warnings.messages import DELIVERY_ENDS_EARLY
@@ -51,7 +52,9 @@ __all__ = ("PING", "ClientForwarder", "DispatchStats", "Dispatcher", "no_longer_
 _CAST = int(Kind.CAST)
 _REPLY = int(Kind.REPLY)
 _NO_TICKET = NoTicket()
+_AFTER_WAITING = Raw(b"\xc3")  # true: the payload of a ping that is answered behind the client's waiting messages
 _WITHDRAWN_S = 30.0  # for which callers may not have learnt of a withdrawal
+_DEFAULT_MAILBOX_MAX = CallSettings().mailbox_max
 PING = "fdn.node.ping"  # answered by the plane itself, on every channel
 
 
@@ -68,6 +71,8 @@ class ClientForwarder(Protocol):
     def forward(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None: ...
 
     def pass_run(self, origin: Origin, run: Envelope) -> int: ...
+
+    def answer_when_sent(self, origin: Origin, call_id: int) -> None: ...
 
     def cancel(self, origin: Origin, call_id: int) -> None: ...
 
@@ -123,6 +128,8 @@ class Dispatcher(QueuedJobs):
         self._accepting = True
         self.object_to: Callable[[str], Error | None] | None = None  # why this node may not serve a name
         self.for_clients: ClientForwarder | None = None
+        self.hold_local: Callable[[Envelope], Ticket] | None = None  # see `Loopback.hold`
+        self._node = node
         self.on_numbered: Handler | None = None  # takes CASTs that want an ACK
         self._n_calls = self._n_casts = 0  # beside those that the present services count
         self._n_not_found = self._n_overruns = 0
@@ -237,6 +244,9 @@ class Dispatcher(QueuedJobs):
                 self._call_inline(method, origin, envelope)
                 return
         if method is None and envelope.to == PING:
+            if origin.is_client and self.for_clients is not None and envelope.body == _AFTER_WAITING:
+                self.for_clients.answer_when_sent(origin, envelope.id)
+                return
             origin.answer(Envelope(_REPLY, "", envelope.id))
         elif origin.is_client and self.for_clients is not None:
             self.for_clients.forward(origin, envelope, ticket)
@@ -303,8 +313,19 @@ class Dispatcher(QueuedJobs):
             job = Job(method, origin, envelope, ticket, deadline_at)
             ticket.held += 1
             self._unfinished += 1
-            if not method.workers.put(job):
+            if not method.workers.put(job) and not self._keep_beyond(job, method.workers):
                 self._refuse(job)
+
+    def _keep_beyond(self, job: Job, workers: Workers) -> bool:
+        """Let a cast wait beyond a full mailbox, if its flow slows the sender. A lowered `mailbox_max` drops it."""
+        if job.method.service.mailbox_max < _DEFAULT_MAILBOX_MAX or workers.is_closing:
+            return False
+        if isinstance(job.ticket, NoTicket):
+            if self.hold_local is None or job.origin.peer != self._node:
+                return False  # it was sent without credit
+            job.ticket = self.hold_local(job.envelope)
+        workers.put_beyond(job)
+        return True
 
     def on_run(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """A RUN came in: CASTs to one method that were sent one behind the other."""

@@ -211,6 +211,15 @@ class Workers:
             self._wake_one()
         return True
 
+    def put_beyond(self, job: WorkItem) -> None:
+        """Queue a job that `put` has not taken, because the queue is full."""
+        self._jobs.append(job)
+
+    @property
+    def is_closing(self) -> bool:
+        """Whether `refuse` was called."""
+        return self._closing
+
     def put_run(self, run: Run) -> bool:
         """Queue a run. Never waits.
 

@@ -43,6 +43,7 @@ from fdn.events.service import Events
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.handler_tasks import loop_pass
 from fdn.messages.directory import Directory
+from fdn.messages.node_allowances import NodeAllowances
 from fdn.messages.payloads import encode
 from fdn.messages.published import Published
 from fdn.runtime.data.data_links import DataLinks
@@ -87,6 +88,7 @@ class Courier:
         node: Our own node id.
         publish_fact: Tells what was given up.
         here: This node, as the origin of its own casts.
+        allowances: The limits that full services have set.
 
     Attributes:
         intake: Takes what comes in.
@@ -104,10 +106,12 @@ class Courier:
         rng: random.Random,
         publish_fact: Callable[[Fact], None],
         here: Origin,
+        allowances: NodeAllowances,
     ) -> None:
         bounds = settings.delivery
         self._node = node
         self._directory = directory
+        self._allowances = allowances
         self._events = events
         self._loop = loop
         self._receivers_max = bounds.receivers_max
@@ -200,6 +204,9 @@ class Courier:
                 groups_here.append(group)
             else:
                 copies.append(((node, _EVENTS), group.name))
+        if (allowances := self._events.publisher.allowances).by_node:
+            for node in dict.fromkeys(way[0] for way, _ in copies):
+                await allowances.spend(node, subject, ends_at, refuses=asked.refuse)
         self._submit(message, copies, asked.label)
         self._events.publisher.savings.on_other_event(len(copies))
         self._sends += 1
@@ -232,6 +239,10 @@ class Courier:
         message.to = route.to
         held = self._redelivery.holder(target, asked.key) if asked.key else None
         node = held[0] if held is not None else node_of_key(asked.key, route.nodes) if asked.key else route.next()
+        if self._allowances.by_node:
+            if not asked.key:
+                node = self._allowances.choose(route, node, ())
+            await self._allowances.spend(node, route.to, ends_at, refuses=asked.refuse)
         if node == self._node:
             if await self._cast_here(message, target, asked, ends_at):
                 return

@@ -1,22 +1,22 @@
 """Receives large messages from all peers in pieces, for the data plane.
 
 A message that is whole goes to the handler of its kind as if it had come in one batch. What it takes of the memory for
-large messages is given back when that handler has taken it up, and only then may its sender begin another.
+large messages is given back when that handler has taken it up, or its flow has. Only then may its sender begin another.
 """
 
 import logging
-import time
 from collections.abc import Callable, Mapping
 from typing import Final
 
 import msgspec
 
+from fdn.runtime.data.flow_credit import BatchCredit, FlowTicket
 from fdn.runtime.links.sessions import Session
 from fdn.transports.assembly import Assembled, AssemblyStats, BufferPool, Reassembly, TransferRefusal
 from fdn.transports.limits import Limits
 from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("BULK", "BulkIntake", "BulkTicket", "read_bulk_credit")
+__all__ = ("BULK", "BulkIntake", "read_bulk_credit")
 
 BULK: Final = "bulk"  # `to` of a CREDIT that is about large messages
 _REASON_MAX: Final = 300  # characters
@@ -26,23 +26,6 @@ _encode = msgspec.msgpack.Encoder().encode
 _grants = msgspec.msgpack.Decoder(tuple[int, int | str])
 
 
-class BulkTicket:
-    """What a large message holds of its sender's window until it was taken up. See `data_plane.Ticket`."""
-
-    __slots__ = ("_intake", "_session", "_size", "held")
-
-    def __init__(self, intake: "BulkIntake", session: Session, size: int) -> None:
-        self._intake = intake
-        self._session = session
-        self._size = size
-        self.held = 1  # our own hold, until it is dispatched
-
-    def release(self) -> None:
-        self.held -= 1
-        if not self.held:
-            self._intake.consumed(self._session, self._size)
-
-
 class BulkIntake:
     """Reassembles large incoming messages and passes them to their handlers. All methods belong to the user's loop.
 
@@ -50,17 +33,20 @@ class BulkIntake:
         limits: Bounds.
         handlers: By kind, as the data plane has them.
         clock: For the pace of transfers.
+        on_dispatched: See `FlowCredit.on_dispatched`.
     """
 
     def __init__(
         self,
         limits: Limits,
-        handlers: Mapping[int, Callable[[Session, Envelope, BulkTicket], None]],
-        clock: Callable[[], float] = time.monotonic,
+        handlers: Mapping[int, Callable[[Session, Envelope, FlowTicket], None]],
+        clock: Callable[[], float],
+        on_dispatched: Callable[[FlowTicket], None],
     ) -> None:
         self._limits = limits
         self._handlers = handlers
         self._clock = clock
+        self._on_dispatched = on_dispatched
         self._pool = BufferPool(limits)
         self._pool.make_room = self._make_room
         self._assemblies: dict[Session, Reassembly] = {}
@@ -80,7 +66,7 @@ class BulkIntake:
             self._refuse(session, result)
         self._grant(session, assembly.regrant())
 
-    def consumed(self, session: Session, size: int) -> None:
+    def consumed(self, session: Session, messages: int, size: int) -> None:
         """A large message was taken up."""
         assembly = self._assemblies.get(session)
         if assembly is None:  # its connection is gone
@@ -113,13 +99,14 @@ class BulkIntake:
 
     def _hand_over(self, session: Session, assembled: Assembled) -> None:
         envelope = assembled.envelope
-        ticket = BulkTicket(self, session, assembled.size)
+        credit = BatchCredit(session, (envelope,), 1, assembled.size, self.consumed, is_large=True)
+        ticket = FlowTicket(credit, envelope.to)
         handler = self._handlers.get(envelope.kind)
         try:
             if handler is not None and envelope.kind != Kind.CHUNK:
                 handler(session, envelope, ticket)
         finally:
-            ticket.release()
+            self._on_dispatched(ticket)
 
     def _make_room(self, excess: int) -> bool:
         """Drop transfers that barely progress, slowest first, to make room for a new one."""

@@ -5,6 +5,7 @@ sent leaves on its `links`. It learns of the cluster only from the control plane
 """
 
 import asyncio
+import contextlib
 import logging
 import math
 import random
@@ -17,6 +18,7 @@ from fdn._dataclass import dataclass
 from fdn.errors import Overloaded, may_have_run, to_wire
 from fdn.runtime.data.bulk_intake import BULK, BulkIntake, read_bulk_credit
 from fdn.runtime.data.data_links import DataLinks
+from fdn.runtime.data.flow_credit import FLOWS, BatchCredit, FlowCredit, FlowTicket
 from fdn.runtime.data.governor import PROBE, FlowStats, Governor
 from fdn.runtime.data.outlets import Outlet
 from fdn.runtime.data.relayed import RelayedListener
@@ -47,7 +49,7 @@ from fdn.transports.transport import (
     Transport,
 )
 from fdn.transports.wire.envelope import Envelope, Kind
-from fdn.transports.wire.handshake import Hello, Refused
+from fdn.transports.wire.handshake import Bye, Hello, Refused
 
 __all__ = ("DATA_FEATURES", "DataPlane", "DataPlaneStats", "Handler", "NoTicket", "Origin", "Ticket")
 
@@ -60,7 +62,9 @@ _ANSWER_S = 0.005  # an answer takes so long, too
 _TRANSIT_SHARE = 1 / 32  # of a message's transit, as a margin: a long wait is measured less precisely
 _OVERLOAD_SHARE = 1 / 8  # the same margin after a late message: the answers of a busy node are slow too
 _OVERLOAD_S = 1.0
-DATA_FEATURES = (ATTACHMENTS, CHUNKS, ZLIB, SENT, RUNS, DRAINS, DETOURS, WIDE_STRIPES)  # optional in the protocol
+DATA_FEATURES = (ATTACHMENTS, CHUNKS, ZLIB, SENT, RUNS, DRAINS, DETOURS, WIDE_STRIPES, FLOWS)  # optional parts
+_MOVED = "moved"  # the code in the BYE of a client that goes on at another node
+_bye_decoder = msgspec.msgpack.Decoder(Bye)
 _credit_decoder = msgspec.msgpack.Decoder(tuple[int, int, int])
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -86,7 +90,7 @@ class Origin(Protocol):
 
 
 class Ticket(Protocol):
-    """The credit that a batch holds until all its messages have been taken up.
+    """The credit that a batch holds until its messages have been taken up. See `fdn.runtime.data.flow_credit`.
 
     Attributes:
         held: Raise it by one for each message of the batch that waits in a queue.
@@ -106,21 +110,9 @@ class NoTicket:
     def release(self) -> None:
         pass
 
-
-class _BatchTicket:
-    __slots__ = ("_bytes", "_messages", "_plane", "_session", "held")
-
-    def __init__(self, plane: "DataPlane", session: Session, messages: int, size: int) -> None:
-        self._plane = plane
-        self._session = session
-        self._messages = messages
-        self._bytes = size
-        self.held = 1  # the plane's own hold, until the batch is dispatched
-
-    def release(self) -> None:
-        self.held -= 1
-        if not self.held:
-            self._plane.consumed(self._session, self._messages, self._bytes)
+    def switch_to(self, target: str) -> "NoTicket":
+        """See `FlowTicket.switch_to`."""
+        return self
 
 
 class _Overdraft(NoTicket):
@@ -190,8 +182,10 @@ class DataPlane:
         handlers: By kind; filled in by messaging before `listen`.
         protocols: Of CORE, by the protocol that `to` names.
         links: Ours to other nodes.
+        flows: The accounts of the messages that wait for slow receivers.
         on_peer_redialled: Called with a member that opens a connection beside its former one: answers may be lost.
         on_caller_gone: Called with a node id when that node no longer waits for answers.
+        on_client_session_opened: Called with each new session of a client.
         on_client_session_closed: Called with the session of a client that has ended. Its id would not do: a client
             chooses its own id, which another may share.
         on_stream_credit: Called with a CREDIT that is about one stream.
@@ -228,7 +222,8 @@ class DataPlane:
             Kind.CORE: self._on_core,
         }
         self.protocols: dict[str, Handler] = {PROBE: self._on_probe}
-        self._bulk = BulkIntake(limits, self.handlers, loop.time)
+        self.flows = FlowCredit(settings, limits, loop)
+        self._bulk = BulkIntake(limits, self.handlers, loop.time, self.flows.on_dispatched)
         self.links: DataLinks = DataLinks(
             transport=transport,
             greeter=greeter,
@@ -243,6 +238,7 @@ class DataPlane:
         self._governor = Governor(self.links.every, self.links.lanes_of, settings.data, loop, publish)
         self.on_peer_redialled: Callable[[str], None] = lambda node: None
         self.on_caller_gone: Callable[[str], None] = lambda caller: None
+        self.on_client_session_opened: Callable[[Session], None] = lambda session: None
         self.on_client_session_closed: Callable[[Session], None] = lambda session: None
         self.on_stream_credit: Callable[[Origin, Envelope], None] = lambda origin, envelope: None
         self.map_shared: Callable[[Session, list[Envelope]], list[Envelope]] = lambda session, envelopes: envelopes
@@ -339,6 +335,7 @@ class DataPlane:
         """Say goodbye on all links and close everything. Idempotent."""
         self.links.stop()
         self._governor.close()
+        self.flows.close()
         for node in list(self._leaving):
             self._end_leaving(node)
         for session in self._sessions.open_sessions():
@@ -371,23 +368,25 @@ class DataPlane:
         envelopes = batch.envelopes
         if not envelopes:
             return  # it held nothing but the HELLO
-        ticket: Ticket = _NO_TICKET
+        ticket: FlowTicket | NoTicket = _NO_TICKET
         handlers = self._exempt
+        target = envelopes[0].to
         if envelopes[0].kind not in EXEMPT_KINDS:  # the first decides for all: a batch never mixes the two
             handlers = self.handlers
             messages = len(envelopes) + batch.in_runs
             if session.grant.on_received(messages, batch.size):
-                ticket = _BatchTicket(self, session, messages, batch.size)
+                credit = BatchCredit(session, envelopes, messages, batch.size, self.consumed)
+                ticket = FlowTicket(credit, target)
             else:
                 self._overdrew(session, messages)
                 if session.overdraft >= self._overdraft_max:
                     return
                 ticket = _Overdraft(session, batch.size)
         if batch.has_handles:
-            envelopes = self.map_shared(session, envelopes)
+            envelopes[:] = self.map_shared(session, envelopes)  # in place, because the credit refers to the list
         if envelopes and envelopes[0].kind == _SENT:
             session.transit.on_clock(envelopes[0].id / 1000, self._loop.time())
-            envelopes = envelopes[1:]
+            del envelopes[0]
         age_s = session.transit.age_s
         late = _Late(age_s, self._loop, self._missed_at) if age_s > _AGED_S else None
         for envelope in envelopes:
@@ -400,13 +399,19 @@ class DataPlane:
             if handler is None:
                 self._on_other_kind(session, envelope)
                 continue
+            if envelope.to != target:
+                target = envelope.to
+                ticket = ticket.switch_to(target)
             try:
                 handler(session, envelope, ticket)
             except Exception:
                 # A fault of ours must cost one message, not the node.
                 self._handler_faults += 1
                 _log.exception("handling an envelope of kind %d failed", envelope.kind, extra={"peer": session.peer})
-        ticket.release()
+        if type(ticket) is FlowTicket:
+            self.flows.on_dispatched(ticket)
+        else:
+            ticket.release()
 
     def _overdrew(self, session: Session, messages: int) -> None:
         """Report a peer that sends without credit, with at most one fact a second for each connection."""
@@ -440,6 +445,9 @@ class DataPlane:
 
     def _on_other_kind(self, session: Session, envelope: Envelope) -> None:
         if envelope.kind == Kind.BYE:
+            session.has_said_bye = True
+            with contextlib.suppress(ValueError, RecursionError):
+                session.has_moved = _bye_decoder.decode(envelope.body).code == _MOVED
             self._sessions.close(session)
         elif envelope.kind in self.handlers:  # it needs credit, and hides behind what needs none
             self._malformed += 1
@@ -509,6 +517,8 @@ class DataPlane:
 
     def _on_session_open(self, session: Session) -> None:
         self._answering.introduce(session)
+        if session.is_client:
+            self.on_client_session_opened(session)
         if session.replaces and session.channel is Channel.DATA:
             self.on_peer_redialled(session.peer)
 

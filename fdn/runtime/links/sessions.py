@@ -56,6 +56,8 @@ class Session:
         owner: Its key, which may use any number of ids, or its id in a cluster without keys.
         is_replaceable: Whether a newer connection of the member may end this session.
         replaces: The older sessions that end with the first message on this one.
+        has_said_bye: Whether the peer has ended the session on purpose.
+        has_moved: Whether the peer is a client that has left for another node.
         transit: How long its messages are on their way.
         grant: What it may send us, and what we have consumed of it.
         overdraft: Bytes that are kept of what it has sent beyond that.
@@ -69,6 +71,8 @@ class Session:
         "answer",
         "channel",
         "grant",
+        "has_moved",
+        "has_said_bye",
         "hello",
         "is_client",
         "is_replaceable",
@@ -93,6 +97,7 @@ class Session:
         self.peer = hello.identity.node
         self.lane = hello.lane
         self.is_replaceable = True
+        self.has_said_bye = self.has_moved = False
         self.replaces: tuple[Session, ...] = ()
         self.transit = Transit()
         self.is_client = hello.role is Role.CLIENT

@@ -4,7 +4,8 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from fdn.runtime.data.bulk_intake import BULK, BulkIntake, BulkTicket, read_bulk_credit
+from fdn.runtime.data.bulk_intake import BULK, BulkIntake, read_bulk_credit
+from fdn.runtime.data.flow_credit import FlowTicket
 from fdn.runtime.links.sessions import Session
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Parcel
@@ -30,12 +31,18 @@ class Peer:
 class Taken:
     def __init__(self) -> None:
         self.envelopes: list[Envelope] = []
-        self.tickets: list[BulkTicket] = []
+        self.tickets: list[FlowTicket] = []
 
-    def __call__(self, session: Session, envelope: Envelope, ticket: BulkTicket) -> None:
+    def __call__(self, session: Session, envelope: Envelope, ticket: FlowTicket) -> None:
         ticket.held += 1
         self.envelopes.append(envelope)
         self.tickets.append(ticket)
+
+
+def on_dispatched(ticket: FlowTicket) -> None:
+    assert ticket.credit is not None
+    ticket.credit.tickets[ticket.target] = ticket
+    ticket.release()
 
 
 def raw(value: object) -> msgspec.Raw:
@@ -58,7 +65,7 @@ def taken() -> Taken:
 
 @pytest.fixture
 def intake(taken: Taken) -> BulkIntake:
-    return BulkIntake(LIMITS, {Kind.CAST: cast(Any, taken)})
+    return BulkIntake(LIMITS, {Kind.CAST: cast(Any, taken)}, float, on_dispatched)
 
 
 @pytest.fixture
@@ -124,7 +131,7 @@ def test_a_lost_connection_drops_what_was_not_whole_and_keeps_the_count(intake: 
 def test_who_announces_and_sends_nothing_makes_room_for_others(taken: Taken):
     now = [0.0]
     limits = Limits(transfer_bytes_max=1 << 20, bulk_window_bytes=1 << 20, assembly_bytes_max=2 << 20)
-    intake = BulkIntake(limits, {Kind.CAST: cast(Any, taken)}, lambda: now[0])
+    intake = BulkIntake(limits, {Kind.CAST: cast(Any, taken)}, lambda: now[0], on_dispatched)
     greedy, honest, other = (cast(Any, Peer()) for _ in range(3))
 
     def begin(peer: Any, number: int, comes: int, size: int = 1 << 20) -> None:

@@ -54,6 +54,12 @@ def flow(node: fdn.Node) -> FlowStats:
     return made
 
 
+@pytest.fixture(autouse=True)
+def without_flows(monkeypatch):
+    """Let waiting messages keep their credit, as those of a released member do. The governor then sees them."""
+    monkeypatch.setattr("fdn.runtime.data.flow_credit.FLOWS", "unknown")
+
+
 # -- on whole nodes
 
 

@@ -1,0 +1,320 @@
+"""The queues in which the calls, casts and events of clients wait at their node.
+
+A message passes at once if nothing of its flow waits. Otherwise it waits in up to two FIFO stages:
+
+1. Behind the earlier messages on its *path*, such as a link that is opening. This keeps the order to one node.
+2. Behind the earlier messages for its *receivers*, if a receiver is full. It has then left the path to the others.
+
+Invariant: a message never passes an earlier message of its session that shares a receiver with it.
+
+Only the first message of a queue has a task. Each message holds its ticket, so `fdn.runtime.data.flow_credit` bounds
+the queues in bytes, and slows their sender.
+"""
+
+import asyncio
+import collections
+import contextvars
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator
+from typing import Final, NamedTuple
+
+from fdn.background import cancel_all, settle, start_task
+from fdn.calls.stall_fence import StallFence
+from fdn.errors import Error
+from fdn.handlers.handler_tasks import loop_pass
+from fdn.messages.drops import DropLog
+from fdn.runtime.data.data_plane import NoTicket, Ticket
+from fdn.runtime.links.sessions import Session
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.transports.wire.runs import members
+
+__all__ = ("Flow", "FlowQueues", "WaitingMessage")
+
+_DEPARTED_BYTES_MAX: Final = 256 * 1024 * 1024  # that wait for all clients whose sessions have ended
+_MESSAGE_BYTES: Final = 512  # of memory for a waiting message, beside its body
+_SENDS_PER_PASS_MAX: Final = 1024
+_STOPPED: Final = "the node has stopped"
+_MOVED: Final = "the client has moved to another node, where its newer messages would overtake"
+_DEPARTED: Final = "the receiver had no room, and too much of departed clients waited (links.sessions_max)"
+
+
+class Flow(NamedTuple):
+    """The keys of the queues that one message passes.
+
+    Attributes:
+        path: The keys of the first stage.
+        receivers: The keys of the second stage.
+        is_blocked: Returns whether a receiver is full now.
+    """
+
+    path: tuple[Hashable, ...]
+    receivers: tuple[Hashable, ...] = ()
+    is_blocked: Callable[[], bool] = bool
+
+
+class WaitingMessage:
+    """One message in the queues.
+
+    Args:
+        send: Sends the message, and waits for room. None if nothing is left to send.
+
+    Attributes:
+        keys: The queues that hold the message now.
+        turn: For a message that sends itself: done when the earlier messages have left.
+    """
+
+    __slots__ = ("arrived_at", "envelope", "flow", "keys", "send", "ticket", "turn")
+
+    def __init__(
+        self, flow: Flow, envelope: Envelope, ticket: Ticket, send: "Callable[[WaitingMessage], Awaitable[None]] | None"
+    ) -> None:
+        self.flow = flow
+        self.envelope = envelope
+        self.ticket = ticket
+        self.send = send
+        self.keys = flow.path
+        self.turn: asyncio.Future[None] | None = None
+        self.arrived_at = 0.0
+
+
+class _Backlog:
+    """The waiting messages of one session.
+
+    Attributes:
+        latest: The messages that a later value replaces, by receivers, target and conflation name.
+        size: Estimated bytes of memory.
+    """
+
+    __slots__ = ("count", "latest", "on_empty", "queues", "size", "tasks")
+
+    def __init__(self) -> None:
+        self.queues: dict[Hashable, collections.deque[WaitingMessage]] = {}
+        self.latest: dict[Hashable, WaitingMessage] = {}
+        self.tasks: set[asyncio.Task[None]] = set()
+        self.count = self.size = 0
+        self.on_empty: Callable[[], object] = bool
+
+    def holds(self, keys: Iterable[Hashable]) -> bool:
+        return not self.queues.keys().isdisjoint(keys)
+
+    def enter(self, message: WaitingMessage) -> bool:
+        """Append a message to the queues of its keys. Return whether it is the first in all."""
+        is_first = not self.holds(message.keys)
+        for key in message.keys:
+            self.queues.setdefault(key, collections.deque()).append(message)
+        return is_first
+
+    def leave(self, message: WaitingMessage) -> list[WaitingMessage]:
+        """Remove a message that is the first in all its queues. Return the messages that are first now."""
+        heads: dict[WaitingMessage, None] = {}
+        for key in message.keys:
+            queue = self.queues[key]
+            queue.popleft()
+            if queue:
+                heads[queue[0]] = None
+            else:
+                del self.queues[key]
+        return [head for head in heads if all(self.queues[key][0] is head for key in head.keys)]
+
+    def messages(self) -> Iterable[WaitingMessage]:
+        return dict.fromkeys(message for queue in self.queues.values() for message in queue)
+
+
+class FlowQueues:
+    """The queues of all clients of one node. All methods belong to the data plane's loop.
+
+    Args:
+        fence: Holds all messages after a stall of this node.
+        departed_max: The number of ended sessions whose messages may still wait.
+
+    Attributes:
+        backlogs: The sessions with waiting messages. It is empty as a rule, so test it first.
+        replaced: The messages that a later value has replaced.
+    """
+
+    def __init__(self, fence: StallFence, drops: DropLog, departed_max: int, loop: asyncio.AbstractEventLoop) -> None:
+        self.fence = fence
+        self._drops = drops
+        self._departed_max = departed_max
+        self._loop = loop
+        self._context = contextvars.copy_context()
+        self._departed: dict[Session, None] = {}  # oldest first
+        self.backlogs: dict[Session, _Backlog] = {}
+        self.replaced = 0
+        fence.on_thawed = self._drop_abandoned
+
+    @property
+    def count(self) -> int:
+        """The number of waiting messages."""
+        return sum(backlog.count for backlog in self.backlogs.values())
+
+    def count_of(self, session: Session) -> int:
+        """Return the number of one session's waiting messages."""
+        return self.backlogs[session].count if session in self.backlogs else 0
+
+    def holds(self, session: Session, flow: Flow) -> bool:
+        """Return whether a message of this flow must wait behind an earlier message."""
+        backlog = self.backlogs.get(session)
+        return backlog is not None and (backlog.holds(flow.path) or backlog.holds(flow.receivers))
+
+    def put(self, session: Session, message: WaitingMessage) -> None:
+        """Queue a message, which holds its ticket until it has left."""
+        backlog = self.backlogs.get(session) or self.backlogs.setdefault(session, _Backlog())
+        message.arrived_at = self._loop.time()
+        message.ticket.held += 1
+        backlog.size += _size_of(message)
+        if (name := _latest_of(message)) is not None and (older := backlog.latest.setdefault(name, message)) != message:
+            self._replace(backlog, older, message)
+            return
+        backlog.count += 1
+        if backlog.enter(message):
+            self._start(session, backlog, message)
+
+    def turn(self, session: Session, flow: Flow) -> "asyncio.Future[None]":
+        """Return a future that is done when the messages have left that wait in this flow now."""
+        marker = WaitingMessage(flow._replace(is_blocked=bool), Envelope(Kind.CALL), NoTicket(), None)
+        marker.turn = turn = self._loop.create_future()
+        self.put(session, marker)
+        return turn
+
+    def when_empty(self, session: Session, callback: Callable[[], object]) -> None:
+        """Call back when no message of a session waits. Each session has one such callback."""
+        if session in self.backlogs:
+            self.backlogs[session].on_empty = callback
+        else:
+            callback()
+
+    def queued(self, session: Session, key: Hashable) -> Iterator[WaitingMessage]:
+        """Iterate over one queue, from its first message. Put nothing into it meanwhile."""
+        return iter(self.backlogs[session].queues[key])
+
+    def session_closed(self, session: Session) -> None:
+        """Send the rest of an ended session's messages, unless the client sends newer messages through another node."""
+        self.fence.session_closed(session)
+        if session not in self.backlogs:
+            return
+        if session.has_moved:
+            self._drop(session, _MOVED)
+            return
+        self._departed[session] = None
+        size = sum(self.backlogs[each].size for each in self._departed)
+        while len(self._departed) > self._departed_max or (size > _DEPARTED_BYTES_MAX and len(self._departed) > 1):
+            oldest = next(iter(self._departed))
+            size -= self.backlogs[oldest].size
+            self._drop(oldest, _DEPARTED)
+
+    async def drain(self) -> None:
+        """Return when no message waits; bound it with a timeout."""
+        while tasks := self._tasks():
+            await asyncio.wait(tasks)
+
+    async def close(self) -> None:
+        """Drop and count all waiting messages."""
+        self.fence.close()
+        tasks = self._tasks()
+        for session in list(self.backlogs):
+            self._drop(session, _STOPPED)
+        await cancel_all(*tasks)
+
+    def _tasks(self) -> list[asyncio.Task[None]]:
+        return [task for backlog in self.backlogs.values() for task in backlog.tasks]
+
+    def _replace(self, backlog: _Backlog, older: WaitingMessage, newer: WaitingMessage) -> None:
+        """Give a newer value the place of an older value."""
+        self.replaced += 1
+        backlog.size -= _size_of(older)
+        ticket = older.ticket
+        older.envelope = newer.envelope
+        older.ticket = newer.ticket
+        older.send = newer.send
+        older.arrived_at = newer.arrived_at
+        ticket.release()
+
+    def _start(self, session: Session, backlog: _Backlog, message: WaitingMessage) -> None:
+        work = self._send_from(session, backlog, message)
+        task = start_task(work, self._loop, name="fdn-flow", context=self._context.copy())
+        backlog.tasks.add(task)
+        task.add_done_callback(backlog.tasks.discard)
+
+    async def _send_from(self, session: Session, backlog: _Backlog, message: WaitingMessage) -> None:
+        """Send a message, and then each message that it has held up."""
+        sends_left = _SENDS_PER_PASS_MAX
+        while True:
+            if sends_left <= 0 and message.turn is None:
+                sends_left = _SENDS_PER_PASS_MAX
+                await loop_pass()
+            while self.fence.is_shut():
+                await self.fence.opened()
+            flow = message.flow
+            if message.keys is flow.path and flow.receivers and (backlog.holds(flow.receivers) or flow.is_blocked()):
+                following = backlog.leave(message)
+                message.keys = flow.receivers
+                if backlog.enter(message):
+                    self._start(session, backlog, message)
+            else:
+                await self._send(backlog, message)
+                if self.backlogs.get(session) is not backlog:
+                    return  # dropped meanwhile
+                sends_left = 0 if message.turn is not None else sends_left - 1  # a woken call goes first
+                following = backlog.leave(message)
+                self._forget(session, backlog, message)
+            if not following:
+                return
+            message, *others = following
+            for other in others:
+                self._start(session, backlog, other)
+
+    async def _send(self, backlog: _Backlog, message: WaitingMessage) -> None:
+        if backlog.latest and backlog.latest.get(name := _latest_of(message)) is message:
+            del backlog.latest[name]
+        settle(message.turn)
+        if message.send is not None:
+            try:
+                await message.send(message)
+            except Error as error:
+                self._report(message, error)
+            except Exception as fault:  # a fault of fdn must cost one message, and not the flow
+                self._report(message, repr(fault))
+
+    def _forget(self, session: Session, backlog: _Backlog, message: WaitingMessage) -> None:
+        backlog.count -= 1
+        backlog.size -= _size_of(message)
+        if not backlog.count:
+            del self.backlogs[session]
+            self._departed.pop(session, None)
+            backlog.on_empty()
+        message.ticket.release()
+
+    def _drop_abandoned(self, is_abandoned: Callable[[Session], bool]) -> None:
+        for session in list(self.backlogs):
+            if is_abandoned(session) and session in self.backlogs:
+                self._drop(session, _MOVED)
+
+    def _drop(self, session: Session, reason: str) -> None:
+        backlog = self.backlogs.pop(session)
+        self._departed.pop(session, None)
+        for task in backlog.tasks:
+            task.cancel()
+        for message in backlog.messages():
+            if message.turn is not None:
+                message.turn.cancel()
+            elif message.send is not None:
+                self._report(message, reason)
+            message.ticket.release()
+
+    def _report(self, message: WaitingMessage, reason: object) -> None:
+        envelope = message.envelope
+        if not envelope.id:  # otherwise the client waits for an answer
+            kind = "cast" if envelope.kind == Kind.CAST else "event"
+            self._drops.report(kind, envelope.to, reason, members(envelope) if envelope.kind == Kind.RUN else 1)
+
+
+def _size_of(message: WaitingMessage) -> int:
+    body = message.envelope.body
+    return _MESSAGE_BYTES if body is None else _MESSAGE_BYTES + len(body)
+
+
+def _latest_of(message: WaitingMessage) -> Hashable | None:
+    """Return the key under which a later value replaces the message, or None."""
+    envelope = message.envelope
+    name = None if envelope.meta is None or envelope.id else envelope.meta.get(MetaKey.LATEST)
+    return (message.flow.path, message.flow.receivers, envelope.to, name) if isinstance(name, str) else None

@@ -1,0 +1,74 @@
+"""Maps an event to the flows in which it may wait at its client's node. See `fdn.calls.flow_queues`.
+
+An event has one flow for each other node, and one for each subscription on this node. On another node, the receivers
+are the subscribed patterns. So one subscription gets a client's events in order, whatever their subjects are.
+"""
+
+import functools
+from typing import Any, NamedTuple
+
+from fdn.calls.flow_queues import Flow, FlowQueues
+from fdn.events.interests import Interests
+from fdn.events.local_subscriptions import LocalSubscriptions
+from fdn.events.subscriptions import Subscription
+from fdn.messages.node_allowances import NodeAllowances
+from fdn.runtime.data.data_plane import Ticket
+from fdn.runtime.links.sessions import Session
+
+__all__ = ("ClientSender", "EventFlows")
+
+
+class ClientSender(NamedTuple):
+    """The client on whose behalf a node publishes one event, and the ticket of that event."""
+
+    queues: FlowQueues
+    session: Session
+    ticket: Ticket
+
+
+class EventFlows:
+    """All methods belong to the data plane's loop.
+
+    Args:
+        node: Our own node id.
+    """
+
+    def __init__(self, node: str, here: LocalSubscriptions, wanted: Interests, allowances: NodeAllowances) -> None:
+        self._node = node
+        self._here = here
+        self._wanted = wanted
+        self._allowances = allowances
+
+    def to_node(self, node: str, subject: str) -> Flow:
+        """Return the flow of a subject's events to another node."""
+        receivers = tuple((node, pattern) for pattern in self._wanted.patterns_of(subject).get(node, (subject,)))
+        return Flow((node,), receivers, functools.partial(self._is_blocked, node, subject))
+
+    def to_subscription(self, subscription: Subscription[Any]) -> Flow:
+        """Return the flow to a subscription on this node. No link lies on its path, so it has one stage."""
+        return Flow((subscription,))
+
+    def of(self, subject: str) -> list[Flow]:
+        """Return all flows that a subject's events may take."""
+        remote = [self.to_node(node, subject) for node in self._wanted.patterns_of(subject) if node != self._node]
+        return remote + [self.to_subscription(it) for it in self._here.matching(subject)]
+
+    def is_blocked(self, subject: str) -> bool:
+        """Return whether any receiver of a subject is full."""
+        is_full_here = any(subscription.full for subscription in self._here.matching(subject))
+        return is_full_here or any(self._is_blocked(node, subject) for node in list(self._allowances.by_node))
+
+    def receiver_of(self, queues: FlowQueues, session: Session, subject: str) -> str:
+        """Return the pattern of a subscription for which a session's events wait, or else their subject."""
+        for subscription in self._here.matching(subject):
+            if subscription.full or queues.holds(session, self.to_subscription(subscription)):
+                return subscription.pattern
+        remote = self._wanted.patterns_of(subject).items() if session in queues.backlogs else ()
+        for node, patterns in remote:
+            for pattern in patterns:
+                if queues.holds(session, Flow(((node, pattern),))):
+                    return pattern
+        return next((patterns[0] for node, patterns in remote if queues.holds(session, Flow((node,)))), subject)
+
+    def _is_blocked(self, node: str, subject: str) -> bool:
+        return bool(self._allowances.blocker(node, subject))

@@ -1,0 +1,94 @@
+"""The sending half of flow control for each target. Pure. Wire format: `docs/spec/0001-wire.md`, section 6.2.
+
+A node names the receivers whose flows are full, and how many further messages each takes. Only senders to those
+receivers wait. They wait before they queue their message, so the messages of one task keep their order.
+"""
+
+import itertools
+from collections.abc import Callable
+from typing import Any, Final
+
+from fdn.messages.subjects import Patterns, is_pattern
+
+__all__ = ("Allowances",)
+
+_VALID_S: Final = 10.0  # a node repeats its notice each second, so an older notice is void
+_TARGETS_MAX: Final = 4096  # whose receivers are remembered
+
+Wake = Callable[[], object]
+
+
+class Allowances:
+    """The allowances from one node on one channel.
+
+    Args:
+        are_patterns: Whether receivers are named by subject patterns, and not by exact targets.
+
+    Attributes:
+        left: The messages that may still be sent, by full receiver. Empty while no receiver is full.
+        void_at: The time at which the last notice expires.
+    """
+
+    def __init__(self, *, are_patterns: bool) -> None:
+        self._are_patterns = are_patterns
+        self._patterns: Patterns[str] = Patterns()
+        self._receivers: dict[str, tuple[str, ...]] = {}  # the full receivers, by target
+        self._waiting: dict[str, dict[Wake, None]] = {}  # by receiver, oldest first
+        self.left: dict[str, int] = {}
+        self.void_at = 0.0
+
+    def on_notice(self, notice: Any, now: float) -> None:
+        """Replace all allowances, and wake as many senders as they admit. An unreadable notice lifts all limits."""
+        items = notice.items() if isinstance(notice, dict) else ()
+        left = {name: count for name, count in items if type(name) is str and type(count) is int}
+        if left.keys() != self.left.keys():
+            self._receivers = {}
+            self._patterns = Patterns()
+            for name in filter(is_pattern, left) if self._are_patterns else ():
+                self._patterns.add(name, name)
+        self.left = left
+        self.void_at = now + _VALID_S
+        for receiver, waiting in list(self._waiting.items()):
+            for wake in list(itertools.islice(waiting, max(0, left.get(receiver, len(waiting))))):
+                self.stop_waiting(receiver, wake)
+                wake()
+
+    def clear(self) -> None:
+        """Lift all limits, and wake all senders."""
+        self.on_notice(None, 0.0)
+
+    def full_receivers(self, target: str) -> tuple[str, ...]:
+        """Return the full receivers of a target's messages."""
+        receivers = self._receivers.get(target)
+        if receivers is None:
+            if len(self._receivers) >= _TARGETS_MAX:
+                self._receivers.clear()
+            exact = (target,) if target in self.left else ()
+            receivers = self._receivers[target] = tuple(self._patterns.matching(target)) or exact
+        return receivers
+
+    def blocker(self, target: str, now: float) -> str:
+        """Return a receiver that takes no message for `target` now, or an empty string."""
+        for receiver in self.full_receivers(target):
+            if self.left[receiver] <= 0:
+                if now < self.void_at:
+                    return receiver
+                self.clear()
+                break
+        return ""
+
+    def spend(self, target: str) -> None:
+        """Count one message for `target`."""
+        for receiver in self.full_receivers(target):
+            self.left[receiver] -= 1
+
+    def wait(self, receiver: str, wake: Wake) -> None:
+        """Call `wake` once, when `receiver` takes a message again."""
+        self._waiting.setdefault(receiver, {})[wake] = None
+
+    def stop_waiting(self, receiver: str, wake: Wake) -> None:
+        """Undo `wait`. Idempotent."""
+        if (waiting := self._waiting.get(receiver)) is not None:
+            waiting.pop(wake, None)
+            if not waiting:
+                del self._waiting[receiver]
