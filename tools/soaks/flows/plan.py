@@ -44,6 +44,8 @@ _FLOOD_BYTES: Final = 900_000_000  # well above the judge's budget
 _C_FLOOD_BYTES: Final = 150_000_000  # a C program has one thread, so a send that waits would hold up its other flows
 _FLOOD_STEPS_MAX: Final = 30_000
 _PACE_MS: Final = 10
+# The first calls open a direct connection in the background. The later calls could then overtake the casts.
+_DIRECT_STEPS: Final = "S" * 60 + "lSSmSSsSS"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -180,6 +182,8 @@ class _Flows:
                 steps = "".join(self._rng.choices("sml", (300, 30, 1), k=12_000))
             else:
                 steps = self.mixed(verb, self._rng.choice((20, 60, 400)))
+            if verb == "cast" and caller.kind.endswith("direct"):
+                steps = _DIRECT_STEPS + steps
             self.add(role, verb, caller, server, steps)
             if verb in ("upload", "download") and role == "steady":
                 self.add(role, verb, caller, server, "".join(self._rng.choices("sm", k=3)) + "!")
