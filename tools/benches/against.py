@@ -1,7 +1,8 @@
 """`bench --against COMMIT`: this checkout beside an earlier commit, in turns.
 
 Every figure is a time in microseconds, so a ratio above 1 is slower. A `lone_` figure is a median latency. Its partner
-is the inverse of the rate under load. An import is the processor time of a whole interpreter that does nothing else.
+is the inverse of the rate under load. A `tcp_` or `shm_` figure is the time of one large message, and its `_cpu`
+partner the processor time of both nodes. An import is the processor time of a whole interpreter that does nothing else.
 The earlier commit runs twice in each round. Its ratio to itself is the noise, and a difference inside it is "not
 shown". The command fails if a figure is missing.
 """
@@ -55,7 +56,14 @@ def run(root: Path, commit: str, rounds: int, into: Path | None) -> int:
     figures: dict[str, Any] = {}
     with unpacked(root, commit) as earlier:
         trees = {"old": earlier, "new": root, "old_again": earlier}
-        for title, group in (("messages", _messages), ("stored work", _stored_work), ("imports", _imports)):
+        groups: dict[str, _Group] = {
+            "messages": _messages,
+            "large messages over TCP": functools.partial(_large_messages, "tcp"),
+            "large messages in shared memory": functools.partial(_large_messages, "shm"),
+            "stored work": _stored_work,
+            "imports": _imports,
+        }
+        for title, group in groups.items():
             try:
                 measured = [_round(title, group, trees, number) for number in range(rounds)]
             except (Error, subprocess.SubprocessError) as error:  # the other groups' figures stay valid
@@ -129,6 +137,14 @@ def _messages(stack: contextlib.ExitStack, python: Sequence[str]) -> _Turn:
         }
 
     return turn
+
+
+def _large_messages(path: str, stack: contextlib.ExitStack, python: Sequence[str]) -> _Turn:
+    """Start a sender of arrays and its receiver. `path` is `tcp` or `shm`."""
+    program = (*python, str(Path(__file__).with_name("against_large.py")))
+    join = stack.enter_context(BenchProcess("receiver", program, bind=_ANY_PORT)).ready["endpoint"]
+    sender = stack.enter_context(BenchProcess("sender", program, bind=_ANY_PORT, join=join, shares=path == "shm"))
+    return lambda: {f"{path}_{name}": us for name, us in sender.ask("measure", ANSWER_S, seconds=_TURN_S).items()}
 
 
 def _stored_work(stack: contextlib.ExitStack, python: Sequence[str]) -> _Turn:
