@@ -15,6 +15,7 @@ import enum
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from fdn.transports.bulk import encode_transfer
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Buffer, Parcel, encode_alone
 from fdn.transports.wire.batch import encode_envelope, join_batch
@@ -82,6 +83,8 @@ class ListenerSender:
     def __init__(self, loop: asyncio.AbstractEventLoop, limits: Limits, write: Write) -> None:
         self._loop = loop
         self._frame_bytes_max = limits.frame_bytes_max
+        self._body_bytes_max = limits.body_bytes_max
+        self._transfers = 0
         self._write = write
         self._lanes: dict[bytes, _Lane] = {}
         self._busy_until: dict[bytes, float] = {}
@@ -89,8 +92,11 @@ class ListenerSender:
         self._closed = False
         self.refused = 0
 
-    def send(self, source: bytes, envelope: Envelope) -> SendOutcome:
+    def send(self, source: bytes, envelope: Envelope, takes_chunks: bool = False) -> SendOutcome:
         """Send one envelope, at once or with this pass. SENT means that it was accepted.
+
+        Args:
+            takes_chunks: Whether the dialler takes a body above the frame limit as a transfer.
 
         Raises:
             LocalProtocolError: The envelope cannot be encoded, or does not fit into one frame.
@@ -100,7 +106,7 @@ class ListenerSender:
             lane = self._open_lane(source)
         is_large = body is not None and (type(body) is Parcel or len(body) >= _BATCH_BYTES_MAX)
         if lane is None or is_large or envelope.kind in _NEVER_LATE:
-            return self._send_now(source, lane, envelope)
+            return self._send_now(source, lane, envelope, is_large and takes_chunks)
         packed = encode_envelope(envelope)
         if lane.size + len(packed) > _BATCH_BYTES_MAX:
             self._flush(source, lane)
@@ -129,8 +135,13 @@ class ListenerSender:
             self._loop.call_soon(self._end_pass)
         return lane
 
-    def _send_now(self, source: bytes, lane: _Lane | None, envelope: Envelope) -> SendOutcome:
-        frame, attachments = encode_alone(envelope, self._frame_bytes_max)
+    def _send_now(self, source: bytes, lane: _Lane | None, envelope: Envelope, may_chunk: bool) -> SendOutcome:
+        attachments: Sequence[Buffer]
+        if may_chunk and len(envelope.body) > self._body_bytes_max:  # as one message, which is sent whole or not at all
+            self._transfers += 1
+            frame, attachments = encode_transfer(self._transfers, envelope, self._body_bytes_max)
+        else:
+            frame, attachments = encode_alone(envelope, self._frame_bytes_max)
         outcome = _SENT
         if lane is not None:
             outcome = self._flush(source, lane)

@@ -21,6 +21,7 @@ from typing import Final
 
 import msgspec
 
+from fdn.transports.borrowed import RECEIVED_MEMORY
 from fdn.transports.errors import RemoteProtocolError
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Body, Buffer, Parcel, whole
@@ -49,6 +50,13 @@ class AssemblyStats:
     given_up: int  # transfers that the sender abandoned
     lost: int  # transfers lost with their connection
     malformed: int  # pieces that the specification does not allow, or of no transfer
+
+
+class _Assembled(mmap.mmap):
+    """The memory of one part, which is written again only when no view of it remains."""
+
+
+RECEIVED_MEMORY.add(_Assembled)
 
 
 class BufferPool:
@@ -89,7 +97,7 @@ class BufferPool:
             if size <= length <= 2 * size and _references(self._buffers, at) == _REFERENCES_FREE:
                 return memoryview(self._buffers[at])[:size]
         rounded = -(-size // _ROUNDED_BYTES) * _ROUNDED_BYTES
-        fresh = mmap.mmap(-1, rounded)
+        fresh = _Assembled(-1, rounded)
         if sum(map(len, self._buffers)) + rounded <= self._pooled_max:
             self._buffers.append(fresh)
         return memoryview(fresh)[:size]
@@ -316,7 +324,7 @@ class Reassembly:
         buffer[offset:ends] = data
         incoming.filled = ends
         if ends == size:
-            incoming.parts.append(buffer)
+            incoming.parts.append(buffer.toreadonly())
             incoming.buffer = None
         return True
 

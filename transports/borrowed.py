@@ -1,47 +1,118 @@
-"""Attachments that still lie in memory which their sender can change.
+"""Snapshots: a receiver gets the bytes as they were when the send returned.
 
-Sending copies nothing, so a queue or a socket refers to the sender's buffer. A queue can swap that buffer for a copy
-at any time. A socket cannot, so its use of the buffer is tracked. Read-only buffers need neither.
-Shared memory is never copied, because its receivers map it.
+An attachment is a view of its sender's memory, which is one of these:
+
+- *Constant*: it and all its bases are read-only. It is never copied. Nor is shared memory, which its receivers map.
+- *Borrowed*: the sender may change it once the send has returned. It is copied on its way out, or when it has to wait
+  longer than its sender does. A socket never reads it later, because nothing takes a buffer back from a socket.
+- *Lent*: the sender has passed `copy=False`, and changes it only after `flush`. A socket's use of it is tracked.
 """
 
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Final, cast
 
 from fdn.transports.parcel import Buffer, Parcel
 from fdn.transports.shm.segment import segment_of
 
-__all__ = ("in_sockets", "is_borrowed", "lend_to_socket", "owned", "owned_parcel")
+__all__ = (
+    "RECEIVED_MEMORY",
+    "can_change",
+    "give_to_socket",
+    "has_borrowed",
+    "in_sockets",
+    "is_borrowed",
+    "lent_parcel",
+    "owned",
+    "owned_parcel",
+    "piece_of",
+    "snapshot",
+)
 
-# Of the whole process, by id. A socket's thread removes entries, and each operation on the dict is atomic.
-_lent: dict[int, weakref.ref[memoryview]] = {}
+RECEIVED_MEMORY: Final[set[type]] = set()  # the owners of received messages, which nothing writes while a view exists
+_BASES_MAX: Final = 32
+
+# Of the whole process, by id. A socket's thread removes entries, and each operation on a dict is atomic.
+_Views = dict[int, weakref.ref[memoryview]]
+_lent: _Views = {}
+_in_sockets: _Views = {}
+
+
+def can_change(memory: object) -> bool:
+    """Return whether a sender may change this buffer or array, and expects its receiver not to see that."""
+    return type(memory) is not bytes and not _is_constant(memory) and segment_of(memory) is None
 
 
 def is_borrowed(part: object) -> bool:
-    """Return whether a sender may change this attachment, and expects its receiver not to see that."""
-    return type(part) is memoryview and not part.readonly and segment_of(part) is None
+    """Return whether an attachment can change as soon as its send has returned."""
+    return type(part) is memoryview and id(part) not in _lent and can_change(part)
 
 
-def owned(parts: Sequence[Buffer]) -> list[Buffer]:
-    """Return the attachments, with a copy in the place of each borrowed one."""
-    return [bytes(part) if is_borrowed(part) else part for part in parts]
+def has_borrowed(body: object) -> bool:
+    """Return whether a body has a borrowed attachment."""
+    return type(body) is Parcel and any(map(is_borrowed, body.attachments))
+
+
+def owned(parts: Sequence[Buffer], is_due: Callable[[object], bool] = can_change) -> list[Buffer]:
+    """Return the attachments, with a copy in the place of each one that `is_due`."""
+    return [bytes(part) if type(part) is memoryview and is_due(part) else part for part in parts]
 
 
 def owned_parcel(parcel: Parcel) -> Parcel:
-    """Return a parcel that later changes of its value do not reach."""
-    return Parcel(parcel.body, owned(parcel.attachments)) if any(map(is_borrowed, parcel.attachments)) else parcel
+    """Return a parcel that later changes of its value do not reach, even if it was lent."""
+    return Parcel(parcel.body, owned(parcel.attachments))
 
 
-def lend_to_socket(part: Buffer) -> Buffer:
-    """Return the object that a socket must hold for as long as it reads from `part`."""
-    if type(part) is not memoryview or part.readonly:
-        return part
-    view = memoryview(part)
-    key = id(view)
-    _lent[key] = weakref.ref(view, lambda _: _lent.pop(key, None))
-    return view
+def snapshot(parcel: Parcel) -> None:
+    """Copy the borrowed attachments of a parcel in place, so that all its receivers share one copy."""
+    attachments = cast("list[Buffer]", parcel.attachments)  # its transfers hold the same list
+    attachments[:] = owned(attachments, is_borrowed)
+
+
+def lent_parcel(parcel: Parcel) -> Parcel:
+    """Return a parcel whose attachments may be read until their sender's next `flush`."""
+    return Parcel(parcel.body, [_noted(part, _lent) if is_borrowed(part) else part for part in parcel.attachments])
+
+
+def piece_of(part: Buffer, start: int, end: int) -> memoryview:
+    """Return a slice of an attachment. A slice of a lent attachment is lent."""
+    piece = memoryview(part)[start:end]
+    return _noted(piece, _lent) if id(part) in _lent else piece
+
+
+def give_to_socket(part: Buffer) -> Buffer:
+    """Return the object that a socket must hold for as long as it reads from an attachment that is not borrowed."""
+    return _noted(part, _in_sockets) if id(part) in _lent else part
 
 
 def in_sockets() -> list[weakref.ref[memoryview]]:
-    """Return a reference for each writable buffer that a socket holds. It dies when the socket has sent the buffer."""
-    return list(_lent.copy().values())
+    """Return a reference for each lent buffer that a socket holds. It dies when the socket has sent the buffer."""
+    return list(_in_sockets.copy().values())
+
+
+def _noted(part: Buffer, views: _Views) -> memoryview:
+    view = memoryview(part)
+    key = id(view)
+    views[key] = weakref.ref(view, lambda _: views.pop(key, None))
+    return view
+
+
+def _is_constant(memory: object) -> bool:
+    """Follow views and arrays to the owner of their memory. An owner of an unknown kind may change it."""
+    for _ in range(_BASES_MAX):
+        if type(memory) is memoryview:
+            if not memory.readonly:
+                return False
+            memory = memory.obj
+        elif type(memory) is bytes or type(memory) in RECEIVED_MEMORY:
+            return True
+        elif (flags := getattr(memory, "flags", None)) is not None and hasattr(flags, "writeable"):  # numpy
+            if flags.writeable or (memory := getattr(memory, "base", None)) is None:
+                return not flags.writeable
+        else:
+            try:
+                return memoryview(memory).readonly  # type: ignore[arg-type]
+            except (TypeError, ValueError, BufferError):
+                if (memory := getattr(memory, "base", None)) is None:  # `as_strided` puts such a holder in between
+                    return False
+    return False

@@ -2,8 +2,7 @@
 
 A message whose payload is larger than `chunk_bytes` is a *transfer*: its parts go as CHUNK envelopes of at most that
 size, each a ZeroMQ message of its own, and the message itself goes last, when the receiver has everything else. Between
-two pieces whatever else the connection has to send may pass. Nothing is copied: pieces are views of what the caller
-gave.
+two pieces whatever else the connection has to send may pass. Pieces are views of the message's parts.
 
 A few transfers are under way at once. The next piece is of the one that has the least left, counted less with a higher
 priority, so that a smaller one is not held up by a huge one, and equal ones are whole one after the other; every fourth
@@ -23,15 +22,16 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from fdn.transports.borrowed import piece_of
 from fdn.transports.detours import DETOUR_BYTES_MIN
 from fdn.transports.errors import LocalProtocolError
 from fdn.transports.limits import Limits
 from fdn.transports.order import OnExpired, Ordered, OrderKeys, SendOrder, SendRank
-from fdn.transports.parcel import Buffer, Parcel, lay_out
+from fdn.transports.parcel import Body, Buffer, Parcel, lay_out
 from fdn.transports.wire.batch import META_BYTES_MAX, encode_batch, encode_envelope, join_batch
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("Bulk", "Transfer", "TransferChunk", "is_bulk")
+__all__ = ("Bulk", "Transfer", "TransferChunk", "chunkable", "encode_transfer", "is_bulk")
 
 _PRIORITY_MAX: Final = 4
 _ENDED_MAX: Final = 256  # transfers that are remembered
@@ -117,6 +117,7 @@ class Bulk:
         full: Whether a sender should wait before it adds another.
         queued_bytes: Octets that have not left.
         expired: Transfers whose deadline passed.
+        next_id: The number of the next transfer.
         order: The lines of the transfers, and of the small messages behind them.
     """
 
@@ -126,7 +127,7 @@ class Bulk:
         self._waiting: deque[Transfer] = deque()
         self._aborted: deque[int] = deque()  # begun, and given up: the receiver has to be told
         self._ended: dict[int, Envelope] = {}  # without their payloads
-        self._next_id = 1
+        self.next_id = 1
         self._turns = 0  # pieces that were picked
         self._granted = 0  # octets that may be begun, in all; 0 until it is known
         self._begun = 0
@@ -172,9 +173,9 @@ class Bulk:
         rank: SendRank | None = None,
     ) -> Transfer:
         """Add one. `envelope` has a `Parcel`."""
-        transfer = Transfer(self._next_id, envelope, keys, deadline_at, on_expired, rank)
+        transfer = Transfer(self.next_id, envelope, keys, deadline_at, on_expired, rank)
         self.order.add(transfer)
-        self._next_id += 1
+        self.next_id += 1
         transfer.is_answer = is_answer
         self._waiting.append(transfer)
         self.queued_bytes += transfer.size
@@ -320,8 +321,8 @@ class Bulk:
     def _cut(self, transfer: Transfer, length: int, attachment: int) -> tuple[bytes, memoryview]:
         """Take the next piece, of at most `length` bytes. Return its encoded envelope and its attachment."""
         part, offset = transfer.parts[transfer.part], transfer.offset
-        view = memoryview(part)[offset : offset + length]
-        head = msgspec.Raw(_encode((transfer.size, transfer.part, len(part), offset)))
+        view = piece_of(part, offset, offset + length)
+        piece = _encode_piece(transfer.id, (transfer.size, transfer.part, len(part), offset), attachment)
         length = len(view)
         transfer.offset += length
         if transfer.offset == len(part):
@@ -330,7 +331,7 @@ class Bulk:
         self.queued_bytes -= length
         if transfer.is_answer:
             self.queued_answers_bytes -= length
-        return encode_envelope(Envelope(_CHUNK, "", transfer.id, 0, {_ATTACHMENTS: [attachment]}, head)), view
+        return piece, view
 
     def _end(self, transfer: Transfer, now: float) -> tuple[bytes, str]:
         """Return the encoded envelope that ends a transfer, and the reason if it gives the transfer up."""
@@ -376,6 +377,40 @@ class Bulk:
             self.full = True
         elif 2 * self.queued_bytes <= limit:
             self.full = False
+
+
+def encode_transfer(transfer_id: int, envelope: Envelope, chunk_bytes: int) -> tuple[bytes, list[Buffer]]:
+    """Return a message as one batch of its pieces and its end, and the attachments of that batch.
+
+    Raises:
+        LocalProtocolError: The envelope cannot be encoded.
+    """
+    fields = (envelope.kind, envelope.to, envelope.id, envelope.deadline_ms, envelope.meta)
+    laid_out, parts = lay_out(Envelope(*fields, chunkable(envelope.body, chunk_bytes)))
+    total = sum(map(len, parts))
+    envelopes: list[bytes] = []
+    views: list[Buffer] = []
+    for index, part in enumerate(parts):
+        for offset in range(0, len(part) or 1, chunk_bytes):
+            envelopes.append(_encode_piece(transfer_id, (total, index, len(part), offset), len(views)))
+            views.append(piece_of(part, offset, offset + chunk_bytes))
+    envelopes.append(encode_envelope(Envelope(_CHUNK, "", transfer_id, 0, None, encode_envelope(laid_out))))
+    return join_batch(envelopes), views
+
+
+def chunkable(body: bytes | Body, chunk_bytes: int) -> Parcel:
+    """Return a large body in the form of a transfer, whose MessagePack fits into one chunk."""
+    if isinstance(body, bytes):
+        return Parcel.of_buffer(body)
+    if not isinstance(body, Parcel):
+        return Parcel.of_body(body)
+    return body.with_body_beside() if len(body.body) > chunk_bytes else body
+
+
+def _encode_piece(transfer_id: int, place: tuple[int, int, int, int], attachment: int) -> bytes:
+    """Return the envelope of a piece. `place` is the total size, the part's index and size, and the offset in it."""
+    meta = {_ATTACHMENTS: [attachment]}
+    return encode_envelope(Envelope(_CHUNK, "", transfer_id, 0, meta, msgspec.Raw(_encode(place))))
 
 
 def _left(transfer: Transfer) -> tuple[float, int]:

@@ -22,7 +22,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 
-from fdn.transports.borrowed import owned, owned_parcel
+from fdn.transports.borrowed import can_change, owned
 from fdn.transports.bulk import Bulk
 from fdn.transports.credit import SendWindow
 from fdn.transports.detours import StagingBudget, group_credit
@@ -30,7 +30,7 @@ from fdn.transports.errors import LocalProtocolError
 from fdn.transports.intake import Intake
 from fdn.transports.limits import Limits
 from fdn.transports.open_run import CLOSED_RUN
-from fdn.transports.order import OnExpired
+from fdn.transports.order import OnExpired, PeerReceivers
 from fdn.transports.packing import Packer
 from fdn.transports.parcel import Buffer, Parcel
 from fdn.transports.ranks import RankedQueue
@@ -43,6 +43,7 @@ __all__ = ("Departures", "QueuedBatch")
 
 logger = logging.getLogger("transports.outbox")
 
+_CALL = int(Kind.CALL)
 _CAST = int(Kind.CAST)
 _RUN = int(Kind.RUN)
 _SENT = int(Kind.SENT)
@@ -94,6 +95,7 @@ class Departures(abc.ABC):
         "_bulk",
         "_bytes_queued",
         "_deferred",
+        "_departures",
         "_ended",
         "_exempt",
         "_lender",
@@ -126,6 +128,7 @@ class Departures(abc.ABC):
         self._n_sealed = self._n_departed = 0  # batches that were sealed, and those of them that have left
         self._window = SendWindow()
         self._waiters: dict[asyncio.Future[None], None] = {}  # the first to wait is the first to go on
+        self._departures: dict[asyncio.Future[None], Callable[[], bool]] = {}  # see `_tell_departure`
         self._writable = False
         self._flushing = False
         self._pass_ends = False  # `_end_pass` is scheduled
@@ -155,7 +158,7 @@ class Departures(abc.ABC):
         self._left_in = 0  # the turn in which a message left by itself
         self._left_at = 0.0
         self.on_dropped: Callable[[Envelope, str], None] = lambda envelope, reason: None
-        self.service_of: Callable[[str], str] = str
+        self.receivers = PeerReceivers()
         self.full = False
 
     @abc.abstractmethod
@@ -220,17 +223,34 @@ class Departures(abc.ABC):
             self.on_dropped(envelope, "a more urgent message has taken its place in the send queue")
         return dropped
 
-    def copy_borrowed(self) -> None:
-        """See `Connection.copy_borrowed`."""
-        for batch in (*self._sealed, self._open):
-            batch.attachments = owned(batch.attachments)
-        for ranked in self._ranked or ():
-            ranked.attachments = owned(ranked.attachments)
+    def copy_lent(self) -> None:
+        """See `Connection.copy_lent`."""
+        self._copy_queued(can_change)
+
+    def _copy_queued(self, is_due: Callable[[object], bool]) -> None:
+        """Copy queued attachments. A chunked call keeps its arguments, because the end of the call withdraws it."""
+        for holder in (*self._sealed, self._open, *(self._ranked or ())):
+            if holder.attachments:
+                holder.attachments = owned(holder.attachments, is_due)
         for transfer in self._transfers:
-            transfer.parts = owned(transfer.parts)
+            if transfer.envelope.kind != _CALL:
+                transfer.parts = owned(transfer.parts, is_due)
         for follower in self._transfers.order.followers:
-            if type(follower.envelope.body) is Parcel:
-                follower.envelope.body = owned_parcel(follower.envelope.body)
+            if type(parcel := follower.envelope.body) is Parcel:
+                parcel.attachments = owned(parcel.attachments, is_due)
+
+    def _tell_departure(self, parcel: Parcel, has_left: Callable[[], bool]) -> None:
+        """Give the sender of a queued parcel a future for its departure, if that sender waits."""
+        if parcel.departures is not None and not self._ended and not has_left():
+            parcel.departures.append(departure := self._loop.create_future())
+            self._departures[departure] = has_left
+
+    def _settle_departures(self) -> None:
+        for departure, has_left in tuple(self._departures.items()):
+            if departure.done() or self._ended or has_left():
+                del self._departures[departure]
+                if not departure.done():
+                    departure.set_result(None)
 
     def compress(self) -> None:
         """See `Connection.compress`."""
@@ -365,6 +385,7 @@ class Departures(abc.ABC):
             self._lender.end()
         if self._linger_timer is not None:
             self._linger_timer.cancel()
+        self._settle_departures()
         self._wake()
 
     def _unsent(self) -> Iterator[Envelope]:
@@ -471,6 +492,8 @@ class Departures(abc.ABC):
                     self._depart(self._take_open(), needs_credit=True)
         finally:
             self._flushing = False
+        if self._departures:
+            self._settle_departures()
         if self.full:
             self._make_room()
         if self._bulk is not None and self._bulk_timer is None and self._bulk.resumes_at > self._now():

@@ -104,13 +104,13 @@ class MemoryListener:
         """See `Listener.endpoint`."""
         return self._endpoint
 
-    def send(self, source: bytes, envelope: Envelope) -> bool:
+    def send(self, source: bytes, envelope: Envelope, takes_chunks: bool = False) -> bool:
         """See `Listener.send`.
 
         Raises:
             LocalProtocolError: The envelope cannot be encoded, or does not fit into one frame.
         """
-        outcome = self._answers.send(source, envelope)
+        outcome = self._answers.send(source, envelope, takes_chunks)
         self._gone = outcome is SendOutcome.GONE
         return outcome is SendOutcome.SENT
 

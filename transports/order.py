@@ -1,19 +1,19 @@
 """The order among the messages of one connection, while some of them travel in chunks.
 
 Small messages pass between the chunks of a large one, unless they share an *order key* with it. The keys are a cast's
-service, an event's subject, a stream, and a partition key. A call waits for the earlier casts to its service, but no
-later message waits for that call. Each priority has its own order.
+service, an event's subscriptions, a stream, and a partition key. A call waits for the earlier casts to its service, but
+no later message waits for that call. Each priority has its own order.
 
 Each key has a FIFO line, and a message may leave when it is first in all its lines. Pure: no clock, no socket.
 """
 
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Hashable, Iterator
-from typing import Final
+from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
+from typing import Final, NamedTuple
 
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("Follower", "OnExpired", "OrderKeys", "Ordered", "SendOrder", "SendRank", "order_keys")
+__all__ = ("Follower", "OnExpired", "OrderKeys", "Ordered", "PeerReceivers", "SendOrder", "SendRank", "order_keys")
 
 OnExpired = Callable[[Envelope], None]
 SendRank = tuple[int, str]  # the priority and the `latest` name of a message that has either
@@ -28,7 +28,19 @@ _PARTITION_KEY: Final = int(MetaKey.PARTITION_KEY)
 _REQUEST_STREAM: Final = int(MetaKey.REQUEST_STREAM)
 
 
-def order_keys(envelope: Envelope, rank: SendRank | None, service_of: Callable[[str], str]) -> OrderKeys:
+class PeerReceivers(NamedTuple):
+    """Names the receivers of an address at the other end of a connection.
+
+    Attributes:
+        service_of: Returns the service of a call's or cast's target.
+        patterns_of: Returns the peer's subscribed patterns that match a subject.
+    """
+
+    service_of: Callable[[str], str] = str
+    patterns_of: Callable[[str], Sequence[str]] = lambda subject: ()
+
+
+def order_keys(envelope: Envelope, rank: SendRank | None, receivers: PeerReceivers) -> OrderKeys:
     """Return the order keys of a message. The first key of a call is that of its service."""
     kind, meta = envelope.kind, envelope.meta
     if kind in (_ITEM, _END):
@@ -36,9 +48,10 @@ def order_keys(envelope: Envelope, rank: SendRank | None, service_of: Callable[[
     priority = 0 if rank is None else rank[0]
     keys: OrderKeys = ()
     if kind in (_CAST, _CALL):
-        keys = ((_CAST, priority, service_of(envelope.to)),)
+        keys = ((_CAST, priority, receivers.service_of(envelope.to)),)
     elif kind == _EVENT:
-        keys = ((_EVENT, priority, envelope.to),)
+        names = dict.fromkeys((envelope.to, *receivers.patterns_of(envelope.to)))
+        keys = tuple((_EVENT, priority, name) for name in names)
     if meta is None:
         return keys
     if isinstance(partition_key := meta.get(_PARTITION_KEY), str | bytes):

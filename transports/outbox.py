@@ -12,7 +12,8 @@ import logging
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from fdn.transports.bulk import Transfer, is_bulk
+from fdn.transports.borrowed import has_borrowed, is_borrowed, snapshot
+from fdn.transports.bulk import Transfer, chunkable, is_bulk
 from fdn.transports.departures import Departures, QueuedBatch
 from fdn.transports.detours import STAGED_BATCH_BYTES_MAX
 from fdn.transports.errors import OversizedEnvelope
@@ -225,7 +226,33 @@ class Outbox(Departures):
     def _send_slowly(
         self, envelope: Envelope, deadline_at: float, on_expired: OnExpired | None, rank: SendRank | None = None
     ) -> None:
-        """Queue an envelope that has a rank, fills its batch, goes in pieces, or waits behind a transfer."""
+        """Queue an envelope that has a rank, fills its batch, goes in pieces, or waits behind a transfer.
+
+        Borrowed memory is copied on its way into the socket or shared memory, or else before it waits here. Only a
+        transfer may wait without a copy: that of a call, or of a sender that waits for its departure.
+        """
+        body = envelope.body
+        if not has_borrowed(body):
+            self._queue(envelope, deadline_at, on_expired, rank)
+        elif self._goes_in_pieces(body, self._limits.chunk_bytes):
+            if envelope.kind != Kind.CALL and (body.departures is None or len(body.body) > self._limits.chunk_bytes):
+                snapshot(body)
+            number = self._transfers.next_id
+            self._queue(envelope, deadline_at, on_expired, rank)
+            self._tell_departure(body, lambda: all(each.id != number for each in self._transfers))
+        elif self._writable and self._window.open and not (self._sealed or self._ranked or self._bulk is not None):
+            self._queue(envelope, deadline_at, on_expired, rank)
+            self._flush()
+            self._copy_queued(is_borrowed)
+        else:
+            snapshot(body)
+            self._queue(envelope, deadline_at, on_expired, rank)
+            number = self._n_sealed
+            self._tell_departure(body, lambda: self._n_departed >= number)  # its next message may need no copy
+
+    def _queue(
+        self, envelope: Envelope, deadline_at: float, on_expired: OnExpired | None, rank: SendRank | None
+    ) -> None:
         body = envelope.body
         size = _ENVELOPE_BYTES if body is None else len(body) + _ENVELOPE_BYTES
         if self._bulk is not None and rank is not None and rank[1]:
@@ -233,7 +260,7 @@ class Outbox(Departures):
         if size > self._batch_bytes_max and self._put_bulk(envelope, deadline_at, on_expired, rank=rank):
             return
         order = self._transfers.order
-        if order and order.holds_up(keys := order_keys(envelope, rank, self.service_of)):
+        if order and order.holds_up(keys := order_keys(envelope, rank, self.receivers)):
             self._fit(envelope, size)  # raises while the sender can still be told
             order.add(Follower(envelope, size, keys, deadline_at, on_expired, rank))
             self._count(1, size)
@@ -285,20 +312,9 @@ class Outbox(Departures):
             whole_bytes_max = ATTACHED_BYTES_MIN
         if not self._chunks or self._ended or len(body) <= whole_bytes_max:
             return False
-        if type(body) is bytes:
-            body = Parcel.of_buffer(body)
-        elif type(body) is not Parcel:
-            body = Parcel.of_body(body)
-        elif (
-            self._lender is not None
-            and len(body.body) <= limits.body_bytes_max
-            and all(len(part) <= whole_bytes_max for part in as_handles(body.attachments)[0])
-        ):
-            return False  # a payload in shared memory is sent as a handle
-        elif not is_bulk(body, whole_bytes_max):
+        if type(body) is Parcel and not self._goes_in_pieces(body, whole_bytes_max):
             return False
-        if len(body.body) > limits.chunk_bytes:
-            body = body.with_body_beside()
+        body = chunkable(body, limits.chunk_bytes)
         if len(body) > limits.transfer_bytes_max:
             raise OversizedEnvelope(len(body), limits.transfer_bytes_max)
         transfers = self._transfers
@@ -306,7 +322,7 @@ class Outbox(Departures):
             self._drop_exempt(envelope)
             return True
         fields = (envelope.kind, envelope.to, envelope.id, envelope.deadline_ms, envelope.meta)
-        keys = order_keys(envelope, rank, self.service_of)
+        keys = order_keys(envelope, rank, self.receivers)
         transfer = transfers.put(Envelope(*fields, body), deadline_at, on_expired, is_answer, keys, rank)
         self._end_run()
         self._bulk, self._slow_at = transfers, 0
@@ -315,6 +331,14 @@ class Outbox(Departures):
         if not self._deferred:
             self._begin_pass()
         return True
+
+    def _goes_in_pieces(self, parcel: Parcel, whole_bytes_max: int) -> bool:
+        """Whether a payload is a transfer. Its parts in shared memory travel as handles, and do not count."""
+        if not self._chunks or not is_bulk(parcel, whole_bytes_max):
+            return False
+        if self._lender is None or len(parcel.body) > self._limits.body_bytes_max:
+            return True
+        return any(len(part) > whole_bytes_max for part in as_handles(parcel.attachments)[0])
 
     def _is_short_of_exempt_room(self) -> bool:
         """Whether medium replies must wait as transfers, which have a higher limit, so that a burst is not dropped."""

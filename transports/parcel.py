@@ -7,7 +7,7 @@ piece for peers without attachment support.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final, final
+from typing import TYPE_CHECKING, Any, Final, final
 
 import msgspec
 
@@ -15,6 +15,9 @@ from fdn.transports.errors import LocalProtocolError, OversizedEnvelope
 from fdn.transports.shm.handles import ReceivedHandle, read_handle
 from fdn.transports.wire.batch import encode_batch
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+
+if TYPE_CHECKING:
+    from asyncio import Future
 
 __all__ = (
     "ATTACHED_BYTES_MIN",
@@ -56,21 +59,25 @@ class Parcel:
 
     Args:
         body: MessagePack, with an extension where each part was.
-        attachments: The parts, contiguous, one octet an element. They are not copied, so do not change them before they
-            are sent.
+        attachments: The parts, contiguous, one octet an element. They are not copied; `borrowed.py` says who may
+            change them.
+
+    Attributes:
+        departures: While its sender waits, a future for each queue that holds it, done when it has left; else None.
     """
 
-    __slots__ = ("_size", "attachments", "body")
+    __slots__ = ("_size", "attachments", "body", "departures")
 
     def __init__(self, body: msgspec.Raw, attachments: Sequence[Buffer]) -> None:
         self.body = body
         self.attachments = attachments
+        self.departures: list[Future[None]] | None = None
         self._size = len(body) + sum(map(len, attachments))
 
     @classmethod
     def of_buffer(cls, buffer: Buffer) -> "Parcel":
         """Return a parcel that consists of one buffer."""
-        return cls(_ONE_BUFFER, (buffer,))
+        return cls(_ONE_BUFFER, [buffer])
 
     @classmethod
     def of_body(cls, body: msgspec.Raw) -> "Parcel":

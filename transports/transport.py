@@ -16,6 +16,7 @@ import msgspec
 from fdn.transports.channel import Channel
 from fdn.transports.detours import StagingBudget
 from fdn.transports.open_run import OpenRun
+from fdn.transports.order import PeerReceivers
 from fdn.transports.shm.handles import Lender
 from fdn.transports.wire.envelope import Envelope
 
@@ -146,12 +147,13 @@ class Listener(Protocol):
     def endpoint(self) -> str:
         """Where it listens, with the port that was really bound."""
 
-    def send(self, source: bytes, envelope: Envelope) -> bool:
+    def send(self, source: bytes, envelope: Envelope, takes_chunks: bool = False) -> bool:
         """Send one envelope back on the connection `source`. Never waits.
 
         Only for handshake answers and for clients, which have no listener of their own. The attachments of a `Parcel`
         go as frames; whether the peer understands them is the caller's to know. The first of an idle period leaves at
         once, those that follow within the same pass of the loop with it, in order (`fdn.transports.answers`).
+        With `takes_chunks`, a body above the frame limit leaves in pieces.
 
         Returns:
             False when the peer is gone or its queue is full; the envelope is then counted and dropped. `gone` says
@@ -192,11 +194,11 @@ class Connection(Protocol):
 
     Attributes:
         on_dropped: Called with each queued envelope that will never leave, and the reason. Must not raise or send.
-        service_of: Returns the service of a call's or cast's address. The methods of one service share an order.
+        receivers: Names the peer's services and subscriptions. The messages for one of them share an order.
     """
 
     on_dropped: Callable[[Envelope, str], None]
-    service_of: Callable[[str], str]
+    receivers: PeerReceivers
 
     @property
     def endpoint(self) -> str: ...
@@ -210,8 +212,8 @@ class Connection(Protocol):
         lower priorities below 0. Returns those; none if that is not enough.
         """
 
-    def copy_borrowed(self) -> None:
-        """Replace the queued attachments that their senders can change with copies."""
+    def copy_lent(self) -> None:
+        """Replace the queued attachments that their senders have lent with copies."""
 
     def compress(self) -> None:
         """Compress batches from now on, where they shrink. Only for a peer that reads such frames."""
@@ -242,8 +244,8 @@ class Connection(Protocol):
         The first of an idle period leaves at once; those that follow within the same loop pass leave together.
 
         Args:
-            envelope: Must not be changed afterwards, nor may the attachments of its `Parcel`: they are sent from where
-                they are. Its `deadline_ms` is written when the batch is encoded.
+            envelope: Must not be changed afterwards. Its borrowed attachments may, except those of a CALL before its
+                answer or its CANCEL. Its `deadline_ms` is written when the batch is encoded.
             deadline_at: Loop time after which it must not be sent, or 0.0 for none. What expires in the queue is
                 counted and handed to `on_expired`.
         """

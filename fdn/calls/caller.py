@@ -30,6 +30,7 @@ from fdn.messages.observers import begin, end, report_fault
 from fdn.messages.payloads import MISFITS, does_not_fit, encode, open_parcel
 from fdn.messages.samples import PayloadSamples
 from fdn.messages.settled import settled
+from fdn.messages.snapshots import send_borrowed, send_with_options
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.outlets import LinkOutlet, does_not_fit_frame
 from fdn.runtime.data.send_options import SendOptions, node_of_key
@@ -37,6 +38,7 @@ from fdn.runtime.links.plane_limits import data_limits
 from fdn.runtime.loops.pausing import pause
 from fdn.scopes.context import Scope, expiry_of, get_callees, get_scope, inherited_meta
 from fdn.settings import Settings
+from fdn.transports.borrowed import has_borrowed
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.open_run import BODY_HEADER_BYTES, CLOSED_RUN
@@ -149,7 +151,7 @@ class Caller(PendingCalls):
         self._n_calls = self._n_casts = self._n_retried = 0
 
     def cast(self, target: str, payload: Any = None) -> Awaitable[None]:
-        """Send without waiting for an answer. At most once; casts from one task to one node arrive in order.
+        """Send without waiting for an answer. At most once; one task's casts to one service arrive in order.
 
         Sent at once where a link with room is open; the `await` waits while the receiver grants no credit or the link
         is not open.
@@ -177,6 +179,8 @@ class Caller(PendingCalls):
                 run.room = room
                 run.bodies.append(body)
                 return self._sent
+        if type(body) is Parcel and body is not payload and has_borrowed(body):
+            return send_borrowed(self.cast, target, body, self._large_bytes)
         node = route.only or route.next()
         if body is not None and len(body) > self._large_bytes:
             if len(body) > self._body_bytes_max:
@@ -240,6 +244,9 @@ class Caller(PendingCalls):
         note_callee(target)
         route = self.route(target, options)
         body = self.checked_body(target, payload)
+        if type(body) is Parcel and body is not payload and has_borrowed(body):
+            await send_with_options(self._cast_with, target, body, options)
+            return
         scope = get_scope()
         expires_at = 0.0 if scope is None else expiry_of(scope)
         meta = None if scope is None else inherited_meta(scope)

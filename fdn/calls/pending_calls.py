@@ -177,7 +177,14 @@ class PendingCalls:
         return pending
 
     def _fail(self, call_id: int, error: Error) -> None:
-        if (pending := self._forget(call_id)) is not None and not pending[1].done():
+        pending = self._forget(call_id)
+        if pending is None:
+            return
+        if (link := self._links.get(pending[0])) is not None:
+            for lane in (link, *link.siblings):
+                if lane.connection is not None:
+                    lane.connection.withdraw((_CALL,), call_id)  # the caller may refill its arguments
+        if not pending[1].done():
             pending[1].set_exception(error)
 
     def _on_left(self, call_id: int) -> None:

@@ -90,6 +90,11 @@ class MemoryWire:
         if self._listener is not None:
             self.cable.up.post(self._listener.on_frame, self._source, frame)
 
+    def send_multipart(self, frames: tuple[bytes, memoryview], flags: int, copy: bool) -> None:
+        """Send a frame and its attachment."""
+        if self._listener is not None:
+            self.cable.up.post(self._listener.on_frame, self._source, frames[0], frames[1:])
+
     def receive(self) -> list[bytes]:
         """Return the next message; there must be one."""
         message = self._messages.popleft()

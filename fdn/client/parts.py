@@ -1,6 +1,6 @@
 """Arrays, and what comes beside a batch: the extensions of `docs/spec/0001-wire.md`, section 4.10, with msgpack alone.
 
-A client sends everything in one piece, arrays too. It takes attachments, so that a node need not copy what is large.
+A client sends arrays and buffers inside the body. It takes attachments, so that a node need not copy what is large.
 """
 
 from collections.abc import Sequence
@@ -17,6 +17,7 @@ FEATURE: Final = "attachments"
 _BUFFER: Final = 1
 _ARRAY: Final = 2
 _BODY: Final = 3
+_EXTENSION_BYTES: Final = 4
 
 
 def on_ext(code: int, data: bytes) -> Any:
@@ -56,6 +57,7 @@ def put_back(body: Any, indexes: Any, frames: Sequence[bytes]) -> tuple[Any, int
         if packed is None:
             raise ValueError("a body that did not come")
         body = unpack(packed, on_ext)
+        size -= _EXTENSION_BYTES  # the sender has counted the body without the extension that stands for it
     return _fill(body, left), size
 
 

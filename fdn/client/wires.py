@@ -240,12 +240,15 @@ class Wires:
         link = self._links[name]
         while (frame := link.next_frame(now)) is not None:
             try:
-                wire.socket.send(frame, zmq.NOBLOCK)
+                if isinstance(frame, bytes):
+                    wire.socket.send(frame, zmq.NOBLOCK)
+                else:
+                    wire.socket.send_multipart(frame, zmq.NOBLOCK, copy=False)
             except zmq.Again:
                 link.hold(frame)
                 wire.is_full = True
                 break
-            if wire.first is None:
+            if wire.first is None and isinstance(frame, bytes):
                 wire.first = frame
         if wire.events() & (_POLLIN | _POLLOUT if wire.is_full else _POLLIN):
             self._unread.add(name)

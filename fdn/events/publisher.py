@@ -26,6 +26,7 @@ from fdn.messages.payloads import arrive, encode
 from fdn.messages.published import ID_REUSED, Published
 from fdn.messages.receipt import Receipt
 from fdn.messages.settled import Settled, settled
+from fdn.messages.snapshots import send_borrowed, send_with_options
 from fdn.messages.subjects import valid_subject
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.data_plane import NoTicket
@@ -35,8 +36,10 @@ from fdn.runtime.links.link import Link, LinkState
 from fdn.runtime.membership.view import View
 from fdn.scopes.context import DEADLINE_S_MAX, Scope, expiry_of, get_scope, inherited_meta, set_scope
 from fdn.settings import Settings
+from fdn.transports.borrowed import has_borrowed
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
+from fdn.transports.parcel import Parcel
 from fdn.transports.transport import Connection
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
@@ -86,6 +89,7 @@ class Publisher:
         self._data_links = links
         self._here = here
         self._wanted = wanted
+        links.patterns_of = wanted.patterns_of
         self._routes = wanted.routes
         self._stored_routes = wanted.stored_routes
         self._gate = gate
@@ -110,8 +114,6 @@ class Publisher:
     def publish(self, subject: str, payload: Any = None) -> Awaitable[int]:
         """Send to every node that wants the subject. At most once; events of one task arrive in order.
 
-        Small ones may overtake large ones, which go in pieces.
-
         Sent at once where open links have room; the `await` waits while a receiver grants no credit, or a link to one
         is not open yet.
 
@@ -133,6 +135,8 @@ class Publisher:
                 body = encode(payload)
             except BadRequest as unsendable:
                 return self._refuse(subject, unsendable)
+            if type(body) is Parcel and body is not payload and has_borrowed(body):
+                return send_borrowed(self.publish, subject, body, self._large_bytes)
         if body is not None and len(body) > self._large_bytes:
             if len(body) > self._body_bytes_max:
                 return self._refuse(subject, self._too_large(subject, len(body)))
@@ -174,6 +178,8 @@ class Publisher:
         body = encode(payload)
         if body is not None and len(body) > self._body_bytes_max:
             raise self._too_large(subject, len(body))
+        if type(body) is Parcel and body is not payload and has_borrowed(body):
+            return await send_with_options(self._publish_with, subject, body, options)
         asked = options or NO_OPTIONS
         if route.is_stored or asked.id is not None:
             gate = self._gate

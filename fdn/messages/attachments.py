@@ -20,9 +20,9 @@ from fdn.messages.descriptions import describe, types_in
 from fdn.messages.encoding import array_ext, to_encodable
 from fdn.messages.model_decoder import BUILTINS
 from fdn.messages.models import load_marked
-from fdn.transports.borrowed import is_borrowed
+from fdn.messages.unset_fields import is_model_instance
+from fdn.transports.borrowed import can_change
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY, EXT_BUFFER, Buffer, Parcel, claim, index_of
-from fdn.transports.shm.segment import segment_of
 from fdn.values.arrays import is_array, rebuild
 
 __all__ = ("TooLarge", "contiguous", "encode_rest", "on_ext", "pack", "unpack", "with_own_buffers")
@@ -126,7 +126,7 @@ def contiguous(value: Any) -> Any:
 
 
 def with_own_buffers(value: Any) -> Any:
-    """Return `value` with a copy of each writable array and buffer, for a result that cannot be encoded at once."""
+    """Return `value` with a copy of each changeable array and buffer, for a result that is encoded later."""
     return _Copying().lighten(value)
 
 
@@ -208,11 +208,13 @@ class _Copying(_Packing):
 
     def lighten(self, value: Any) -> Any:
         if is_array(value):
-            return value.copy("K") if value.flags.writeable and segment_of(value) is None else value
+            return value.copy("K") if can_change(value) else value
         if type(value) is memoryview:
-            return memoryview(value.tobytes()) if is_borrowed(value) else value
+            return memoryview(value.tobytes()) if can_change(value) else value
         if type(value) in _BUFFERS:
             return copy.copy(value)
+        if is_model_instance(value):
+            return self._lighten_fields(value, tuple(vars(value)), object.__setattr__)
         copied = super().lighten(value)
         return tuple(copied) if type(value) is tuple else copied
 

@@ -21,7 +21,7 @@ from fdn.scopes.context import Context
 from fdn.scopes.scope_blocks import warn_in_process
 from fdn.transports.borrowed import owned_parcel
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body, Parcel
-from fdn.transports.wire.envelope import NIL, Envelope, Kind
+from fdn.transports.wire.envelope import NIL, Envelope
 from fdn.values import annotations
 from fdn.warnings.kinds import Warn
 
@@ -113,13 +113,12 @@ def arrive(envelope: Envelope) -> None:
     """Give an envelope of ours that never leaves this node the form that it would have at the other side.
 
     An envelope with attachments gets a `meta`, as it would there, so code for messages without `meta` never meets
-    attachments. A cast or event gets its own buffers, because its handler may keep them beyond the sender's `flush`.
+    attachments. It gets its own buffers, because its handler may keep them while the sender refills its memory.
     """
     body = envelope.body = NIL if envelope.body is None else wire(envelope.body)
     if type(body) is Parcel:
         envelope.meta = envelope.meta or {}
-        if envelope.kind in (Kind.CAST, Kind.EVENT):
-            envelope.body = owned_parcel(body)
+        envelope.body = owned_parcel(body)
 
 
 def wire_size(body: Any) -> int:

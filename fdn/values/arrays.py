@@ -44,7 +44,7 @@ def describe(array: "numpy.ndarray[Any, Any]") -> tuple[str, tuple[int, ...], st
 
     Returns:
         Its dtype (`<f8`), its shape, the order of its elements (`C` or `F`) and its octets: a view where the array is
-        contiguous, else a copy. The octets are writable only if a change of the array would show in them.
+        contiguous, else a constant copy.
 
     Raises:
         TypeError: Its dtype cannot be sent.
@@ -54,11 +54,12 @@ def describe(array: "numpy.ndarray[Any, Any]") -> tuple[str, tuple[int, ...], st
     dtype = array.dtype.str
     if not _DTYPE.fullmatch(dtype):
         raise TypeError(f"arrays of dtype {array.dtype} cannot be sent; convert it to numbers, truth values or times")
-    order = "F" if array.flags.f_contiguous and not array.flags.c_contiguous else "C"
-    shape = array.shape
+    if not array.flags.forc:
+        array = numpy.array(array, order="C")
+        array.flags.writeable = False
+    order = "C" if array.flags.c_contiguous else "F"
     flat = numpy.asarray(array).reshape(-1, order="F" if order == "F" else "C")
-    octets = numpy.ascontiguousarray(flat).view(numpy.uint8).data
-    return dtype, shape, order, octets if array.flags.forc else octets.toreadonly()
+    return dtype, array.shape, order, numpy.ascontiguousarray(flat).view(numpy.uint8).data
 
 
 def rebuild(dtype: object, shape: object, order: object, data: bytes | memoryview) -> "numpy.ndarray[Any, Any]":

@@ -71,6 +71,7 @@ class EventVerbs(WorkVerbs):
         headers: Mapping[str, str] | None = None,
         id: str,
         durable: bool = False,
+        copy: bool = True,
     ) -> Awaitable[Published]: ...
 
     @overload
@@ -89,6 +90,7 @@ class EventVerbs(WorkVerbs):
         headers: Mapping[str, str] | None = None,
         id: str | None = None,
         durable: Literal[True],
+        copy: bool = True,
     ) -> Awaitable[Published]: ...
 
     @overload
@@ -107,6 +109,7 @@ class EventVerbs(WorkVerbs):
         headers: Mapping[str, str] | None = None,
         id: str | None = None,
         durable: bool = False,
+        copy: bool = True,
     ) -> Awaitable[int]: ...
 
     def publish(self, subject: str, payload: Any = None, **options: Any) -> Awaitable[int]:
@@ -115,8 +118,7 @@ class EventVerbs(WorkVerbs):
         If a durable stream has the subject, the call returns once a majority of the stream's copies has the event on
         disk. Subscribers get the event after that.
 
-        Events with one key and priority arrive in order. Other events from one task also keep their order by default.
-        Several lanes (`events.parallelism`), priorities and chunking (`data.chunk_bytes`) can reorder them.
+        One task's events reach each subscription in sending order, at any size, unless they differ in `priority`.
 
         A full subscription with `policy="wait"` applies back-pressure to the publisher. The other nodes get the event
         first.
@@ -139,6 +141,8 @@ class EventVerbs(WorkVerbs):
             headers: Baggage for the handler and for every message that the handler sends.
             id: Stores the event once within the stream's `dedup_window`. The subject must belong to a durable stream.
             durable: Raise an error unless a stream stores the event.
+            copy: False lends the payload's arrays and buffers to the node, which saves one copy. Do not change them
+                before `flush`. By default, the receiver gets them as they were when the send returned.
 
         Returns:
             The number of receiving nodes, including this node; 0 without subscribers. With `delivery`, members of
@@ -166,7 +170,7 @@ class EventVerbs(WorkVerbs):
     async def flush(self, timeout: Duration | None = None) -> int:
         """Wait until every message sent with `delivery=` is acknowledged or abandoned.
 
-        Afterwards, the sender may change the arrays and buffers of all earlier casts and events, except shared arrays.
+        Afterwards, the sender may change the arrays and buffers that it has lent with `copy=False`.
 
         Args:
             timeout: The time limit. None uses `calls.timeout_s`.
@@ -182,7 +186,7 @@ class EventVerbs(WorkVerbs):
         self._check_running()
         ends_at = self._courier.ends_at(self.settings.calls.timeout_s if timeout is None else timeout)
         for link in self._data.links.every():
-            link.copy_borrowed()  # a slow receiver must not make this sender wait
+            link.copy_lent()  # a slow receiver must not make this sender wait
         lent = in_sockets()
         given_up = await self._courier.flush(timeout)
         while lent := [buffer for buffer in lent if buffer() is not None]:
@@ -385,6 +389,7 @@ class EventVerbs(WorkVerbs):
         when_full: WhenFull | None = None,
         id: str | None = None,
         durable: bool = False,
+        copy: bool = True,
     ) -> Awaitable[int]:
         id = valid_event_id(id) if id is not None else "" if durable else None
         if delivery is not None or causal is not None or confirm:
@@ -392,9 +397,9 @@ class EventVerbs(WorkVerbs):
             asked = promise(delivery, causal, confirm, options if id is None else options.with_id(id))
             if asked is not None:
                 return self._publish_surely(subject, payload, asked)
-        if key is None and priority is None and latest is None and when_full is None and id is None:
+        if key is None and priority is None and latest is None and when_full is None and id is None and copy:
             return self._publish(subject, payload)
-        options = send_options(key, priority, latest, when_full, "wait")
+        options = send_options(key, priority, latest, when_full, "wait", copy=copy)
         return self._publish_with(subject, payload, options if id is None else options.with_id(id))
 
     async def _publish_surely(self, subject: str, payload: Any, asked: Promise) -> int:

@@ -30,6 +30,7 @@ def send_options(
     when_full: WhenFull | None,
     otherwise: str,
     match: str | None = None,
+    copy: bool = True,
 ) -> SendOptions:
     """What the caller says of one message; `otherwise` is what happens when it is full and nothing is said.
 
@@ -38,7 +39,9 @@ def send_options(
     """
     if when_full not in (None, "wait", "refuse"):
         raise BadRequest(f"when_full={when_full!r}", hint="expected 'wait' or 'refuse'")
-    return SendOptions(key, priority or 0, latest or "", (when_full or otherwise) == "refuse", match or "")
+    return SendOptions(
+        key, priority or 0, latest or "", (when_full or otherwise) == "refuse", match or "", lends=not copy
+    )
 
 
 def check_timeout(timeout: Duration | None) -> float | None:

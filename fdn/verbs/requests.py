@@ -65,14 +65,14 @@ class RequestVerbs(Assembly):
         when_full: WhenFull | None = None,
         match: str | None = None,
         headers: Mapping[str, str] | None = None,
+        copy: bool = True,
     ) -> Awaitable[None]: ...
 
     def cast(self, target: str, payload: Any = None, **options: Any) -> Awaitable[None]:
         """Send a one-way message to one instance of a service. The default delivery is at most once.
 
-        Casts with one key and priority arrive in order. Other casts from one task to one node also keep their order by
-        default. Several lanes (`data.parallelism`), priorities and chunking (`data.chunk_bytes`) can reorder them. The
-        sender waits under back-pressure.
+        One task's casts to one service begin in sending order, whatever their size, unless they differ in `priority`.
+        The sender waits under back-pressure.
 
         Args:
             target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
@@ -88,6 +88,8 @@ class RequestVerbs(Assembly):
                 `delivery.when_full` with `delivery`.
             match: Selects instances, such as `gpu & zone=eu`. Do not combine it with `delivery`.
             headers: Baggage for the handler and for every message that the handler sends.
+            copy: False lends the payload's arrays and buffers to the node, which saves one copy. Do not change them
+                before `flush`. By default, the receiver gets them as they were when the send returned.
 
         Raises:
             NotFound: No node offers `target`.
@@ -330,6 +332,7 @@ class RequestVerbs(Assembly):
         latest: str | None = None,
         when_full: WhenFull | None = None,
         match: str | None = None,
+        copy: bool = True,
     ) -> Awaitable[None]:
         if delivery is not None or confirm:
             if match is not None:
@@ -338,9 +341,9 @@ class RequestVerbs(Assembly):
             asked = promise(delivery, None, confirm, options)
             if asked is not None:
                 return self._cast_surely(target, payload, asked)
-        if key is None and priority is None and latest is None and when_full is None and match is None:
+        if key is None and priority is None and latest is None and when_full is None and match is None and copy:
             return self._cast(target, payload)
-        options = send_options(key, priority, latest, when_full, self.settings.data.when_full, match)
+        options = send_options(key, priority, latest, when_full, self.settings.data.when_full, match, copy)
         return self._cast_with(target, payload, options)
 
     async def _cast_surely(self, target: str, payload: Any, asked: Promise) -> None:

@@ -37,9 +37,9 @@ DELIVERY_ENDS_EARLY: Final = WarningKind(
 )
 BUFFER_IN_USE: Final = WarningKind(
     id="buffer_in_use",
-    harm="`node.flush` reaches its timeout while a socket still reads from a sender's array or buffer. "
+    harm="`node.flush` reaches its timeout while a socket still reads memory that `copy=False` has lent. "
     "A change of that memory would change the message.",
-    remedy="pass a longer timeout to flush, or send a read-only copy",
+    remedy="pass a longer timeout to flush, or omit copy=False",
 )
 BLOCK_LOSES_CONTEXT: Final = WarningKind(
     id="block_loses_context",

@@ -20,6 +20,7 @@ from typing import Final
 
 import msgspec
 
+from fdn.transports.borrowed import RECEIVED_MEMORY
 from fdn.transports.detours import STAGED, STAGING_OFFER, StagingBudget
 from fdn.transports.parcel import Buffer
 from fdn.transports.shm.names import FOLDER, create, is_name
@@ -209,6 +210,7 @@ class _StagedMessage(ctypes.Array):  # type: ignore[type-arg]
 
 
 os.register_at_fork(before=_StagedMessage.count_fork)
+RECEIVED_MEMORY.add(_StagedMessage)
 
 
 class StagingReader:

@@ -122,6 +122,8 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
         bulk: Bytes of large messages that may be begun on this link epoch before the first CREDIT for them; 0 is no
             limit.
         lanes: How many connections the responder admits side by side on this channel, from one dialler.
+        frame_bytes_max: The largest body that the responder takes in one frame; 0 if it does not say.
+        body_bytes_max: The largest body that the responder takes from a client in chunks; 0 if it takes none.
     """
 
     version: int
@@ -135,6 +137,8 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
     offers: tuple[int, str] = (0, "")
     lanes: Annotated[int, msgspec.Meta(ge=1)] = 1
     bulk: Annotated[int, msgspec.Meta(ge=0)] = 0
+    frame_bytes_max: int = 0
+    body_bytes_max: int = 0
 
 
 class Refused(msgspec.Struct, frozen=True, omit_defaults=True):

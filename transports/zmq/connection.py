@@ -228,14 +228,9 @@ class ZmqConnection(Outbox):
                 pass
             else:
                 return self._pump.writable_after_send()
-        self._held.append((frame, attachments))
+        self._held.append((frame, owned(attachments)))
         self._pump.writable_after_send()
         return False
-
-    def copy_borrowed(self) -> None:
-        """See `Connection.copy_borrowed`."""
-        super().copy_borrowed()
-        self._held = deque((frame, owned(attachments)) for frame, attachments in self._held)
 
     def _turn(self) -> int:
         return self._reactor.turns

@@ -124,13 +124,13 @@ class ZmqListener:
         """See `Listener.endpoint`."""
         return self._endpoint
 
-    def send(self, source: bytes, envelope: Envelope) -> bool:
+    def send(self, source: bytes, envelope: Envelope, takes_chunks: bool = False) -> bool:
         """See `Listener.send`.
 
         Raises:
             LocalProtocolError: The envelope cannot be encoded, or does not fit into one frame.
         """
-        outcome = self._answers.send(source, envelope) if self._open else SendOutcome.GONE
+        outcome = self._answers.send(source, envelope, takes_chunks) if self._open else SendOutcome.GONE
         self._gone = outcome is _GONE
         return outcome is _SENT
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import zmq
 
-from fdn.transports.borrowed import lend_to_socket
+from fdn.transports.borrowed import RECEIVED_MEMORY, give_to_socket, is_borrowed
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.limits import Limits
@@ -21,6 +21,8 @@ _COPY_BYTES_MAX = 32 * 1024
 # that libzmq is done with, and takes the GIL. Measured: up to 256 KiB a copy carries 1.3 to 2 times as much, from 512
 # KiB on less.
 _COPY_SENT_BYTES_MAX = 256 * 1024
+
+RECEIVED_MEMORY.add(zmq.Frame)
 
 
 def make_socket(
@@ -87,7 +89,7 @@ def read_message(socket: "zmq.Socket[bytes]") -> tuple[bytes | memoryview, Seque
 
 
 def send_message(socket: "zmq.Socket[bytes]", frame: bytes, attachments: Sequence[Buffer]) -> None:
-    """Send a batch frame and its attachments; large ones from where they are, which libzmq keeps alive until then.
+    """Send a batch frame and its attachments. libzmq reads large ones from where they are, unless they are borrowed.
 
     Raises:
         zmq.Again: There is no room; nothing was sent.
@@ -99,10 +101,10 @@ def send_message(socket: "zmq.Socket[bytes]", frame: bytes, attachments: Sequenc
 
 
 def _send_part(socket: "zmq.Socket[bytes]", part: Buffer, flags: int) -> None:
-    if len(part) <= _COPY_SENT_BYTES_MAX:
+    if len(part) <= _COPY_SENT_BYTES_MAX or is_borrowed(part):
         socket.send(part, flags)
     else:
-        socket.send(lend_to_socket(part), flags, copy=False)
+        socket.send(give_to_socket(part), flags, copy=False)
 
 
 def milliseconds(seconds: float) -> int:

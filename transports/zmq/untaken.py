@@ -29,7 +29,7 @@ class Untaken:
 
     def admits(self, source: bytes, size: int, descriptor: int | None) -> bool:
         """Return whether this many more octets may be sent to the dialler. If so, count them as sent."""
-        if size > self._max or descriptor is None:
+        if descriptor is None:
             return True
         mark = self._marks.get(source)
         if mark is not None and mark[0] + size <= self._max:
@@ -39,7 +39,7 @@ class Untaken:
         if acked is None:
             return True
         waiting = 0 if mark is None else max(0, mark[0] - (acked - mark[1]))
-        fits = waiting + size <= self._max
+        fits = waiting + size <= self._max or waiting <= self._max < size  # one larger answer passes
         if len(self._marks) >= _KEPT_MAX:
             self._marks.clear()
         self._marks[source] = waiting + size * fits, acked

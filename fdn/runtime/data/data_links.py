@@ -5,7 +5,7 @@ Nodes answer on links of their own, so what we send leaves here and nothing come
 
 import asyncio
 import random
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from fdn.background import cancel
 from fdn.errors import Error, Unreachable
@@ -21,6 +21,7 @@ from fdn.settings import Settings
 from fdn.transports.channel import Channel
 from fdn.transports.detours import StagingBudget
 from fdn.transports.limits import Limits
+from fdn.transports.order import PeerReceivers
 from fdn.transports.shm.handles import Lender
 from fdn.transports.transport import (
     DETOURS,
@@ -59,6 +60,7 @@ class DataLinks:
         strays: Envelopes that came back on links of ours, where nothing should.
         on_close: Callbacks that `close` calls first.
         on_dropped: Called with the arguments of `DropLog.report` for lost casts and events.
+        patterns_of: Returns the subscribed patterns that match a subject, by node.
         service_of: Returns the service that a target belongs to.
         on_peer_lost: Called with a node id and a reason when calls in flight to it cannot be answered any more.
         on_refused: Called with a node id, the CALL, CAST, EVENT or ITEM (of a request stream) that it did not take
@@ -114,6 +116,7 @@ class DataLinks:
         self.on_peer_lost: Callable[[str, str], None] = lambda node, reason: None
         self.on_refused: Callable[[str, Envelope, Error], None] = lambda node, envelope, error: None
         self.service_of: Callable[[str], str] = str
+        self.patterns_of: Callable[[str], Mapping[str, Sequence[str]]] = lambda subject: {}
         self.staging: StagingBudget | None = None
         self.lender: Callable[[str], Lender | None] = lambda peer: None
         self.on_opened: Callable[[], None] = lambda: None
@@ -459,7 +462,9 @@ class DataLinks:
         self.on_opened()
         if link.connection is not None:
             link.connection.on_dropped = self.report_dropped
-            link.connection.service_of = self.service_of
+            link.connection.receivers = PeerReceivers(
+                self.service_of, lambda to: self.patterns_of(to).get(link.peer, ())
+            )
         if SHARED_MEMORY in welcome.features and link.connection is not None:
             lender = self.lender(link.peer)
             if lender is not None:

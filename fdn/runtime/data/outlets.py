@@ -13,7 +13,7 @@ from fdn.runtime.links.link import Link
 from fdn.runtime.loops.pausing import pause
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.parcel import Parcel
-from fdn.transports.transport import ATTACHMENTS, Listener
+from fdn.transports.transport import ATTACHMENTS, CHUNKS, Listener
 from fdn.transports.wire.envelope import Envelope
 from fdn.values.backoff import Backoff
 
@@ -155,7 +155,7 @@ def send_to_client(listener: Listener, source: bytes, features: Collection[str],
         fields = (envelope.kind, envelope.to, envelope.id, envelope.deadline_ms, envelope.meta)
         envelope = Envelope(*fields, envelope.body.inline())
     try:
-        return listener.send(source, envelope)
+        return listener.send(source, envelope, CHUNKS in features)
     except OversizedEnvelope as error:
         raise BadRequest(
             f"{error.size} bytes are more than the {error.limit} that a client can be sent at once",

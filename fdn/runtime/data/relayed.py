@@ -246,7 +246,7 @@ class RelayedListener:
         self.gone = False
         self._refused_sends = 0
 
-    def send(self, source: bytes, envelope: Envelope) -> bool:
+    def send(self, source: bytes, envelope: Envelope, takes_chunks: bool = False) -> bool:
         """See `Listener.send`."""
         sent = self._send(source, encode_batch((envelope,)))
         self.gone = not sent

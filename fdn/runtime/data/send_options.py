@@ -48,10 +48,11 @@ class SendOptions:
         match: The expression that selects instances.
         clusters: The names of the clusters that the message passed through, in order.
         reply_ms: The deadline of a stream call if its handler returns a single reply; 0 for none.
+        lends: Whether the sender lends its buffers until `flush`.
         is_counted: Whether this node's metrics count the call.
     """
 
-    __slots__ = ("clusters", "key", "latest", "match", "priority", "refuse", "reply_ms")
+    __slots__ = ("clusters", "key", "latest", "lends", "match", "priority", "refuse", "reply_ms")
     id: str | None = None  # see `with_id`
     is_counted = True
 
@@ -64,6 +65,7 @@ class SendOptions:
         match: str = "",
         clusters: tuple[str, ...] = (),
         reply_ms: int = 0,
+        lends: bool = False,
     ) -> None:
         # Users' values: types are no promise here.
         if key is not None and not _is_key(key):
@@ -84,6 +86,7 @@ class SendOptions:
         self.match = match
         self.clusters = clusters
         self.reply_ms = reply_ms
+        self.lends = lends
 
     def with_id(self, id: str) -> "SendOptions":
         """Return these options for an event that a stream must store. The stream deduplicates by a non-empty `id`."""

@@ -51,6 +51,8 @@ class Greeter:
         vouch: Why a peer with this key may not be that node or client, or be called so; None without keys.
 
     Attributes:
+        frame_bytes_max: See `Welcome`; told to clients.
+        body_bytes_max: See `Welcome`; told to clients.
         cluster_id: See `Hello`; a peer with another one is refused.
         on_rival: Called with the name, cluster id and `restored_at` of a node that belongs to another consensus group.
     """
@@ -71,6 +73,8 @@ class Greeter:
         self.cluster = cluster
         self.cluster_id = ""
         self.restored_at = 0
+        self.frame_bytes_max = 0
+        self.body_bytes_max = 0
         self.on_rival: Callable[[str, str, int], None] = lambda name, cluster_id, restored_at: None
         self.identity = identity
         self.fingerprint = fingerprint_
@@ -151,6 +155,7 @@ class Greeter:
             objection = self._object_to(hello)
             if objection is not None:
                 return objection
+        is_client = hello.role is Role.CLIENT
         return Welcome(
             version=version,
             cluster=self.cluster,
@@ -162,4 +167,6 @@ class Greeter:
             features=(*self._features, SHARED_MEMORY) if self._sees(hello.probe) else self._features,
             bulk=self._bulk,
             lanes=LANES_MAX if channel in (Channel.DATA, Channel.EVENTS) else 1,
+            frame_bytes_max=self.frame_bytes_max if is_client else 0,
+            body_bytes_max=self.body_bytes_max if is_client else 0,
         )

@@ -255,10 +255,10 @@ class Link:
         self._hang_up(goodbye)
         self._fail_waiters("the link is closed")
 
-    def copy_borrowed(self) -> None:
-        """See `Connection.copy_borrowed`. A connection that is being replaced may still have a queue."""
+    def copy_lent(self) -> None:
+        """See `Connection.copy_lent`. A connection that is being replaced may still have a queue."""
         if self._dialled is not None:
-            self._dialled.copy_borrowed()
+            self._dialled.copy_lent()
 
     def hang_up(self, goodbye: str) -> None:
         """Close the connection of a link that stays usable (idle)."""

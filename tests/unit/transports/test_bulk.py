@@ -7,7 +7,7 @@ import pytest
 from fdn.transports.assembly import Assembled, BufferPool, Reassembly
 from fdn.transports.bulk import Bulk, TransferChunk, is_bulk
 from fdn.transports.limits import Limits
-from fdn.transports.order import order_keys
+from fdn.transports.order import PeerReceivers, order_keys
 from fdn.transports.parcel import Parcel, whole
 from fdn.transports.wire.batch import decode_batch
 from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
@@ -24,7 +24,7 @@ def queue(*messages: Envelope, granted: int = 0, limits: Limits = LIMITS) -> Bul
     bulk = Bulk(limits)
     bulk.grant(granted)
     for each in messages:
-        bulk.put(each, 0.0, None, False, order_keys(each, None, str))
+        bulk.put(each, 0.0, None, False, order_keys(each, None, PeerReceivers()))
     return bulk
 
 

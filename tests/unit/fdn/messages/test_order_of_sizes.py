@@ -42,11 +42,11 @@ async def test_casts_and_events_keep_their_order_and_a_call_follows_the_casts(la
     app.service("log")(Log())
     async with Cluster(**settings) as cluster:
         server, sender = await cluster.start("n1", app), await cluster.start("n2")
-        events = aiter(await server.subscribe("frames"))
+        events = aiter(await server.subscribe("frames.>"))
         for node in (sender, sender, server):  # the links open in the first round
             for message in MESSAGES:
                 await node.cast("log.add", message, **options)
-                await node.publish("frames", message, **options)
+                await node.publish(f"frames.{len(message[1])}", message, **options)
             assert await node.call("log.take") == NUMBERS
             assert [(await anext(events)).payload[0] for _ in NUMBERS] == NUMBERS
 

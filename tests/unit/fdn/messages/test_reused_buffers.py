@@ -2,19 +2,36 @@
 
 import asyncio
 import contextlib
+import itertools
 import threading
 from collections.abc import AsyncIterator
 
 import numpy
+import pydantic
 import pytest
+from numpy.lib.stride_tricks import sliding_window_view
 
 import fdn
 from fdn.settings import DataSettings
 from fdn.testing import Cluster, virtual
-from fdn.transports.borrowed import lend_to_socket
+from fdn.transports.borrowed import can_change, give_to_socket, lent_parcel
+from fdn.transports.parcel import Parcel
 
 NUMBERS = list(range(8))
-FORMS = {"array": lambda it: numpy.frombuffer(it, "u1"), "bytearray": lambda it: it, "memoryview": memoryview}
+
+
+def read_only(array):
+    array.flags.writeable = False
+    return array
+
+
+FORMS = {
+    "array": lambda it: numpy.frombuffer(it, "u1"),
+    "bytearray": lambda it: it,
+    "memoryview": memoryview,
+    "read-only array": lambda it: read_only(numpy.frombuffer(it, "u1")[:]),
+    "read-only memoryview": lambda it: memoryview(it).toreadonly(),
+}
 
 
 def filler(form="array", size=100_000):
@@ -94,7 +111,7 @@ async def test_a_threads_reply_is_fixed_before_the_thread_does_anything_else(siz
 
 @pytest.mark.parametrize("verb", ["cast", "publish"])
 @virtual
-async def test_a_sender_may_refill_after_flush_however_slow_the_receiver_is(verb):
+async def test_a_lender_may_refill_after_flush_however_slow_the_receiver_is(verb):
     kept = []
 
     async def keep(message):
@@ -108,7 +125,7 @@ async def test_a_sender_may_refill_after_flush_however_slow_the_receiver_is(verb
             for options, size in (({}, 100_000), ({"priority": 1}, 100_000), ({"key": "k"}, 1_500_000)):
                 fills = filler(size=size), filler()  # a small message follows a transfer of its key
                 for number in NUMBERS:
-                    await getattr(sender, verb)("frames", fills[number % 2](number), **options)
+                    await getattr(sender, verb)("frames", fills[number % 2](number), copy=False, **options)
                     await sender.flush()
                 await asyncio.sleep(7)
                 assert numbers(kept) == NUMBERS, (sender, options)
@@ -118,7 +135,7 @@ async def test_a_sender_may_refill_after_flush_however_slow_the_receiver_is(verb
 @virtual
 async def test_flush_waits_for_a_socket_and_warns_at_its_timeout(caplog):
     async with Cluster(1) as cluster:
-        socket = [lend_to_socket(memoryview(bytearray(1)))]
+        socket = [give_to_socket(lent_parcel(Parcel.of_buffer(memoryview(bytearray(1)))).attachments[0])]
         await cluster[0].flush(0.01)
         assert "buffer_in_use" in caplog.text
         asyncio.get_running_loop().call_later(0.05, socket.clear)
@@ -126,9 +143,93 @@ async def test_flush_waits_for_a_socket_and_warns_at_its_timeout(caplog):
         assert not socket
 
 
+@pytest.mark.parametrize("verb", ["cast", "publish"])
 @virtual
-async def test_requests_and_read_only_replies_are_not_copied():
-    image = numpy.zeros(100_000, "u1")
+async def test_a_sender_may_refill_at_once_however_slow_the_receiver_is(verb):
+    kept = []
+
+    async def keep(message):
+        await asyncio.sleep(3 if not kept else 0)
+        kept.append(message)
+
+    async with Cluster(2, data=DataSettings(credit_bytes=65_536, bulk_window_bytes=2**20)) as cluster:
+        cluster[0].serve("frames", keep, concurrency=1)
+        await cluster[0].subscribe("frames", keep)
+        choices = ({}, {"priority": 1}, {"when_full": "refuse"}, {"delivery": "at_least_once"})
+        for sender, options in itertools.product(cluster, choices):
+            fills = filler("read-only array", 1_500_000), filler(size=1_500_000), filler(), filler("bytearray")
+            for number in NUMBERS:
+                await getattr(sender, verb)("frames", fills[number % 4](number), **options)
+                fills[number % 4](99)
+            await asyncio.sleep(4)
+            assert numbers(kept) == NUMBERS, (sender, options)
+            kept.clear()
+
+
+@pytest.mark.parametrize("size", [100_000, 1_500_000])
+@virtual
+async def test_the_memory_of_a_send_that_ends_early_may_be_refilled(size):
+    kept, fill = [], filler(size=size)
+    async with Cluster(2, data=DataSettings(bulk_bytes_per_s=1e6)) as cluster:
+        cluster[0].serve("frames", kept.append)
+        await cluster[0].subscribe("frames", kept.append)
+        for sender in cluster:
+            for send in (sender.cast, sender.publish, sender.call):
+                await send("frames", filler(size=1_500_000)(1))
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(0.0001):
+                        await send("frames", fill(1))
+                fill(2)
+                await asyncio.sleep(4)
+        assert len(kept) >= 10
+        assert {int(message["image"].max()) for message in kept} == {1}
+
+
+@virtual
+async def test_a_cast_that_is_not_awaited_is_sent_as_it_was():
+    kept, fill = [], filler()
+    async with Cluster(2) as cluster:
+        cluster[0].serve("frames", kept.append)
+        await cluster[0].subscribe("other")
+        await cluster[1].call("frames", fill(0))
+        for number in NUMBERS[1:]:
+            cluster[1].cast("frames", fill(number))
+        await cluster[1].call("frames", fill(8))
+        assert numbers(kept) == [*NUMBERS, 8]
+
+
+class Picture(pydantic.BaseModel, arbitrary_types_allowed=True):
+    image: numpy.ndarray
+
+
+@virtual
+async def test_an_array_in_a_model_is_fixed_while_an_interceptor_holds_the_result():
+    fill, app = filler(), fdn.App(interceptors=[Waiting()])
+    app.service("render")(lambda number: Picture(**fill(number)))
+    async with Cluster(1, app=app) as cluster:
+        assert numbers(await asyncio.gather(*(cluster[0].call("render", it) for it in NUMBERS))) == NUMBERS
+
+
+@pytest.mark.parametrize(
+    ("memory", "is_constant"),
+    [
+        (read_only(numpy.zeros(8)), True),
+        (read_only(numpy.zeros(8))[2:], True),
+        (numpy.frombuffer(bytes(8)), True),
+        (sliding_window_view(read_only(numpy.zeros(8)), 2), True),
+        (sliding_window_view(numpy.zeros(8), 2), False),
+        (read_only(numpy.zeros(8)[2:]), False),
+        (numpy.frombuffer(memoryview(bytearray(8)).toreadonly()), False),
+        (numpy.zeros(8), False),
+    ],
+)
+def test_memory_is_constant_only_if_all_its_bases_are_read_only(memory, is_constant):
+    assert can_change(memory) == can_change(memoryview(memory)) == (not is_constant)
+
+
+@virtual
+async def test_constant_memory_is_not_copied():
+    image = read_only(numpy.zeros(100_000, "u1"))
     async with Cluster(1) as cluster:
         cluster[0].serve("echo", lambda received: received)
         assert numpy.shares_memory(await cluster[0].call("echo", image), image)
