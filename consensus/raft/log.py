@@ -1,10 +1,11 @@
 """The log in memory: entries since the last compaction, and the configurations among them.
 
 A leader serves its followers from here, so the core never waits for a disk. What bounds it is compaction
-(`snapshot_after_bytes`) together with `uncommitted_bytes_max`. What of it is on the disk is `durability`'s to know.
+(`snapshot_after_bytes`, `trailing_bytes`) and `uncommitted_bytes_max`. `durability` knows which part is on the disk.
 """
 
 import bisect
+import math
 from collections.abc import Sequence
 from typing import Final
 
@@ -155,10 +156,12 @@ class Log:
             self._configurations.pop()
         self.configuration_index, self.configuration = self._configurations[-1]
 
-    def compact(self, snapshot: Snapshot, trailing_count: int) -> None:
-        """Note a newer snapshot, and forget what it replaces but for the last `trailing_count` entries."""
+    def compact(self, snapshot: Snapshot, trailing_count: int, trailing_bytes: float = math.inf) -> None:
+        """Note a newer snapshot, and forget the entries that it replaces, except for a tail within both limits."""
         self.snapshot = snapshot
-        upto = LogIndex(max(self.base_index, snapshot.index - trailing_count))
+        end = self._ends[max(0, snapshot.index - self.base_index)]
+        fitting = self.base_index + bisect.bisect_left(self._ends, end - trailing_bytes)
+        upto = LogIndex(max(fitting, snapshot.index - trailing_count))
         term = self.term_at(upto)
         assert term is not None, (upto, self.base_index, self.last_index)
         place = upto - self.base_index

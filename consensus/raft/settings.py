@@ -45,8 +45,11 @@ class RaftSettings:
         reads_max: Reads that wait for their confirmation, on one node. Past it reads are refused.
         snapshot_after_bytes: A snapshot is asked for when this much was applied since the last one. Raising it costs
             memory and restart time, and saves snapshots.
+        snapshot_small_after_bytes: A small state is cheap to write. Its snapshot is asked for after this many bytes, or
+            after four times the size of the last snapshot if that is more.
         snapshot_after_entries: Entries applied since the last snapshot after which a new one is asked for.
         trailing_entries: Entries kept behind the snapshot, so that a follower a little behind needs no snapshot.
+        trailing_bytes: The bytes of the entries that are kept behind the snapshot.
         snapshot_chunk_bytes: A snapshot travels in pieces of this size, one at a time to each follower.
         snapshot_chunk_timeout_s: A piece without an answer is asked about again after this long.
         catch_up_timeout_s: A newcomer that has not caught up by then does not become a voter; it stays a learner.
@@ -74,8 +77,10 @@ class RaftSettings:
     apply_bytes_max: int = 16_384
     reads_max: int = 16_384
     snapshot_after_bytes: int = 67_108_864
+    snapshot_small_after_bytes: int = 16_777_216
     snapshot_after_entries: int = 100_000
     trailing_entries: int = 10_000
+    trailing_bytes: int = 33_554_432
     snapshot_chunk_bytes: int = 65_536
     snapshot_chunk_timeout_s: float = 1.0
     catch_up_timeout_s: float = 60.0

@@ -294,7 +294,7 @@ class State:
             return None
         self._snapshot_asked, self._snapshot_from = LogIndex(0), index
         snapshot = self.log.snapshot_at(index, size, digest)
-        self.log.compact(snapshot, self.settings.trailing_entries)
+        self.log.compact(snapshot, self.settings.trailing_entries, self.settings.trailing_bytes)
         return snapshot
 
     def on_snapshot_failed(self, index: LogIndex) -> None:
@@ -305,8 +305,13 @@ class State:
     def snapshot_if_grown(self) -> None:
         """Ask for a snapshot if enough was applied since the last one."""
         first = LogIndex(self._snapshot_from + 1)
+        applied_bytes = self.log.bytes_between(first, self.applied_index)
         if (
             self.applied_index - self._snapshot_from >= self.settings.snapshot_after_entries
-            or self.log.bytes_between(first, self.applied_index) >= self.settings.snapshot_after_bytes
+            or applied_bytes >= self.settings.snapshot_after_bytes
+            or (
+                applied_bytes >= self.settings.snapshot_small_after_bytes
+                and applied_bytes >= 4 * self.log.snapshot.size
+            )
         ):
             self.take_snapshot()

@@ -103,8 +103,7 @@ def _expires_at(row: KeyValue, expiry: KeyValue | None) -> float | None:
 
 def _deleted_keys(machine: Machine, floor: int) -> list[str]:
     """Return the recently deleted keys whose last write had the revision `floor` or a later one."""
-    changes = machine.history.since(machine.history.oldest, "")
-    return [it.key for it in changes if it.now is None and it.before is not None and it.before.modified >= floor]
+    return [key for key, modified in machine.history.deletions() if modified >= floor]
 
 
 def _line_records(part: str, line: ClaimQueue) -> Iterator[BackupRecord]:

@@ -95,6 +95,8 @@ class Meter(HistogramMetric):
         pending.append(seconds)
         if call_id or scope is not None:
             self._ring.append((name or self, began, seconds, scope, peer, call_id, None))
+            if scope is not None and (scope.headers or scope.tracestate):
+                self._spans.on_headers(scope)
         if seconds > self._slow_s:
             self._was_slow = True
             self._spans.on_long((name or self, began, seconds, scope, peer, call_id, None))

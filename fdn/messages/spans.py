@@ -27,6 +27,9 @@ _DEADLINE_SLACK_S: Final = 0.001
 _QUOTA_S: Final = 60.0
 _QUOTAS_MAX: Final = 4096
 _SAMPLES_MIN: Final = 100  # fewer samples have no p99
+_HEADERS_BYTES_MAX: Final = 16 << 20  # in the whole ring
+_SWEEP_BYTES: Final = _HEADERS_BYTES_MAX // 4  # of new headers between two sweeps
+_HEADER_OVERHEAD_BYTES: Final = 130  # two strings, and their place in a dict
 _rings: "weakref.WeakSet[SpanRing]" = weakref.WeakSet()
 
 
@@ -115,7 +118,22 @@ class SpanRing:
         self._groups_max = groups_max
         self._quotas: dict[str, tuple[float, float]] = {}  # when the token bucket is full again, and the slowest call
         self._p99s: dict[Any, tuple[float, float]] = {}  # by meter: the value, and when it expires
+        self._unswept_bytes = 0
         _rings.add(self)
+
+    def on_headers(self, scope: Scope) -> None:
+        """Count the headers of the newest span. The oldest spans leave when the ring's headers near their limit."""
+        self._unswept_bytes += _headers_bytes(scope)
+        if self._unswept_bytes < _SWEEP_BYTES:
+            return
+        self._unswept_bytes = 0
+        sizes = [0 if it[3] is None else _headers_bytes(it[3]) for it in list(self.entries)]
+        excess = sum(sizes) - (_HEADERS_BYTES_MAX - _SWEEP_BYTES)
+        for size in sizes:
+            if excess <= 0:
+                break
+            self.entries.popleft()
+            excess -= size
 
     def on_long(self, entry: RingEntry) -> None:
         """Judge a span that took longer than `slow_min_s` against its method's p99."""
@@ -143,6 +161,8 @@ class SpanRing:
         failure = _failure_of(error, is_handler)
         entry = named, began, seconds, scope, peer, call_id, failure
         self.entries.append(entry)
+        if scope is not None:
+            self.on_headers(scope)
         is_cancelled = isinstance(error, asyncio.CancelledError | GeneratorExit | Cancelled) and not is_remote
         if is_cancelled or meter.target.startswith("fdn."):
             if seconds > self.slow_min_s:
@@ -188,6 +208,14 @@ class SpanRing:
             self._quotas.clear()
         self._quotas[kind] = min(full_at, now + _QUOTA_S), max(seconds, slowest_s)
         self.report(Symptom(cause, kind, trace_id_of(entry), entry))
+
+
+def _headers_bytes(scope: Scope) -> int:
+    size = len(scope.tracestate)
+    if scope.headers:
+        for name, value in scope.headers.items():
+            size += len(name) + len(value) + _HEADER_OVERHEAD_BYTES
+    return size
 
 
 def _counts_here(error: Error, activity: str, scope: Scope | None, now: float) -> bool:

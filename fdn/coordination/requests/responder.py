@@ -2,6 +2,7 @@
 
 import asyncio
 import collections
+import itertools
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
@@ -41,6 +42,7 @@ _WATCH_CONFIRM_S: Final = 0.5  # a watch's answer is due, and waits only this lo
 _WAIT_MAX_S: Final = 60.0  # of a watch; it asks again
 _WAITING_MAX: Final = 16_384  # reads and watches under way
 _CHANGES_MAX: Final = 1000  # in one answer
+_CHANGES_BYTES_MAX: Final = 12 << 20  # of the values in one answer, which must fit into a frame of 16 MiB with its keys
 _ONCE: Final = frozenset({Until.HELD, Until.GONE, Until.LEFT})  # what is so once remains true of the past
 _EXPIRES: Final = b"ExpireSessions"
 _HEAD_BYTES: Final = 32  # of a command, with its name, however it is encoded
@@ -200,7 +202,7 @@ class Responder:
             return key in keys or key.startswith(wanted.prefixes)
 
         def read() -> list[KeyChange]:
-            return [change for change in machine.history.since(since) if wants(change.key)]
+            return machine.history.matching(since, wants)
 
         try:
             if not (found := read()):
@@ -246,7 +248,9 @@ def _bounded(wait_s: float) -> float:
 
 
 def cut(found: Sequence[KeyChange], index: int, most: int = _CHANGES_MAX) -> Changes:
-    """Return the first changes up to `index`, within the limit on their number, without splitting a revision."""
+    """Return the first changes up to `index`, within the limits of one answer, without splitting a revision."""
+    sizes = itertools.accumulate(map(_size, found[:most]))
+    most = sum(size <= _CHANGES_BYTES_MAX for size in sizes)
     if len(found) <= most:
         return Changes(tuple(found), index + 1)
     last = found[most].revision
@@ -255,3 +259,7 @@ def cut(found: Sequence[KeyChange], index: int, most: int = _CHANGES_MAX) -> Cha
         kept = [change for change in found if change.revision == last]
         last += 1
     return Changes(tuple(kept), last)
+
+
+def _size(change: KeyChange) -> int:
+    return sum(len(row.value) for row in (change.now, change.before) if row is not None)

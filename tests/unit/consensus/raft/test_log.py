@@ -91,6 +91,15 @@ def test_compaction_keeps_what_trails_and_the_configuration_in_force():
     assert log.last_index == 6
 
 
+@pytest.mark.parametrize(
+    ("count", "entries_fitting", "base"), [(5, 2, 6), (5, 2.9, 6), (1, 2, 7), (5, 0.5, 8), (99, 99, 0)]
+)
+def test_the_tail_behind_a_snapshot_has_a_limit_in_bytes(count, entries_fitting, base):
+    log = log_of([1] * 10, size=1000)
+    log.compact(Snapshot(I(8), T(1), FOUNDING), count, entries_fitting * (1000 + ENTRY_OVERHEAD_BYTES))
+    assert (log.base_index, log.last_index) == (base, 10)
+
+
 def test_compaction_never_goes_back():
     log = log_of([1] * 5)
     log.compact(Snapshot(I(4), T(1), FOUNDING), 0)

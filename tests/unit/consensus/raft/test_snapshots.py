@@ -218,6 +218,16 @@ def test_a_snapshot_is_asked_for_after_so_many_bytes():
     assert cluster["a"].status().snapshot_index == 2
 
 
+@pytest.mark.parametrize(("size", "is_taken"), [(400, False), (600, True)])
+def test_a_small_state_gets_its_snapshot_after_fewer_bytes(size, is_taken):
+    limits = {"snapshot_small_after_bytes": 500, "snapshot_after_entries": 10**6}
+    cluster = Cluster("a", settings=dataclasses.replace(SETTINGS, **limits))
+    cluster.elapse(0.1)
+    cluster.propose("a", bytes(size))
+    cluster.settle()
+    assert cluster["a"].status().snapshot_index == 2 * is_taken
+
+
 def test_a_failed_snapshot_is_not_tried_again_at_once():
     cluster = Cluster("a", settings=SETTINGS)
     cluster.elapse(0.1)

@@ -6,6 +6,7 @@ import pytest
 import fdn
 from fdn.messages.meters import Meter
 from fdn.messages.spans import SpanRing, _failure_of
+from fdn.scopes.context import Scope
 
 
 def made(per_method):
@@ -43,3 +44,25 @@ def test_a_library_frame_is_blamed_only_without_an_application_frame(outer, line
     frames = [mock.Mock(f_code=mock.Mock(co_filename=file)) for file in (outer, "/site-packages/b.py")]
     with mock.patch("fdn.messages.spans.traceback", walk_tb=lambda tb: zip(frames, (1, 2), strict=True)):
         assert _failure_of(ValueError(), True).line == line
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize(
+    ("scope", "least", "most"),
+    [
+        (Scope(headers={"tenant": "acme"}), 3000, 3000),
+        (Scope(headers={"token": "x" * 8000}), 1500, 2100),
+        (Scope(tracestate="x" * 8000), 1500, 2100),
+        (Scope(headers={str(number): "" for number in range(100)}), 900, 1300),
+    ],
+)
+def test_large_headers_shorten_the_ring(scope, least, most, fails):
+    ring = SpanRing(16_384)
+    meter = Meter("call.in", "a", lambda: 100.0, ring)
+    for call_id in range(3000):
+        if fails:
+            meter.failed(100, scope, "", KeyError(), call_id)
+        else:
+            meter.done(100, scope, "", call_id)
+    assert least <= len(ring.entries) <= most
+    assert ring.entries[-1][5] == 2999
