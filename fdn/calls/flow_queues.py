@@ -27,7 +27,7 @@ from fdn.runtime.links.sessions import Session
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import members
 
-__all__ = ("Flow", "FlowQueues", "WaitingMessage")
+__all__ = ("FlowKeys", "FlowQueues", "WaitingMessage")
 
 _DEPARTED_BYTES_MAX: Final = 256 * 1024 * 1024  # that wait for all clients whose sessions have ended
 _MESSAGE_BYTES: Final = 512  # of memory for a waiting message, beside its body
@@ -37,7 +37,7 @@ _MOVED: Final = "the client has moved to another node, where its newer messages 
 _DEPARTED: Final = "the receiver had no room, and too much of departed clients waited (links.sessions_max)"
 
 
-class Flow(NamedTuple):
+class FlowKeys(NamedTuple):
     """The keys of the queues that one message passes.
 
     Attributes:
@@ -65,7 +65,11 @@ class WaitingMessage:
     __slots__ = ("arrived_at", "envelope", "flow", "keys", "send", "ticket", "turn")
 
     def __init__(
-        self, flow: Flow, envelope: Envelope, ticket: Ticket, send: "Callable[[WaitingMessage], Awaitable[None]] | None"
+        self,
+        flow: FlowKeys,
+        envelope: Envelope,
+        ticket: Ticket,
+        send: "Callable[[WaitingMessage], Awaitable[None]] | None",
     ) -> None:
         self.flow = flow
         self.envelope = envelope
@@ -151,7 +155,7 @@ class FlowQueues:
         """Return the number of one session's waiting messages."""
         return self.backlogs[session].count if session in self.backlogs else 0
 
-    def holds(self, session: Session, flow: Flow) -> bool:
+    def holds(self, session: Session, flow: FlowKeys) -> bool:
         """Return whether a message of this flow must wait behind an earlier message."""
         backlog = self.backlogs.get(session)
         return backlog is not None and (backlog.holds(flow.path) or backlog.holds(flow.receivers))
@@ -169,7 +173,7 @@ class FlowQueues:
         if backlog.enter(message):
             self._start(session, backlog, message)
 
-    def turn(self, session: Session, flow: Flow) -> "asyncio.Future[None]":
+    def turn(self, session: Session, flow: FlowKeys) -> "asyncio.Future[None]":
         """Return a future that is done when the messages have left that wait in this flow now."""
         marker = WaitingMessage(flow._replace(is_blocked=bool), Envelope(Kind.CALL), NoTicket(), None)
         marker.turn = turn = self._loop.create_future()

@@ -28,7 +28,7 @@ from fdn.background import start_task
 from fdn.calls.caller import Caller
 from fdn.calls.client_jobs import ClientJobs
 from fdn.calls.client_probe import ClientProbe
-from fdn.calls.flow_queues import Flow, FlowQueues, WaitingMessage
+from fdn.calls.flow_queues import FlowKeys, FlowQueues, WaitingMessage
 from fdn.calls.pending_calls import error_in
 from fdn.calls.relay import relay
 from fdn.calls.retry import Retries, Retry
@@ -338,21 +338,21 @@ class Gateway:
             return True
         return origin in self._backlogs and self._queues.holds(origin, self._flow_of(envelope))
 
-    def _flow_of(self, envelope: Envelope) -> Flow:
+    def _flow_of(self, envelope: Envelope) -> FlowKeys:
         """Return the flow to a message's service, or to the one instance that its target or key chooses."""
         name, _, instance = envelope.to.partition("@")
         service = self._caller.service_of(name)
         try:
             route = self._caller.route(envelope.to, None)
         except Error:
-            return Flow((("to", service, ""),))  # the general path reports the error
+            return FlowKeys((("to", service, ""),))  # the general path reports the error
         key = None if route.only else key_of(envelope.meta)
         node = route.only if key is None else node_of_key(key, route.nodes)
         receiver = service, node if instance or key is not None else ""
         # The first key keeps a service's messages in order while the number of its instances changes.
         path = (("to", *receiver), node) if node else (("to", *receiver),)
         nodes, blocker = (node,) if node else route.nodes, self._caller.allowances.blocker
-        return Flow(path, (receiver,), lambda: all(blocker(each, route.to) for each in nodes))
+        return FlowKeys(path, (receiver,), lambda: all(blocker(each, route.to) for each in nodes))
 
     def _plain_route(self, origin: Session, envelope: Envelope, now: float) -> Route | None:
         """Return the route of a message that needs no task, or None."""

@@ -7,7 +7,7 @@ are the subscribed patterns. So one subscription gets a client's events in order
 import functools
 from typing import Any, NamedTuple
 
-from fdn.calls.flow_queues import Flow, FlowQueues
+from fdn.calls.flow_queues import FlowKeys, FlowQueues
 from fdn.events.interests import Interests
 from fdn.events.local_subscriptions import LocalSubscriptions
 from fdn.events.subscriptions import Subscription
@@ -39,16 +39,16 @@ class EventFlows:
         self._wanted = wanted
         self._allowances = allowances
 
-    def to_node(self, node: str, subject: str) -> Flow:
+    def to_node(self, node: str, subject: str) -> FlowKeys:
         """Return the flow of a subject's events to another node."""
         receivers = tuple((node, pattern) for pattern in self._wanted.patterns_of(subject).get(node, (subject,)))
-        return Flow((node,), receivers, functools.partial(self._is_blocked, node, subject))
+        return FlowKeys((node,), receivers, functools.partial(self._is_blocked, node, subject))
 
-    def to_subscription(self, subscription: Subscription[Any]) -> Flow:
+    def to_subscription(self, subscription: Subscription[Any]) -> FlowKeys:
         """Return the flow to a subscription on this node. No link lies on its path, so it has one stage."""
-        return Flow((subscription,))
+        return FlowKeys((subscription,))
 
-    def of(self, subject: str) -> list[Flow]:
+    def of(self, subject: str) -> list[FlowKeys]:
         """Return all flows that a subject's events may take."""
         remote = [self.to_node(node, subject) for node in self._wanted.patterns_of(subject) if node != self._node]
         return remote + [self.to_subscription(it) for it in self._here.matching(subject)]
@@ -66,9 +66,9 @@ class EventFlows:
         remote = self._wanted.patterns_of(subject).items() if session in queues.backlogs else ()
         for node, patterns in remote:
             for pattern in patterns:
-                if queues.holds(session, Flow(((node, pattern),))):
+                if queues.holds(session, FlowKeys(((node, pattern),))):
                     return pattern
-        return next((patterns[0] for node, patterns in remote if queues.holds(session, Flow((node,)))), subject)
+        return next((patterns[0] for node, patterns in remote if queues.holds(session, FlowKeys((node,)))), subject)
 
     def _is_blocked(self, node: str, subject: str) -> bool:
         return bool(self._allowances.blocker(node, subject))

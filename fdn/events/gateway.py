@@ -18,7 +18,7 @@ import msgspec
 
 from fdn.background import start_task
 from fdn.calls.client_probe import ClientProbe
-from fdn.calls.flow_queues import Flow, FlowQueues, WaitingMessage
+from fdn.calls.flow_queues import FlowKeys, FlowQueues, WaitingMessage
 from fdn.errors import BadRequest, Error, Overloaded, to_wire
 from fdn.events.client_runs import ID_REUSED_ACK, ClientRuns
 from fdn.events.client_subscriptions import ClientSubscriptions
@@ -41,7 +41,7 @@ from fdn.transports.wire.runs import bodies_of, split_run
 
 __all__ = ("EventGateway",)
 
-_INTAKE: Final = Flow((("intake",),))
+_INTAKE: Final = FlowKeys((("intake",),))
 _ACKNOWLEDGED: Final = ("acknowledged",)  # the path of the events that the courier takes over
 _RUN: Final = int(Kind.RUN)  # looking up an enum member costs as much as making an envelope
 
@@ -131,7 +131,7 @@ class EventGateway:
         options = options_from_wire(event.meta) or self._no_options
         if event.id and (meta := event.meta) is not None and MetaKey.DELIVERY in meta:
             valid_subject(event.to)
-            flow = Flow((_ACKNOWLEDGED,), ((_ACKNOWLEDGED, event.to),), lambda: self._must_wait(session, event.to))
+            flow = FlowKeys((_ACKNOWLEDGED,), ((_ACKNOWLEDGED, event.to),), lambda: self._must_wait(session, event.to))
 
             async def send(_: WaitingMessage) -> None:
                 await self._publish_surely(session, event, meta, options or NO_OPTIONS)

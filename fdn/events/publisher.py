@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from msgspec import Raw
 
-from fdn.calls.flow_queues import Flow, WaitingMessage
+from fdn.calls.flow_queues import FlowKeys, WaitingMessage
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable, may_have_run
 from fdn.events.flows import ClientSender, EventFlows
 from fdn.events.interests import Interests, QueueGroup, SubjectRoute
@@ -428,7 +428,7 @@ class Publisher:
             self._deliver_here(ready, errand, event, deadline_at)
         return waiting
 
-    def _flow_of(self, errand: "_Errand", event: Envelope) -> Flow:
+    def _flow_of(self, errand: "_Errand", event: Envelope) -> FlowKeys:
         return self.flows.to_subscription(errand.here[0]) if errand.here else self.flows.to_node(errand.node, event.to)
 
     async def _send_queued(self, errand: "_Errand", deadline_at: float, message: WaitingMessage) -> None:

@@ -8,9 +8,9 @@ import pytest
 
 import fdn
 from fdn.client import connection
+from fdn.settings import DataSettings
 from fdn.testing import Cluster, until, virtual
 
-SENDERS = ("member", "client", "released client")
 PLACES = ("local", "remote")
 PADDING = bytes(200_000)
 FLOOD_BYTES_MAX = 160 * 1024 * 1024
@@ -159,7 +159,7 @@ async def test_a_slow_receiver_paces_its_sender_without_a_timeout(verb, place, k
 
 @virtual
 async def test_an_urgent_cast_overtakes_the_backlog_of_a_flow_with_priorities():
-    async with Cluster(2, data={"credit_messages": 16}) as cluster:
+    async with Cluster(2, data=DataSettings(credit_messages=16)) as cluster:
         slow = Receiver(pause_s=0.01)
         await slow.attach(cluster[1], "cast", "ticks")
         await asyncio.sleep(1)
