@@ -1,6 +1,7 @@
 """An app: services, subscriptions, timers and a lifespan, declared before a node exists."""
 
 import contextlib
+import dataclasses
 import inspect
 import math
 import sys
@@ -12,10 +13,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from fdn.declarations import AppContents, Declared, DeclaredSubscription, DeclaredTimer, is_rerun, missing_name
 from fdn.dry_run import check_service, check_subscription, check_timer
 from fdn.errors import ConfigError
+from fdn.events.handler_options import limited_handler
 from fdn.events.handlers import OrderedBy
 from fdn.events.subscriptions import policy_of
 from fdn.faces import add_decorators
-from fdn.handlers.pools import handler_pool, mark_service, service_pool
+from fdn.handlers.pools import handler_pool, mark_service, service_limit, service_pool
 from fdn.handlers.services import valid_name
 from fdn.messages.rerun_pauses import subscription_retries, valid_retries
 from fdn.messages.subjects import valid_pattern, valid_queue
@@ -89,6 +91,7 @@ class App(AppContents, AppDecorators):
         memory: int | str | None = None,
         recycle_after: int | None = None,
         timeout: Duration | None = None,
+        handler_timeout: Duration | None = None,
     ) -> Callable[[T], T]:
         """Declare a service. Callers reach a class's public methods as `name.method`, and a function as `name`.
 
@@ -113,6 +116,8 @@ class App(AppContents, AppDecorators):
             memory: The limit of a worker process's memory, such as "512MiB". A call beyond it raises `WorkerDied`.
             recycle_after: The number of calls after which a worker process is replaced.
             timeout: The time limit of a call in a worker process. A call beyond it raises `WorkerTimeout`.
+            handler_timeout: The time limit of one run in any place, for calls and casts. A run beyond it fails with
+                `WorkerTimeout`. A plain `def` needs `threads` or `processes`. See docs/how-to/slow-receivers.md.
 
         Raises:
             ConfigError: The name is invalid or reserved, or an option is invalid.
@@ -122,7 +127,8 @@ class App(AppContents, AppDecorators):
         valid_name(name)
         description = Description(name, labels or {}, weight, endpoint)
         looking = checks_of(name, checks)
-        pool = service_pool(name, processes, threads, timeout, memory, recycle_after)
+        pool = service_pool(name, processes, threads, timeout, memory, recycle_after, handler_timeout)
+        limit_s = service_limit(name, handler_timeout)
 
         def declare(target: T) -> T:
             valid_retries(retries, target)
@@ -130,6 +136,7 @@ class App(AppContents, AppDecorators):
             service = Declared(
                 name, target, version, can, concurrency, mailbox_max, threads, description, looking, retries, pool
             )
+            service = dataclasses.replace(service, timeout_s=limit_s)
             self._check_unused(f"the service {name!r}", f"serve it with node.serve({name!r}, ...)")
             check_service(service)
             kept = [it for it in self.services if it.name != name or not is_rerun(it.target, target)]
@@ -182,8 +189,9 @@ class App(AppContents, AppDecorators):
             durability = {"durable": durable, "since": since, "backoff": backoff} if is_durable else None
             pool = handler_pool(pattern, handler, processes, threads, handler_timeout, memory, recycle_after)
             at_once = pool.size if pool and concurrency == 1 else concurrency
+            run = handler if pool else limited_handler(pattern, handler, handler_timeout)
             wish = DeclaredSubscription(
-                pattern, handler, queue, policy, queue_max, at_once, ordered_by, count, durability, pool
+                pattern, run, queue, policy, queue_max, at_once, ordered_by, count, durability, pool
             )
             self._check_unused(f"the handler of {pattern}", f"call node.subscribe({pattern!r}, handler)")
             check_subscription(wish)

@@ -513,6 +513,18 @@ class Assembly:
         self._caller.allowances.publish = self._events.publisher.allowances.publish = self._facts.publish
         self._data.flows.receiver_of = self._receiver_of
         self._data.on_client_session_closed = self._on_client_session_closed
+        self._watch_holdups(kept)
+
+    def _watch_holdups(self, kept: NodeIdentity) -> None:
+        from fdn.handlers.holdup_watch import HoldupWatch
+        from fdn.messages.holdups import HOLDUP, MARK
+
+        services, subscriptions = self._client_services, self._event_gateway.subscriptions
+        self._holdups = HoldupWatch(kept.name, self._loop)
+        self._holdups.sources += (self._dispatcher.holdups, self._events.holdups)
+        self._holdups.sources += (services.holdups, subscriptions.holdups)
+        self._closers.append(self._holdups.close)
+        self._data.protocols |= dict.fromkeys((MARK, HOLDUP), by_channel(services.on_notice, subscriptions.on_notice))
 
     def _put_registry_on_top(self, kept: NodeIdentity) -> None:
         from fdn.registry.answers import registry_answers
@@ -544,6 +556,7 @@ class Assembly:
 
         async def problems(plane: str) -> "list[Problem]":
             found = await parts.problems(plane)
+            found += self._holdups.problems() if plane == "data" else ()
             return [*found, *(workers.problems(kept.name) if plane == "data" else self._warnings.problems())]
 
         self._clock.on_jump = parts.on_clock

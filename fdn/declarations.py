@@ -52,6 +52,7 @@ class Declared:
     checks: tuple[Check, ...]
     retries: int = 0
     pool: "PoolLimits | None" = None
+    timeout_s: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

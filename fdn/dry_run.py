@@ -34,6 +34,7 @@ def check_service(service: Declared) -> None:
             mailbox_max=1 if service.mailbox_max is None else service.mailbox_max,
             threads=service.threads,
             retries=service.retries,
+            timeout_s=service.timeout_s if service.pool is None else None,
         ).close()
 
 

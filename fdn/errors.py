@@ -274,7 +274,7 @@ class WorkerDied(Error):
 
 
 class WorkerTimeout(DeadlineExceeded):
-    """A call exceeded the time limit of its worker. The worker process was killed."""
+    """A run exceeded its `timeout` or `handler_timeout`. A worker process is then killed."""
 
     wire_code = "worker_timeout"
 

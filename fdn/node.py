@@ -25,7 +25,7 @@ from fdn.errors import ConfigError, Error, Overloaded
 from fdn.faces import add_handles
 from fdn.handlers.draining import DrainReport, DrainStage, Stage, drain
 from fdn.handlers.injection import NodeGivens, given
-from fdn.handlers.pools import mark_service, service_pool
+from fdn.handlers.pools import mark_service, service_limit, service_pool
 from fdn.handlers.services import Service
 from fdn.lifespans import Lifespans
 from fdn.messages.interceptors import Interceptor
@@ -323,6 +323,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         memory: int | str | None = None,
         recycle_after: int | None = None,
         timeout: Duration | None = None,
+        handler_timeout: Duration | None = None,
     ) -> None:
         """Serve a class, an instance or a function under `name`. `fdn.App.service` describes the options.
 
@@ -333,9 +334,10 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         self._check_running()
         description, looking = Description(name, labels or {}, weight, endpoint), checks_of(name, checks)
         can = tuple(capabilities)
-        pool = service_pool(name, processes, threads, timeout, memory, recycle_after)
+        pool = service_pool(name, processes, threads, timeout, memory, recycle_after, handler_timeout)
+        limit_s = service_limit(name, handler_timeout)
         self._add_service(
-            name, target, version, can, concurrency, mailbox_max, threads, description, looking, retries, pool
+            name, target, version, can, concurrency, mailbox_max, threads, description, looking, retries, pool, limit_s
         )
         mark_service(target, name)
         try:
@@ -471,6 +473,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         checks: Sequence[Check],
         retries: int,
         pool: "PoolLimits | None" = None,
+        timeout_s: float | None = None,
         is_users: bool = True,
     ) -> None:
         """Serve a target. A part's service, which is not the user's, surrounds the user's code itself."""
@@ -495,6 +498,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
                 sheds=True,
                 learns_run_times=is_users,
                 warnings=self._warnings if is_users else None,
+                timeout_s=timeout_s if pool is None else None,
             )
         )
         self._own_services.begin(description, checks)

@@ -338,6 +338,7 @@ class Client(ClientVerbs):
         version: str = "",
         capabilities: Collection[str] = (),
         concurrency: int = 64,
+        handler_timeout: Duration | None = None,
     ) -> ClientService:
         """Serve one function to the whole cluster through the connected node.
 
@@ -349,12 +350,15 @@ class Client(ClientVerbs):
             version: The version of the service.
             capabilities: Capabilities that callers can select with `match`.
             concurrency: The maximum number of concurrent calls. Further calls wait.
+            handler_timeout: The time limit of one run, for calls and casts. A run beyond it fails with `WorkerTimeout`.
+                The handler must be an `async def`.
 
         Raises:
             ConfigError: The handler or an option is invalid.
             Conflict: This client already serves `name`.
         """
-        return ClientService(self, await self._do(self._serving(name, handler, version, capabilities, concurrency)))
+        offering = self._serving(name, handler, version, capabilities, concurrency, handler_timeout)
+        return ClientService(self, await self._do(offering))
 
     async def work(self, task: Callable[..., Any]) -> ClientService:
         """Run a function with `@app.task` for the cluster, until `withdraw`. The connected node fetches the tasks.

@@ -455,7 +455,7 @@ class ClientConnection:
             "channel": link.name,
             "epoch": self._epoch,
             "role": "client",
-            "features": [FEATURE, "handled", "begun", _FLOWS, _RUNS["events"]],
+            "features": [FEATURE, "handled", "begun", "marks", _FLOWS, _RUNS["events"]],
         }
         frame = batch([envelope(Kind.HELLO, "", 0, 0, None, encode(hello))])
         link.begin(endpoint, self._epoch, frame, now + seconds)

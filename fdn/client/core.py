@@ -37,6 +37,7 @@ from fdn.errors import (
     to_wire,
 )
 from fdn.messages.drops import EXPIRED, DropLog
+from fdn.messages.holdups import HOLDUP, MARK
 from fdn.metrics.error_share import blame_handler, judge_fault
 from fdn.values.backoff import Backoff
 
@@ -539,6 +540,8 @@ class Core(Owner):
             case Kind.CORE if received.to == "fdn.streams":
                 self.stream_changes += 1
                 self.connection.links["events"].has_streams = True
+            case Kind.CORE if received.to in (MARK, HOLDUP) and type(received.body) is int:
+                self._on_question(channel, received, now)
             case Kind.UNDECODABLE:
                 self._on_undecodable(channel, received, now)
 
@@ -553,6 +556,25 @@ class Core(Owner):
             self._drops.report("event", inbox.pattern, "the program reads too slowly", dropped)
         elif inbox.is_crowded:
             self._on_crowded(count, now)
+
+    def _on_question(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
+        """Answer a mark, or a question for a holdup."""
+        number = received.id
+        service = next((it for it in self._services.values() if it.number == number), None)
+        receiver: Inbox | ServedName | None = self._inboxes.get(number, service)
+        if receiver is None:
+            return
+
+        def answer(body: object) -> None:
+            self._put(channel, QueuedEnvelope(Kind.CORE, received.to, number, encode(body)))
+
+        if received.to == MARK:
+            receiver.backlog.return_mark = answer
+            receiver.backlog.add_mark(received.body, receiver.queued)
+            if receiver is service:  # handlers may run while the socket is read, so send before reading on
+                self.reads_at = max(self.reads_at, now)
+        else:
+            answer(receiver.backlog.answer(receiver.title, received.body, now, self.warn))
 
     def _on_crowded(self, messages: int, now: float) -> None:
         self._crowding += messages

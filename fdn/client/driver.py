@@ -138,11 +138,23 @@ class Driver:
         )
 
     def _serving(
-        self, name: str, function: Callable[..., Any], version: str, capabilities: Collection[str], concurrency: int
+        self,
+        name: str,
+        function: Callable[..., Any],
+        version: str,
+        capabilities: Collection[str],
+        concurrency: int,
+        handler_timeout: Duration | None,
     ) -> Steps[ServedName]:
         """Check a handler, and return the steps that offer it."""
         from fdn.client.handlers import Handler
 
+        if handler_timeout is not None:
+            from fdn.runner.time_limit import limit_of, limited, limited_on_thread
+
+            seconds = limit_of(what := f"service {name}", function, handler_timeout)
+            limit = functools.partial(limited_on_thread, concurrency=concurrency) if self._BLOCKS else limited
+            function = limit(what, function, seconds)
         handler = Handler(name, function, self._warnings)
         if self._BLOCKS and handler.is_async:
             raise ConfigError(f"handler {name} is an `async def`", hint="serve it with fdn.Client, or make it a `def`")

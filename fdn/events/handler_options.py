@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Hashable, Mapping
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypedDict
 
 from fdn.errors import ConfigError
 from fdn.values.durations import Duration
@@ -10,7 +10,7 @@ from fdn.values.durations import Duration
 if TYPE_CHECKING:
     from fdn.warnings.kinds import Warn
 
-__all__ = ("OrderedBy", "SubscribeOptions", "check_concurrency", "field_of", "own_subscription_var")
+__all__ = ("OrderedBy", "SubscribeOptions", "check_concurrency", "field_of", "limited_handler", "own_subscription_var")
 
 OrderedBy: TypeAlias = str | Callable[..., Hashable]
 # The subscription whose handler runs this code, or has started its task. Such code cannot wait for the handlers' end.
@@ -25,6 +25,7 @@ class SubscribeOptions(TypedDict, total=False):
     ordered_by: OrderedBy | None
     retries: int | None
     timeout: Duration | None
+    handler_timeout: Duration | None
 
 
 def check_concurrency(handler: object, concurrency: int, ordered_by: OrderedBy | None) -> None:
@@ -36,6 +37,23 @@ def check_concurrency(handler: object, concurrency: int, ordered_by: OrderedBy |
         )
     if concurrency < 1:
         raise ConfigError(f"concurrency={concurrency}", hint="expected at least 1")
+
+
+def limited_handler(pattern: str, handler: Any, handler_timeout: Duration | None, threads: int = 0) -> Any:
+    """Return the handler of a subscription without a pool, within its time limit.
+
+    Args:
+        threads: The `concurrency` of a blocking class's subscription; 0 on an event loop.
+
+    Raises:
+        ConfigError: The limit is invalid, or cannot stop the handler.
+    """
+    if handler_timeout is None:
+        return handler
+    from fdn.runner.time_limit import limit_of, limited, limited_on_thread
+
+    seconds = limit_of(what := f"the subscription to {pattern}", handler, handler_timeout)
+    return limited_on_thread(what, handler, seconds, threads) if threads else limited(what, handler, seconds)
 
 
 def field_of(name: str, pattern: str, warn: "Warn", payload: object = None) -> Hashable:

@@ -418,7 +418,7 @@ class Publisher:
         errand.here = self._targets_here(event.to, errand)
         ready, waiting = [], []
         for subscription in errand.here:
-            if subscription.full or (
+            if subscription._blocks(event, self._node) or (
                 client and client.queues.holds(client.session, self.flows.to_subscription(subscription))
             ):
                 waiting.append(errand.only_for(subscription))
@@ -434,7 +434,7 @@ class Publisher:
     async def _send_queued(self, errand: "_Errand", deadline_at: float, message: WaitingMessage) -> None:
         """Send a client's event from its flow. The client's verb has returned, so only an expiry limits the wait."""
         event = message.envelope
-        if errand.here and not errand.here[0].full:
+        if errand.here and not errand.here[0]._blocks(event, self._node):
             self._deliver_here(errand.here, errand, event, deadline_at)
         elif errand.here or not self._send_there_at_once(errand, event, deadline_at, None):
             set_scope(Scope(deadline_at=deadline_at or self._loop.time() + DEADLINE_S_MAX))
@@ -507,7 +507,9 @@ class Publisher:
         if errand.node == self._node:
             targets = errand.here or self._targets_here(event.to, errand)  # of a group whose other member has failed
             async with self._until(ends_at, "a subscription on this node took nothing in", errand.node):
-                while (blocked := next((each for each in targets if each.full), None)) is not None:
+                while (
+                    blocked := next((each for each in targets if each._blocks(event, self._node)), None)
+                ) is not None:
                     await blocked.wait_room()  # another may have become full meanwhile
             self._deliver_here(targets, errand, event, deadline_at)
             return

@@ -11,7 +11,7 @@ the batch which it cannot take in, and so, in the end, the whole link from that 
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -29,7 +29,9 @@ from fdn.events.stream_gate import StreamGate
 from fdn.events.subscriptions import Subscription, policy_of
 from fdn.events.trees import EventTrees, EventTreesStats, Spread
 from fdn.handlers.handler_tasks import loop_pass
+from fdn.handlers.holdup_watch import Receiver
 from fdn.messages.directory import Balance
+from fdn.messages.holdups import Holdup
 from fdn.messages.interceptors import Incoming, Interceptor, compose_dispatch
 from fdn.messages.meters import Recorder
 from fdn.messages.observers import Observer
@@ -327,6 +329,12 @@ class Events:
     def subscriptions(self) -> list[Subscription[Any]]:
         """Return this node's open subscriptions."""
         return list(self._here)
+
+    def holdups(self) -> Iterator[tuple[Receiver, Holdup]]:
+        """Yield the subscriptions whose events wait for a run."""
+        for subscription in self._here:
+            if (holdup := subscription._find_holdup()) is not None:
+                yield Receiver(subscription, subscription.pattern, is_service=False), holdup
 
     def stats(self) -> EventsStats:
         dropped, failed, expired = self._here.counts()

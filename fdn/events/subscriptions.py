@@ -368,7 +368,9 @@ class Subscription(Generic[I_co]):
 
     def _blocks(self, event: Envelope, origin: str) -> bool:
         """Return whether the publisher of this event should `wait_room` first."""
-        return self.full and not self._queue.replaces(series_of(origin, event.to, event.meta), len(event.body or b""))
+        if not self._queue.full or not self.full:  # the first test spares most events a call
+            return False
+        return not self._queue.replaces(series_of(origin, event.to, event.meta), len(event.body or b""))
 
     async def wait_room(self) -> None:
         """Wait until `full` is false."""

@@ -6,7 +6,7 @@ A plain `def` runs inline. Everything else goes through its service's bounded ma
 import asyncio
 import collections
 import dataclasses
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any, Protocol
 
 from msgspec import Raw
@@ -22,6 +22,7 @@ from fdn.errors import (
 )
 from fdn.exits import from_signal
 from fdn.handlers.handler_tasks import Run, Workers
+from fdn.handlers.holdup_watch import Receiver
 from fdn.handlers.inline_runs import run_inline, run_observed
 from fdn.handlers.jobs import Job, scope_of
 from fdn.handlers.queued_jobs import QueuedJobs
@@ -31,7 +32,9 @@ from fdn.handlers.runner import JobRunner
 from fdn.handlers.services import Method, Service
 from fdn.handlers.stats import DispatchStats
 from fdn.handlers.stream_flow import Window, read_window
+from fdn.messages.holdups import Holdup
 from fdn.messages.interceptors import Interceptor
+from fdn.messages.latest import LATEST
 from fdn.messages.meters import Recorder, RunTimer
 from fdn.messages.name_hints import NameHints
 from fdn.messages.observers import Observer, instant
@@ -161,11 +164,12 @@ class Dispatcher(QueuedJobs):
             )
         self._services[service.name] = service
         self._methods.update(service.methods)
+        begin, end = (self.begin_job, self.end_job) if switch is None else (self.begin_relayed, self.end_relayed)
         if self._intercepts or self.observer is not None:
             switch = None
         workers = switch or Workers(
-            self.begin_job,
-            self.end_job,
+            begin,
+            end,
             service.concurrency,
             service.mailbox_max,
             self._loop,
@@ -198,6 +202,7 @@ class Dispatcher(QueuedJobs):
             self._hints.remove(target)
         self._n_calls += service.counts.calls
         self._n_casts += service.counts.casts
+        self.recorder.superseded += service.counts.superseded
         return self._close_service(service, self._workers.pop(name))
 
     def service(self, name: str) -> Service | None:
@@ -219,6 +224,13 @@ class Dispatcher(QueuedJobs):
     def loads(self) -> dict[str, float]:
         """How busy each service is: what it has to do, for each worker that it may have."""
         return {name: workers.load for name, workers in self._workers.items() if not self._services[name].system}
+
+    def holdups(self) -> Iterator[tuple[Receiver, Holdup]]:
+        """Yield the program's services whose messages wait for a run."""
+        for name, service in self._services.items():
+            is_relayed = any(method.relay is not None for method in service.methods.values())
+            if not service.system and not is_relayed and (holdup := self._workers[name].holdup(service.place)):
+                yield Receiver(service, name, is_service=True), holdup
 
     def set_default_concurrency(self, concurrency: int) -> None:
         """Resize the services that chose no `concurrency` of their own."""
@@ -311,6 +323,8 @@ class Dispatcher(QueuedJobs):
             # A cast without a deadline has no time limit, because no caller waits for it.
             deadline_at = self._now() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
             job = Job(method, origin, envelope, ticket, deadline_at)
+            if envelope.meta is not None and LATEST in envelope.meta and self._conflate(job):
+                return
             ticket.held += 1
             self._unfinished += 1
             if not method.workers.put(job) and not self._keep_beyond(job, method.workers):
@@ -486,6 +500,7 @@ class Dispatcher(QueuedJobs):
             running=running.total(),
             overruns=self._n_overruns,
             dropped=self.recorder.drops.count,
+            superseded=self.recorder.superseded + sum(service.counts.superseded for service in services),
         )
 
     async def _close_service(self, service: Service, workers: Workers) -> None:

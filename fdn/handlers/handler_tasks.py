@@ -20,7 +20,7 @@ import collections
 import contextvars
 import operator
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from fdn.background import start_task
 from fdn.exits import from_signal
@@ -28,10 +28,14 @@ from fdn.failures import release_frames
 from fdn.handlers.callees import callees_var
 from fdn.messages import observers
 from fdn.messages.deadlines import TICK_S, Deadlines
+from fdn.messages.holdups import Holdup
 from fdn.messages.meters import RunTimer
 from fdn.messages.observers import Observer, report_fault
 from fdn.scopes.context import get_scope, scope_var, set_scope
 from fdn.scopes.stepping import SteppedCoroutine
+
+if TYPE_CHECKING:
+    from fdn.runner.place import Place
 
 __all__ = ("GRACE_S", "Run", "WorkItem", "Workers", "loop_pass")
 
@@ -250,6 +254,25 @@ class Workers:
         """Cancel a job's handler at the point where it waits. False if it does not wait now."""
         waiting = self._running.get(job)
         return waiting is not None and waiting.cancel()
+
+    def holdup(self, place: "Place | None" = None) -> Holdup | None:
+        """Return the youngest run, if messages wait because all workers or all threads of `place` are taken."""
+        if place is not None and place.slots is not None and place.slots.waiting:
+            return Holdup(place.stats()["runs"], place.slots.waiting + self.queued, self.locate)
+        if not self._jobs or len(self._running) < self._concurrency:
+            return None
+        return Holdup(next(reversed(self._running.values())), self.queued, self.locate)
+
+    def running(self) -> list[Any]:
+        """Return the jobs whose handlers wait, the oldest first."""
+        return list(self._running)
+
+    def locate(self, job: WorkItem | None = None) -> str:
+        """Return the line at which a job waits. The default is the oldest job that waits in the application's code."""
+        from fdn.runner.waiting_line import waiting_line
+
+        runs = self._running.values() if job is None else [self._running[job]]
+        return next(filter(None, (waiting_line(it._task) for it in runs if type(it) is _Waiting)), "")
 
     def runs(self) -> list[Run]:
         """Return the queued runs."""

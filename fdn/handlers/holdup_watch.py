@@ -70,12 +70,11 @@ class HoldupWatch:
     def _problem(self, receiver: Receiver, holdup: Holdup, held_s: float) -> Problem:
         what = f"service {receiver.name}" if receiver.is_service else f"the subscription to {receiver.name}"
         where = f"client {receiver.client} of {self._node}" if receiver.client else self._node
-        option = "timeout" if receiver.is_service else "handler_timeout"
         return Problem(
             kind="handler_stuck",
             subject=f"{receiver.name}@{receiver.client or self._node}",
             sentence=describe(f"{what} on {where}", holdup.waiting, held_s, holdup.locate()),
-            reason=f"fdn does not cancel a long run; limit it with {option}=, or raise concurrency=",
+            reason="fdn does not cancel a long run; limit it with handler_timeout=, or raise concurrency=",
             look=f"fdn logs {self._node}" if receiver.client else f"fdn debug stacks {self._node}",
             numbers={"waiting_messages": holdup.waiting, "held_s": round(held_s, 1)},
             node=self._node,

@@ -10,7 +10,7 @@ from fdn.values.durations import Duration, to_seconds
 if TYPE_CHECKING:
     from fdn.workers.limits import PoolLimits
 
-__all__ = ("handler_pool", "mark_service", "service_pool")
+__all__ = ("handler_pool", "mark_service", "service_limit", "service_pool")
 
 
 def service_pool(
@@ -20,6 +20,7 @@ def service_pool(
     timeout: Duration | None,
     memory: int | str | None,
     recycle_after: int | None,
+    handler_timeout: Duration | None = None,
 ) -> "PoolLimits | None":
     """Return the limits of a service's worker processes, or None if it has none.
 
@@ -30,9 +31,13 @@ def service_pool(
         return None
     from fdn.workers.limits import pool_limits
 
+    if processes and handler_timeout is not None:
+        if timeout is not None:
+            raise ConfigError(f"service {name!r} has timeout and handler_timeout", hint="keep one; they are synonyms")
+        timeout = service_limit(name, handler_timeout)
     limits = pool_limits(f"service {name!r}", processes, threads, timeout, memory, recycle_after)
     if limits.timeout is not None and not limits.processes:
-        hint = "add processes=1 or more, or let callers pass a timeout"
+        hint = "use handler_timeout=, which limits a run in any place"
         raise ConfigError(f"service {name!r}: timeout applies only to worker processes", hint=hint)
     return limits if limits.processes else None
 
@@ -61,9 +66,16 @@ def handler_pool(
         raise ConfigError(f"{what} has workers, and no handler", hint="pass the function that they run")
     if limits.threads and is_async_handler(handler):
         raise ConfigError(f"{what} has threads, and an `async def` handler", hint="use concurrency= instead")
-    if limits.timeout is not None and not limits.size:
-        raise ConfigError(f"{what} has a handler_timeout, and no workers", hint="add processes= or threads=")
     return limits if limits.size else None
+
+
+def service_limit(name: str, handler_timeout: Duration | None) -> float | None:
+    """Return the seconds of a service's `handler_timeout`, or raise `ConfigError`."""
+    if handler_timeout is None:
+        return None
+    from fdn.runner.time_limit import limit_of
+
+    return limit_of(f"service {name!r}", name, handler_timeout)
 
 
 def mark_service(target: Any, name: str) -> None:

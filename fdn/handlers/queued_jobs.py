@@ -18,13 +18,14 @@ from fdn.errors import (
     may_have_run,
 )
 from fdn.handlers.handler_tasks import Workers
-from fdn.handlers.jobs import STREAMED, CallJob, Job, scope_of
+from fdn.handlers.jobs import KEPT_BYTES_MAX, STREAMED, CallJob, Job, scope_of
 from fdn.handlers.request_items import announces_items, receive_items
 from fdn.handlers.results import Results
 from fdn.handlers.runner import JobRunner
 from fdn.handlers.services import Method
 from fdn.handlers.stream_flow import REPLY_STREAM, StreamSender, Window, read_window
 from fdn.messages.drops import EXPIRED
+from fdn.messages.latest import series_of
 from fdn.messages.meters import Recorder
 from fdn.messages.observers import Observer, observed_items
 from fdn.messages.payloads import MISFITS, does_not_fit
@@ -169,8 +170,24 @@ class QueuedJobs:
         if not method.workers.put(job):
             self._refuse(job)
 
+    def _conflate(self, job: Job) -> bool:
+        """Give a cast the place of the waiting cast of its series. Return False if it needs a place of its own."""
+        places = job.method.service.places
+        job.series = series_of(job.origin.peer, job.envelope.to, job.envelope.meta)
+        if job.series is None or (older := places.setdefault(job.series, job)) is job:
+            return False
+        job.ticket.held += 1
+        older_ticket, older.ticket = older.ticket, job.ticket
+        older.envelope = job.envelope
+        older.deadline_at = job.deadline_at
+        job.method.counts.superseded += 1
+        older_ticket.release()
+        return True
+
     def _refuse(self, job: Job) -> None:
         """The mailbox is full."""
+        if job.series is not None:
+            del job.method.service.places[job.series]
         job.ticket.held -= 1
         self._unfinished -= 1
         self._n_overloaded += 1
@@ -211,6 +228,8 @@ class QueuedJobs:
         """Begin a job that runs no code on this node. Return False if it is void; otherwise `end_job` must follow."""
         job.ticket.release()
         job.began = self._now()
+        if job.series is not None:
+            del job.method.service.places[job.series]
         if job.cancelled or (job.receipt is not None and not job.receipt.begin()):
             self._finish(job)
             return False
@@ -218,6 +237,19 @@ class QueuedJobs:
             return False
         job.scope = scope_of(job.envelope, job.deadline_at)
         return True
+
+    def begin_relayed(self, job: Job) -> Coroutine[Any, Any, Any] | None:
+        """Like `begin_job`, for a job that may wait for a client. A large job keeps its credit until it has left."""
+        if len(job.envelope.body) > KEPT_BYTES_MAX:
+            job.keep_ticket()
+        if (coroutine := self.begin_job(job)) is None:
+            job.release_kept()
+        return coroutine
+
+    def end_relayed(self, job: Job, result: Any, error: BaseException | None, expired: bool) -> None:
+        """Like `end_job`, for a job of `begin_relayed`."""
+        job.release_kept()
+        self.end_job(job, result, error, expired)
 
     def adopt(self, job: CallJob) -> None:
         """Take over a call that has begun without a job. `end_job` must follow."""
@@ -238,6 +270,8 @@ class QueuedJobs:
                 return cast
             except BaseException as error:
                 return _raise(does_not_fit(error) if isinstance(error, MISFITS) else error)
+        if job.series is not None:
+            del method.service.places[job.series]
         if job.cancelled or (job.receipt is not None and not job.receipt.begin()):
             self._finish(job)
             return None

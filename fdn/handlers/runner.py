@@ -152,7 +152,7 @@ class JobRunner:
         def handler(*values: Any) -> Any:
             if method.place is None:
                 return method.function(*values, **keywords)
-            limits = RunLimits(on_start=functools.partial(self._on_thread_free, job))
+            limits = RunLimits(method.service.timeout_s, on_start=functools.partial(self._on_thread_free, job))
             function = functools.partial(self._answer_on_thread, method) if job.is_call else method.function
             run = functools.partial(method.place.run, FunctionRun("service", method.target), function, values, keywords)
             return run(limits) if job.series is None else self._run_if_newest(job, job.series, run)
@@ -169,7 +169,7 @@ class JobRunner:
 
         self._newest[series] = job
         try:
-            await run(RunLimits(on_start=on_start))
+            await run(RunLimits(job.method.service.timeout_s, on_start=on_start))
         except _Superseded:
             job.method.counts.superseded += 1
         finally:

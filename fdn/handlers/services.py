@@ -82,6 +82,7 @@ class Method:
         inline: A plain `def` without threads: runs where the message arrives, before the next message is looked at.
         is_coroutine: An `async def`.
         is_stream: An async generator: its reply is a stream.
+        is_limited: Whether its runs have a time limit. Nothing can stop a plain `def` on the event loop.
         place: The threads of a plain `def` that has them, or None.
         admission: Refuses the calls that cannot finish in time under overload.
         plain: An `async def` that wants neither context nor request stream: its coroutine is the job.
@@ -107,6 +108,7 @@ class Method:
         "idempotent",
         "inline",
         "is_coroutine",
+        "is_limited",
         "is_stream",
         "is_switched",
         "place",
@@ -139,6 +141,11 @@ class Method:
         self.admission = CallAdmission()
         if self.place is None:
             function = service.runner.on_loop("service", target, function, has_node=service.has_node)
+        self.is_limited = service.timeout_s is not None and not (is_plain and self.place is None)
+        if service.timeout_s is not None and not is_plain:
+            from fdn.runner.time_limit import limited
+
+            function = limited(f"service {target}", function, service.timeout_s)
         self.function = self.signature.adapt(function)
         self.is_coroutine = is_async_handler(function)
         self.is_stream = inspect.isasyncgenfunction(function)
@@ -190,6 +197,7 @@ class Service:
         sheds: Whether late calls are refused under overload.
         learns_run_times: Whether run times count in those refusals. The service of an actor leaves that to each key.
         warnings: Is told of unknown arguments. fdn's own services have none, because newer peers may add fields.
+        timeout_s: The time limit of one run, or None.
 
     Raises:
         ConfigError: The name is not one, there is nothing to serve, or a handler's signature cannot be served.
@@ -215,6 +223,7 @@ class Service:
         sheds: bool = False,
         learns_run_times: bool = True,
         warnings: WarningLog | None = None,
+        timeout_s: float | None = None,
     ) -> None:
         self.name = name if system else valid_name(name)
         self.system = system
@@ -235,6 +244,7 @@ class Service:
             if value < least:
                 raise ConfigError(f"service {name!r}: {field}={value}; expected at least {least}")
         self.threads = threads
+        self.timeout_s = timeout_s
         self.runner = runner or Runner()
         self.has_node = has_node
         self.sheds = sheds
@@ -271,6 +281,11 @@ class Service:
         obstacles = [method.signature.obstacle for method in self.methods.values() if method.signature.obstacle]
         if len(obstacles) == len(self.methods):
             raise obstacles[0]
+        if timeout_s is not None and not any(method.is_limited for method in self.methods.values()):
+            raise ConfigError(
+                f"service {name!r} has a handler_timeout, and only plain `def`s that run on the event loop",
+                hint="make them `async def`, or pass threads= or processes=",
+            )
         for obstacle in obstacles:  # such a method may be a local helper, and the other methods work
             _log.warning("%s, or begin the method's name with _", obstacle)
 

@@ -237,12 +237,15 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         version: str = "",
         capabilities: Collection[str] = (),
         concurrency: int = 8,
+        handler_timeout: Duration | None = None,
     ) -> ClientService:
         """Blocking form of `fdn.Client.serve`. The handler is a function or generator, and runs on a thread.
 
-        Annotate a parameter as `Iterator` for a request stream.
+        Annotate a parameter as `Iterator` for a request stream. A run beyond `handler_timeout` fails, and its thread
+        goes on beside the next run.
         """
-        return ClientService(self, self._do(self._serving(name, handler, version, capabilities, concurrency)))
+        offering = self._serving(name, handler, version, capabilities, concurrency, handler_timeout)
+        return ClientService(self, self._do(offering))
 
     def work(self, task: Callable[..., Any]) -> ClientService:
         """Blocking form of `fdn.Client.work`. The function runs on a thread, and stops only by `is_cancelled`."""

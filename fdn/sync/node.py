@@ -22,7 +22,7 @@ from fdn.app import App
 from fdn.calls.retry import Retry
 from fdn.client.verbs import resolved
 from fdn.errors import Error
-from fdn.events.handler_options import OrderedBy, SubscribeOptions, check_concurrency
+from fdn.events.handler_options import OrderedBy, SubscribeOptions, check_concurrency, limited_handler
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event
 from fdn.exits import run_loop
@@ -240,12 +240,14 @@ class Node(BlockingNodeVerbs):
         durable: str = "",
         since: "Moment | None" = None,
         backoff: Duration | None = None,
+        handler_timeout: Duration | None = None,
     ) -> "NodeSubscription[T] | BlockingDurableSubscription[T]":
         """Blocking form of `fdn.Node.subscribe`. Iterate over the result, or pass `handler`.
 
         The handler receives each event or `Gap` in turn, on its own thread. Its exceptions are logged.
         With `concurrency`, it runs on that many threads. A function in `ordered_by` receives the event.
         """
+        handler = limited_handler(pattern, handler, handler_timeout, max(1, concurrency))
         options: dict[str, Any] = {"payload": payload, "queue": queue, "policy": policy, "queue_max": queue_max}
         order: dict[str, Any] = {"concurrency": concurrency, "ordered_by": ordered_by}
         if durable or since is not None or backoff is not None:
@@ -277,6 +279,7 @@ class Node(BlockingNodeVerbs):
         memory: int | str | None = None,
         recycle_after: int | None = None,
         timeout: Duration | None = None,
+        handler_timeout: Duration | None = None,
     ) -> None:
         """Serve a class, an instance or a function under `name`. `fdn.App.service` describes the options.
 
@@ -285,6 +288,7 @@ class Node(BlockingNodeVerbs):
         options: dict[str, Any] = {"version": version, "capabilities": capabilities, "concurrency": concurrency}
         options |= {"mailbox_max": mailbox_max, "threads": threads, "retries": retries, "labels": labels}
         options |= {"processes": processes, "memory": memory, "recycle_after": recycle_after, "timeout": timeout}
+        options["handler_timeout"] = handler_timeout
         if processes and threads == _HANDLER_THREADS:
             options["threads"] = 0
         call_blocking(

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 
 from fdn.errors import ConfigError
 from fdn.events.delivery.classes import DeliveryClass, Promise, promise
-from fdn.events.handler_options import SubscribeOptions
+from fdn.events.handler_options import SubscribeOptions, limited_handler
 from fdn.events.handlers import OrderedBy
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription
@@ -42,7 +42,6 @@ class _NodeSubscribeOptions(SubscribeOptions, total=False):
     threads: int
     memory: int | str | None
     recycle_after: int | None
-    handler_timeout: Duration | None
 
 
 class EventVerbs(WorkVerbs):
@@ -289,7 +288,8 @@ class EventVerbs(WorkVerbs):
             threads: The number of threads that run a plain `def` handler, instead of `processes`.
             memory: The limit of a worker process's memory, such as "512MiB".
             recycle_after: The number of events after which a worker process is replaced.
-            handler_timeout: The time limit of one run in a worker process or on a thread.
+            handler_timeout: The time limit of one run. A run beyond it fails with `WorkerTimeout`. A plain `def` needs
+                `threads` or `processes`. See docs/how-to/slow-receivers.md.
 
         Raises:
             ConfigError: The pattern, the handler or an option is invalid.
@@ -302,7 +302,7 @@ class EventVerbs(WorkVerbs):
             concurrency = pool.size if concurrency == 1 else concurrency
             pooled = self._pooled_handler(pattern, handler, pool, concurrency)
             handler = given(pooled.front(), self._injected)
-        elif handler is not None:
+        elif (handler := limited_handler(pattern, handler, handler_timeout)) is not None:
             handler = self._runner.on_loop("subscription", pattern, handler, has_node=False)
         if handler is not None and payload is not None:
             self._check_payload_option(pattern, handler, payload)

@@ -141,3 +141,40 @@ async def case_each_message_begins_in_a_clean_context(api, scene):
             for send in (api.publish, api.cast, api.call) * 3:
                 await send(name, 1)
             assert [await seen.get() for _ in range(9)] == [None] * 9
+
+
+async def case_latest_replaces_the_values_that_wait_for_a_slow_handler(api, scene):
+    seen = Inbox()
+    may_end = Inbox()
+
+    async def show(value):
+        seen.put(getattr(value, "payload", value))
+        await may_end.get()
+
+    async def send_prices(send, wait_queued):
+        await send(scene.name, "tea 0", latest="tea")
+        assert await seen.get() == "tea 0"
+        for price in range(1, 50):
+            symbol = "tin" if price == 20 else "tea"
+            await send(scene.name, f"{symbol} {price}", latest=symbol)
+        await wait_queued()
+        for expected in ("tea 49", "tin 20"):
+            may_end.put(None)
+            assert await seen.get() == expected
+        may_end.put(None)
+
+    async def after_casts():
+        await api.call(f"{scene.name}probe")
+
+    await resolved(api.serve(f"{scene.name}probe", lambda: None))
+    await resolved(api.serve(scene.name, show, concurrency=1))
+    await send_prices(api.cast, after_casts)
+
+    async with await api.subscribe(f"{scene.name}probe") as probes:
+
+        async def after_events():
+            await api.publish(f"{scene.name}probe")
+            await probes.next(PATIENCE_S)
+
+        async with await api.subscribe(scene.name, show):
+            await send_prices(api.publish, after_events)

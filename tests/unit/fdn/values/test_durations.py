@@ -59,6 +59,10 @@ async def result_of(value):
     return await value if inspect.isawaitable(value) else value
 
 
+async def ignore(event):
+    pass
+
+
 async def invoke(owner, name, /, **given):
     method = getattr(owner, name)
     for each in inspect.signature(method).parameters.values():
@@ -73,10 +77,13 @@ async def use(root, owner, name, **given):
         await result_of(root.publish("news"))
     if name == "set":
         given["name"] = "hyparview" if (await owner.show())["topology"] == "full-mesh" else "full-mesh"
-    if name == "serve":  # only worker processes have a time limit
-        given |= {"name": f"pooled{next(NUMBERS)}", "target": echo, "processes": 1}
+    if name == "serve":
+        given["name"] = f"limited{next(NUMBERS)}"
+    if name == "serve" and "timeout" in given:  # which only worker processes have
+        given |= {"target": echo, "processes": 1}
     if "handler_timeout" in given:
-        given |= {"handler": lambda event: None, "threads": 1}
+        parameter = "target" if name == "serve" and isinstance(owner, fdn.Node | fdn.sync.Node) else "handler"
+        given[parameter] = ignore if isinstance(owner, fdn.Node | fdn.Client) else lambda event: None
     if name == "cas":
         await result_of(owner.delete("k"))
         given["revision"] = 0

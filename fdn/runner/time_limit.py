@@ -1,0 +1,144 @@
+"""`handler_timeout=`: the time limit of one run of a handler, on an event loop or on a blocking class's thread."""
+
+import asyncio
+import concurrent.futures
+import contextlib
+import contextvars
+import functools
+import inspect
+import math
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Any, Final
+
+from fdn.errors import ConfigError, WorkerTimeout
+from fdn.values.durations import Duration, to_seconds
+from fdn.values.units import format_duration
+
+__all__ = ("can_be_cancelled", "limit_of", "limited", "limited_on_thread", "overdue")
+
+_OVERDUE_THREADS_MAX: Final = 32  # of one handler; a further run waits for one of them
+_END: Final = object()
+
+
+def limit_of(what: str, handler: object, handler_timeout: Duration | None) -> float | None:
+    """Return the seconds of a `handler_timeout`, or None for no limit.
+
+    Raises:
+        ConfigError: It is not a duration above 0, or there is no handler.
+    """
+    seconds = to_seconds("handler_timeout", handler_timeout, error=ConfigError)
+    if seconds is not None and seconds <= 0:
+        message = f"{what}: handler_timeout={handler_timeout!r}; expected a duration above 0"
+        raise ConfigError(message, hint="pass None for no limit")
+    if seconds is not None and handler is None:
+        raise ConfigError(f"{what} has a handler_timeout, and no handler", hint="pass the function that it limits")
+    return None if seconds == math.inf else seconds
+
+
+def overdue(what: str, seconds: float) -> WorkerTimeout:
+    """Return the error of a run that has passed its limit."""
+    message = f"the handler of {what} ran longer than its handler_timeout of {format_duration(seconds)}"
+    return WorkerTimeout(message, hint="find what it waits for, or raise handler_timeout=")
+
+
+def can_be_cancelled(handler: Callable[..., Any]) -> bool:
+    """Return whether a handler is an `async def`, or a wrapper around one."""
+    return any(inspect.iscoroutinefunction(it) or inspect.isasyncgenfunction(it) for it in _layers(handler))
+
+
+def limited(what: str, handler: Callable[..., Any], seconds: float | None) -> Callable[..., Any]:
+    """Return a handler that is cancelled after `seconds`, and then raises `WorkerTimeout`. A stream counts as a whole.
+
+    Raises:
+        ConfigError: The handler is a plain `def`, which nothing can stop on an event loop.
+    """
+    if seconds is None:
+        return handler
+    if not can_be_cancelled(handler):
+        raise ConfigError(
+            f"{what} has a handler_timeout, and a plain `def` that runs on the event loop",
+            hint="make it an `async def`, or run it on a thread: pass threads= to a node, or use fdn.sync.Client",
+        )
+
+    @contextlib.asynccontextmanager
+    async def until(ends_at: float) -> AsyncIterator[None]:
+        try:
+            async with asyncio.timeout_at(ends_at) as limit:
+                yield
+        except TimeoutError as error:
+            if not limit.expired():
+                raise
+            raise overdue(what, seconds) from error  # whose cause shows where the handler waited
+
+    async def awaited(*args: Any, **kwargs: Any) -> Any:
+        async with until(asyncio.get_running_loop().time() + seconds):
+            result = handler(*args, **kwargs)
+            return await result if inspect.isawaitable(result) else result
+
+    async def streamed(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        loop = asyncio.get_running_loop()
+        ends_at = loop.time() + seconds
+        async with contextlib.aclosing(handler(*args, **kwargs)) as items:
+            while loop.time() < ends_at:
+                async with until(ends_at):
+                    item = await anext(items, _END)
+                if item is _END:
+                    return
+                yield item
+        raise overdue(what, seconds)
+
+    return _like(handler, streamed if any(map(inspect.isasyncgenfunction, _layers(handler))) else awaited)
+
+
+def limited_on_thread(
+    what: str, handler: Callable[..., Any], seconds: float | None, concurrency: int
+) -> Callable[..., Any]:
+    """Return a blocking handler that raises `WorkerTimeout` after `seconds`. Its code goes on, on its own thread."""
+    if seconds is None or can_be_cancelled(handler):  # the caller refuses an `async def`
+        return handler
+    threads = threading.Semaphore(max(1, concurrency) + _OVERDUE_THREADS_MAX)
+
+    def aside(context: contextvars.Context, ends_at: float, step: Callable[[], Any]) -> Any:
+        outcome: concurrent.futures.Future[Any] = concurrent.futures.Future()
+
+        def run() -> None:
+            try:
+                outcome.set_result(context.run(step))
+            except BaseException as error:
+                outcome.set_exception(error)
+            finally:
+                threads.release()
+
+        threading.Thread(target=run, name="fdn-limited", daemon=True).start()
+        if not concurrent.futures.wait([outcome], max(0.0, ends_at - time.monotonic())).done:
+            raise overdue(what, seconds)
+        return outcome.result()
+
+    def called(*args: Any, **kwargs: Any) -> Any:
+        threads.acquire()
+        step = functools.partial(handler, *args, **kwargs)
+        return aside(contextvars.copy_context(), time.monotonic() + seconds, step)
+
+    def streamed(*args: Any, **kwargs: Any) -> Iterator[Any]:
+        context, ends_at = contextvars.copy_context(), time.monotonic() + seconds
+        step = functools.partial(next, handler(*args, **kwargs), _END)
+        while threads.acquire() and (item := aside(context, ends_at, step)) is not _END:
+            yield item
+
+    return _like(handler, streamed if any(map(inspect.isgeneratorfunction, _layers(handler))) else called)
+
+
+def _function_of(handler: Any) -> Any:
+    """Return what holds a handler's signature: an object has it in `__call__`."""
+    is_function = inspect.isroutine(handler) or isinstance(handler, functools.partial) or not callable(handler)
+    return handler if is_function else handler.__call__
+
+
+def _layers(handler: Callable[..., Any]) -> tuple[Any, Any]:
+    return (function := _function_of(handler)), inspect.unwrap(function)
+
+
+def _like(handler: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
+    return functools.update_wrapper(wrapper, _function_of(handler))
