@@ -116,12 +116,12 @@ class AgreeingDriver(Driver, Generic[_Claim]):
 
     async def _ask_node(self, request: str, payload: dict[str, Any], timeout: float | None) -> Any:
         payload["timeout_s"] = node_timeout_s(self.timeout if timeout is None else timeout)
-        return await resolved(self.call(request, payload, timeout=timeout, channel="coordination"))
+        return await self._port.ask_plain(request, payload, "read" if request.endswith(".read") else "never", timeout)
 
     async def _members(self, only: str = "") -> Any:
         from fdn.client.typed import members_of
 
-        rows = await resolved(self.call("fdn.node.members", channel="coordination"))
+        rows = await self._port.ask_plain("fdn.node.members", None, "read")
         return members_of([row for row in rows if not only or row[only]])
 
     @functools.cached_property

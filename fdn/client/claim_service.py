@@ -43,7 +43,7 @@ class ClientClaimService(ClaimService):
     async def _open(self, wanted: ClaimWanted, ttl: float | None, delay: float, ends_at: float) -> ClientTicket:
         limit_s = max(ends_at - self.port.steady(), _LIMIT_S_MIN)
         lease = await ClientLease.open(self.port, TTL_S if ttl is None else ttl, delay, limit_s, self.changed)
-        return ClientTicket(self, wanted, lease, limit_s)
+        return ClientTicket(self, wanted, lease, limit_s, has_delay=delay > 0)
 
     def is_ending(self) -> bool:
         return self.port.is_closed()

@@ -180,13 +180,19 @@ class BaseClaim:
 
     async def _exit(self, place: BlockPlace, error: BaseException | None) -> None:
         """Release the block's hold. A failure or loss is raised, or becomes a note of the block's own error."""
+        use = self._blocks.pop(place) or self._use
+        was_lost = use.ticket is not None and use.ticket.state is LeaseState.EXPIRED  # known without a majority, too
+        problem: Error = Conflict(
+            "the lock was lost meanwhile", hint="another holder may have acquired it", reason="lost"
+        )
         try:
-            if not await (self._blocks.pop(place) or self._use).release(error is None, self._timeout):
-                raise Conflict("the lock was lost meanwhile", hint="another holder may have acquired it", reason="lost")
-        except Error as problem:
-            if error is None:
-                raise
-            error.add_note(str(problem))
+            if await use.release(error is None, self._timeout):
+                return
+        except Error as late:
+            problem = problem if was_lost else late
+        if error is None:
+            raise problem
+        error.add_note(str(problem))
 
     async def _look(self) -> "LineShown | None":
         return next(iter(await self._use.look(self._use.wanted.kind, self.name)), None)
@@ -232,7 +238,7 @@ class ClientClaim(BaseClaim):
         """Release the lock. Return False if it was already lost. `done=False` returns an item to its queue.
 
         Raises:
-            Error: The cluster did not answer. The lock becomes free when its lease expires.
+            Error: The cluster did not answer. The client repeats the release in the background.
         """
         return await self._use.release(done, self._timeout)
 

@@ -117,15 +117,17 @@ class ClientLease(HeldLease, Clock):
         """Return the lease's time. As a clock, a lease never closes: `is_wanted` ends its renewals."""
         return self._clock()
 
-    def closing(self, timeout_s: float, *first: tuple[str, dict[str, Any]]) -> Steps[None]:
-        """Send the requests `first`, and close the session. After a failure, the session expires by itself."""
+    def ending(self, request: str, timeout_s: float, **fields: Any) -> Steps[Any]:
+        """Send a request that ends the session or its claim. Return None after a refusal, and raise an outage."""
         yield from self._changing(Lease.ended)
-        for request, fields in (*first, ("fdn.session.close", {})):
-            try:
+        try:
+            return (
                 yield from asking(self._port, request, fields | {"session": self.session}, timeout_s, _GOODBYE_TRIES)
-            except Error as error:
-                if is_outage(error):
-                    return
+            )
+        except Error as error:
+            if is_outage(error) or self._port.is_closed():
+                raise
+        return None
 
     def _changing(self, function: Callable[[Lease], Lease]) -> Steps[None]:
         self.lease = function(self.lease)

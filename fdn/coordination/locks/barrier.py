@@ -30,6 +30,9 @@ class Barrier(Claimable):
     async def wait(self, *, timeout: Duration | None = None) -> int:
         """Wait until all participants have arrived, and return the number of the round.
 
+        Args:
+            timeout: The longest wait. None uses the barrier's timeout, which is the node's or client's by default.
+
         Raises:
             DeadlineExceeded: Participants were missing after `timeout`. The caller stops counting as arrived.
         """

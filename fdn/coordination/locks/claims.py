@@ -105,7 +105,7 @@ class Hold(Handle):
     async def release(self, *, done: bool = True) -> bool:
         """Release the hold. Repeated calls return the first result.
 
-        After an error, the hold ends at the latest when its lease expires.
+        After an error, the release is repeated in the background.
 
         Args:
             done: Pass False to return an item to its queue.
@@ -197,7 +197,7 @@ class ClaimService(abc.ABC):
         if not (await self.port.poll(poll, _is_met, timeout_s=left_s, wait_s=self.WAIT_S)).met:
             raise DeadlineExceeded(
                 f"{wanted}: other participants were still there, and did not leave in time",
-                hint=f"wait longer, or list the participants with `fdn {wanted.kind} ls`",
+                hint=f"give the barrier a longer timeout=, or list the participants with `fdn {wanted.kind} ls`",
             )
 
     def ends_at(self, timeout: float | None) -> float:
@@ -226,7 +226,7 @@ class ClaimService(abc.ABC):
         except Error:
             lines = ()
         if not lines:
-            return DeadlineExceeded(f"{wanted} was not acquired in time", hint="wait longer")
+            return DeadlineExceeded(f"{wanted} was not acquired in time", hint="pass a longer timeout=")
         line = lines[0]
         holders = ", ".join(line.owners.get(claim.session, "?") for claim in line.holders)
         match wanted.kind:
@@ -238,7 +238,7 @@ class ClaimService(abc.ABC):
                 why = f"{holders or 'nobody'} has it, {line.waits - 1} others wait"
         return DeadlineExceeded(
             f"{wanted} was not acquired in time: {why}",
-            hint=f"wait longer, or list the holders with `fdn {wanted.kind} ls`",
+            hint=f"pass a longer timeout=, or list the holders with `fdn {wanted.kind} ls`",
             holders=holders,
         )
 

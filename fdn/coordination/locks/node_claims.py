@@ -23,7 +23,7 @@ from fdn.coordination.locks.ticket import ClaimTicket, ClaimWanted, Pause
 from fdn.coordination.requests.bridge import Bridge
 from fdn.coordination.requests.messages import Answer, LineFor, LineIs, LineShown, QuestionKind, Until
 from fdn.coordination.requests.time_limit import before_deadline
-from fdn.errors import Conflict, Error
+from fdn.errors import Conflict, Error, Overloaded
 from fdn.port import Port
 from fdn.scopes.context import current_scope
 from fdn.values.entropy import wall_ms
@@ -32,6 +32,7 @@ __all__ = ("NodeClaimService",)
 
 _QUEUES_MAX: Final = 4096  # whose last check for retries is remembered
 _SETTLE_S: Final = 3600.0  # for an operation that must complete without a waiting caller; the lease ends long before
+_REFUSED_PAUSE_S: Final = 0.1  # before a release that an overloaded node has refused is repeated
 _WATCHED: Final = frozenset({"lock", "semaphore", "queue"})  # leadership is meant to last
 _KINDS: Final = {kind.value: kind for kind in ClaimKind}
 _encode = msgspec.msgpack.Encoder().encode
@@ -55,6 +56,7 @@ class NodeClaimService(ClaimService):
         self.timeout_s = port.timeout_s
         self.takers = QueueTakers()
         self.asked_ms = 0  # of the latest claim
+        self.leftovers: dict[tuple[ClaimKind, str], set[asyncio.Future[None]]] = {}  # by line; each ends with its claim
         self._check = check
         self._ttl_s = ttl_s
         self._leases: dict[tuple[float, float], HeldLease] = {}
@@ -112,6 +114,8 @@ class NodeClaimService(ClaimService):
 
 class _NodeTicket(ClaimTicket):
     _left: "asyncio.Future[Answer]"  # once it is released
+    _leftover: "asyncio.Future[None] | None" = None  # while the claim is given up, and may still exist
+    _has_left = False
     _end_watch: Callable[[], object] = bool
 
     def __init__(self, service: NodeClaimService, wanted: ClaimWanted, lease: HeldLease) -> None:
@@ -121,6 +125,10 @@ class _NodeTicket(ClaimTicket):
         lease.users += 1
 
     async def join(self, ends_at: float) -> bool:
+        if leftovers := self._service.leftovers.get(self._line):
+            _, pending = await asyncio.wait(leftovers, timeout=max(0.0, ends_at - self._service.port.steady()))
+            if pending:
+                raise await self._service.bridge.why_late(maybe=False)
         self._service.asked_ms = max(self._service.asked_ms + 1, wall_ms())  # `again` finds the claim by this time
         fields = self.wanted._asdict() | {"kind": self._line[0]}
         operation = Enter(**fields, asked_ms=self._service.asked_ms, session=self.lease.session)
@@ -136,6 +144,7 @@ class _NodeTicket(ClaimTicket):
                     raise
                 operation = msgspec.structs.replace(operation, again=True)
             except BaseException:
+                self._note_leftover()
                 entered.add_done_callback(functools.partial(self._undo, operation))
                 raise
 
@@ -158,10 +167,18 @@ class _NodeTicket(ClaimTicket):
 
     async def release(self, done: bool) -> bool:
         ends_at = self._service.port.steady() + before_deadline(self._service.timeout_s)
-        left = await self._within(self.leave(done), ends_at)
+        try:
+            left = await self._within(self._release(done), ends_at)
+        except BaseException:
+            self._note_leftover()
+            raise
         return left is not None and left.token > 0
 
-    def leave(self, done: bool = False) -> "asyncio.Future[Answer]":
+    def leave(self) -> None:
+        self._release(done=False)
+        self._note_leftover()
+
+    def _release(self, done: bool) -> "asyncio.Future[Answer]":
         if not self.is_released:
             self.is_released = True
             self._set_over()
@@ -205,7 +222,24 @@ class _NodeTicket(ClaimTicket):
     def _give_back(self) -> None:
         if self.number and not self.is_over:
             self.is_over = True
+            self._note_leftover()
             self._settle(Leave(*self._line, self.number, False, self._service.bridge.is_confirmed))
+
+    def _note_leftover(self) -> None:
+        """Hold the node's new claims on this line back, until `_on_left`."""
+        if self._leftover is None and not self._has_left:
+            self._leftover = asyncio.get_running_loop().create_future()
+            self._service.leftovers.setdefault(self._line, set()).add(self._leftover)
+
+    def _on_left(self) -> None:
+        self._has_left = True
+        if (leftover := self._leftover) is not None:
+            self._leftover = None
+            leftover.set_result(None)
+            others = self._service.leftovers[self._line]
+            others.remove(leftover)
+            if not others:
+                del self._service.leftovers[self._line]
 
     def _settle(self, operation: LineOperation) -> "asyncio.Future[Answer]":
         """Carry out an operation, however long that takes."""
@@ -215,17 +249,25 @@ class _NodeTicket(ClaimTicket):
 
     def _on_settled(self, operation: LineOperation, answered: "asyncio.Future[Answer]") -> None:
         error = None if answered.cancelled() else answered.exception()  # a waiting caller has already got the error
-        if error and isinstance(operation, Leave) and _is_forgotten(error):
+        if not isinstance(operation, Leave):
+            return
+        if _is_forgotten(error):
             self._settle(operation)  # it does no harm twice
+        elif isinstance(error, Overloaded):  # other claims keep the lease alive, so this claim would never expire
+            answered.get_loop().call_later(_REFUSED_PAUSE_S, self._settle, operation)
+        else:
+            self._on_left()
 
     def _undo(self, operation: Enter, entered: "asyncio.Future[Any]") -> None:
         """Give back a claim that was made after its caller stopped waiting."""
         if entered.cancelled():
-            return
-        if _is_forgotten(entered.exception()):
+            self._on_left()
+        elif _is_forgotten(entered.exception()):
             again = self._settle(msgspec.structs.replace(operation, again=True))
             again.add_done_callback(functools.partial(self._undo, operation))
-        elif not entered.exception():
+        elif entered.exception() or entered.result().result is None:
+            self._on_left()
+        else:
             self._take(entered.result().result)
             self._give_back()
 
@@ -269,8 +311,8 @@ class _ItemTicket(_NodeTicket):
         self._service.takers.waiting.pop(self.number, None)
         await super().withdraw()
 
-    def leave(self, done: bool = False) -> "asyncio.Future[Answer]":
-        left = super().leave(done)
+    def _release(self, done: bool) -> "asyncio.Future[Answer]":
+        left = super()._release(done)
         left.add_done_callback(lambda _: self._service.takers.on_over(self))
         return left
 

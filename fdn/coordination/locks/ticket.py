@@ -4,6 +4,8 @@ Invariants:
 
 - A claim belongs to a lease: a session that ends, with all its claims, when its owner is silent for too long.
 - Each ticket ends once: by `withdraw` if its caller has never held it, and else by `release` or `leave`.
+- A claim that its owner has given up is a leftover until the cluster confirms its end. `join` waits for the owner's
+  leftovers on the line, so that a retry never counts twice, and never waits behind itself.
 - A ticket never refers to its `Hold`, so that a node notices a hold that was dropped without a release.
 """
 
@@ -84,7 +86,7 @@ class ClaimTicket(abc.ABC):
 
     @abc.abstractmethod
     async def withdraw(self) -> None:
-        """End a claim that its caller has never held. A failure leaves the claim to the end of its lease."""
+        """End a claim that its caller has never held. After a failure, this goes on in the background."""
 
     @abc.abstractmethod
     async def release(self, done: bool) -> bool:

@@ -3,7 +3,7 @@
 import type { Connection } from "./connection.js";
 import { FdnError } from "./errors.js";
 import { checkOptions, LIMITS } from "./options.js";
-import { type Duration, deadlineOf, type Limits, milliseconds, sleep } from "./time.js";
+import { type Duration, deadlineOf, type Limits, milliseconds, sleep, within } from "./time.js";
 
 const POLL_S = 20;
 const FOREVER = Number.POSITIVE_INFINITY;
@@ -25,6 +25,9 @@ export interface Lock extends AsyncDisposable {
 
 type Claim = { claim: number; token: number };
 
+/** The closings under way of each client's sessions, with the names of their locks. */
+const leftovers = new WeakMap<Connection, Map<Promise<unknown>, string>>();
+
 /** Waits for a lock. `held` has the lock until it is released or lost. */
 export async function acquire(
   connection: Connection,
@@ -38,6 +41,9 @@ export async function acquire(
   const limits = (): Limits => ({ timeout: Math.max(0, deadline - performance.now()), signal: options.signal });
   const line = { kind: "lock", name };
   const lost = new AbortController();
+  // A retry must not wait behind the claim of a failed wait or release.
+  const earlier = [...(leftovers.get(connection) ?? [])].flatMap(([closing, lock]) => (lock === name ? closing : []));
+  if (earlier.length) await within(`an earlier claim on lock ${name}`, Promise.all(earlier), deadline, options.signal);
   const openedAt = performance.now();
   const session = await connection.ask<number>(
     "fdn.session.open",
@@ -45,10 +51,11 @@ export async function acquire(
     limits(),
   );
   const lose = (why: string) => lost.abort(new FdnError("conflict", `lock ${name} is lost: ${why}`));
+  let closing: Promise<unknown> | undefined;
   const release = async (): Promise<void> => {
     lost.abort(new FdnError("cancelled", `lock ${name} is released`));
-    // If this fails, the session expires by itself.
-    await connection.ask("fdn.session.close", { session }, { timeout: connection.timeoutMs }).catch(() => {});
+    closing ??= close(connection, session, name);
+    await within("the release", closing, deadlineOf(connection.timeoutMs)).catch(() => {});
   };
   void renew(connection, session, ttlMs, openedAt, lost.signal).then(lose, (error) => lose(error.message));
   let claim: Claim | null;
@@ -69,6 +76,17 @@ export async function acquire(
   lost.signal.addEventListener("abort", () => held.delete(lock));
   void gone(connection, { ...line, claim: claim.claim }, lost.signal).then(lose, (error) => lose(error.message));
   return lock;
+}
+
+/** Closes a session through any outage, until the client is closed. A new leader restarts the session's time. */
+function close(connection: Connection, session: number, name: string): Promise<unknown> {
+  const closings = leftovers.get(connection) ?? new Map<Promise<unknown>, string>();
+  const closing: Promise<unknown> = connection
+    .ask("fdn.session.close", { session }, { timeout: FOREVER })
+    .catch(() => {})
+    .finally(() => closings.delete(closing));
+  leftovers.set(connection, closings.set(closing, name));
+  return closing;
 }
 
 /** Keeps a session alive, and resolves to the reason of its end. Time counts from before each confirmed request. */
