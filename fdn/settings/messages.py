@@ -20,12 +20,12 @@ class DataSettings:
 
     KEY: ClassVar[str] = "data"
 
-    # Flow control window: unhandled messages that one peer may have sent to this node. Higher tolerates longer pauses
-    # of a handler, and queues more work that another node could run.
+    # Flow control window: messages that one peer may have on their way to this node, and waiting for one receiver here.
+    # Higher tolerates longer pauses of a handler, and queues more work that another node could run.
     credit_messages: int = within(8192, 16, 10_000_000)
 
-    # Flow control window: unhandled bytes that one peer may have sent to this node. Multiply by the number of peers for
-    # the worst case.
+    # Flow control window: bytes that one peer may have on their way to this node, and waiting for one receiver here.
+    # Multiply by the number of peers and slow receivers for the worst case.
     credit_bytes: int = within(8 * _MIB, 64 * _KIB, 4 * _GIB)
 
     # Largest number of parallel connections (lanes) to each peer. More lanes reduce head-of-line blocking between keys,
@@ -41,7 +41,7 @@ class DataSettings:
     # pays on networks below 1 Gbit/s, and only costs on faster ones.
     compression: str = one_of("off", "on")
 
-    # Congestion control for each link. `on` shrinks the window while messages queue at the receiver, and shrinks
+    # Congestion control for each link. `on` shrinks the window while queued messages keep their credit, and shrinks
     # batches on slow networks. `lanes` also uses fewer than `parallelism` lanes when more do not help. `off` only
     # measures. Idle links are unaffected.
     adapt: str = one_of("on", "lanes", "off")
@@ -146,7 +146,8 @@ class CallSettings:
     concurrency: int = within(64, 1, 65536)
 
     # Requests that may wait for a free worker of one service. Further calls raise Overloaded. Higher absorbs larger
-    # bursts, and lets more answers arrive late.
+    # bursts, and lets more answers arrive late. Further casts slow their senders. With less than the default, they are
+    # dropped and counted.
     mailbox_max: int = within(65536, 1, 10_000_000)
 
     # Items of one stream that may wait at its reader. Higher lets a producer run further ahead of a slow reader.
