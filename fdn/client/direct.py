@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from fdn.client.addresses import usable_endpoint
+from fdn.client.codec import Meta
 from fdn.client.pending import Pending
 from fdn.client.verbs import Steps, resolved
 from fdn.errors import Error, NotFound, Unreachable
@@ -37,14 +38,14 @@ class _Shortcut:
     """The connection to one member.
 
     Attributes:
-        casts: The number of the client's casts that no direct call can overtake.
+        casts: The number of the client's casts that a direct call cannot overtake, by the call's target and priority.
         usable_until: The time until which the member counts as reachable.
         pings_at: The earliest time of the next ping.
     """
 
     def __init__(self, client: Any) -> None:
         self.client = client
-        self.casts = 0
+        self.casts: dict[tuple[str, int], int] = {}
         self.usable_until = self.pings_at = 0.0
         self.is_closed = False
 
@@ -114,7 +115,8 @@ class DirectCalls:
         now, casts = home._clock(), home._core.casts
         timeout_s = home._verbs._timeout(timeout)
         shortcut = self._shortcut_to(target, now) if isinstance(target, str) else None
-        if shortcut is not None and shortcut.casts == casts and now < shortcut.usable_until:
+        order = target, wishes.get(Meta.PRIORITY, 0)  # an answer confirms only the casts that its call had to follow
+        if shortcut is not None and shortcut.casts.get(order, 0) == casts and now < shortcut.usable_until:
             result = await shortcut.call(target, payload, timeout_s, headers, "data", wishes)
             if result is not _NOT_RUN:
                 return result
@@ -125,7 +127,7 @@ class DirectCalls:
             )
         )
         if shortcut is not None:
-            shortcut.casts = casts
+            shortcut.casts[order] = casts
         return result
 
     async def close(self) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 import fdn
 from fdn.client.memory import MemoryWire
+from fdn.settings import DataSettings
 from fdn.testing import Cluster, virtual
 
 
@@ -65,6 +66,22 @@ async def test_no_call_overtakes_a_cast():
             await (client.call if number % 3 else client.cast)("job", number)
         assert runs == list(range(30))
         assert await goes_directly(client, cluster)
+
+
+@virtual
+async def test_no_call_overtakes_a_large_cast_that_a_call_to_another_service_has_passed():
+    runs: list[Any] = []
+    slow = DataSettings(bulk_bytes_per_s=1e6)
+    async with Cluster(2, data=slow) as cluster, cluster.client(cluster[0], direct=True) as client:
+        serve(cluster[1], runs)
+        serve(cluster[1], [], "other")
+        await asyncio.sleep(2)
+        assert await goes_directly(client, cluster)
+        runs.clear()
+        await client.cast("job", bytes(2_000_000))
+        await client.call("other")
+        await client.call("job", b"")
+        assert [*map(len, runs)] == [2_000_000, 0]
 
 
 @virtual
