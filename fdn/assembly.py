@@ -219,6 +219,7 @@ class Assembly:
                     object_to=lambda hello: self._control.object_to(hello),
                     features=features(settings),
                     vouch=vouch,
+                    frame_bytes_max=limits.body_bytes_max,
                 ),
                 loop=self._host.loop,
                 rng=random.Random(self._rng.getrandbits(64)),
@@ -256,6 +257,8 @@ class Assembly:
             sees=self._sharing.sees,
             bulk=settings.data.bulk_window_bytes,
             vouch=vouch,
+            frame_bytes_max=limits.body_bytes_max,
+            body_bytes_max=limits.transfer_bytes_max,
         )
         self._data = DataPlane(
             transport=self._make_transport(

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("Follower", "OnExpired", "OrderKeys", "Ordered", "PeerReceivers", "SendOrder", "SendRank", "order_keys")
+__all__ = ("HeldMessage", "OnExpired", "OrderKeys", "Ordered", "PeerReceivers", "SendOrder", "SendRank", "order_keys")
 
 OnExpired = Callable[[Envelope], None]
 SendRank = tuple[int, str]  # the priority and the `latest` name of a message that has either
@@ -91,7 +91,7 @@ class Ordered:
         self.name = (envelope.to, rank[1]) if rank is not None and rank[1] else None
 
 
-class Follower(Ordered):
+class HeldMessage(Ordered):
     """A small message that waits behind a large one."""
 
     __slots__ = ()
@@ -102,16 +102,16 @@ class SendOrder:
 
     def __init__(self) -> None:
         self._lines: dict[Hashable, OrderedDict[Ordered, None]] = {}
-        self._followers: dict[Follower, None] = {}
+        self._followers: dict[HeldMessage, None] = {}
         self._named: dict[tuple[str, str], Ordered] = {}
         self._calls: set[Ordered] = set()  # those that still stand in the line of their service
-        self._released: list[Follower] = []
+        self._released: list[HeldMessage] = []
 
     def __bool__(self) -> bool:
         return bool(self._lines)
 
     @property
-    def followers(self) -> Iterator[Follower]:
+    def followers(self) -> Iterator[HeldMessage]:
         """The small messages that wait, oldest first."""
         return iter((*self._released, *self._followers))
 
@@ -125,7 +125,7 @@ class SendOrder:
             self._lines.setdefault(key, OrderedDict())[message] = None
         if message.name is not None:
             self._named[message.name] = message
-        if isinstance(message, Follower):
+        if isinstance(message, HeldMessage):
             self._followers[message] = None
         if message.envelope.kind == _CALL and message.keys:
             self._calls.add(message)
@@ -145,7 +145,7 @@ class SendOrder:
         self._leave(message)
         self._advance(list(message.keys))
 
-    def take_released(self) -> list[Follower]:
+    def take_released(self) -> list[HeldMessage]:
         """Return the followers that may leave, in their order, and forget them."""
         released, self._released = self._released, []
         return released
@@ -161,7 +161,7 @@ class SendOrder:
                 self._leave_line(first, key)
                 first.keys = first.keys[1:]
                 keys.append(key)
-            if isinstance(first, Follower) and self.is_first(first):
+            if isinstance(first, HeldMessage) and self.is_first(first):
                 self._leave(first)
                 self._released.append(first)
                 keys += first.keys
@@ -171,7 +171,7 @@ class SendOrder:
             self._leave_line(message, key)
         if message.name is not None and self._named.get(message.name) is message:
             del self._named[message.name]
-        if isinstance(message, Follower):
+        if isinstance(message, HeldMessage):
             del self._followers[message]
         self._calls.discard(message)
 

@@ -18,7 +18,7 @@ from fdn.transports.departures import Departures, QueuedBatch
 from fdn.transports.detours import STAGED_BATCH_BYTES_MAX
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.open_run import CLOSED_RUN, OpenRun
-from fdn.transports.order import Follower, OnExpired, Ordered, SendRank, order_keys
+from fdn.transports.order import HeldMessage, OnExpired, Ordered, SendRank, order_keys
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Buffer, Parcel, lay_out
 from fdn.transports.ranks import RankedQueue
 from fdn.transports.shm.handles import as_handles, weight
@@ -262,14 +262,14 @@ class Outbox(Departures):
         order = self._transfers.order
         if order and order.holds_up(keys := order_keys(envelope, rank, self.receivers)):
             self._fit(envelope, size)  # raises while the sender can still be told
-            order.add(Follower(envelope, size, keys, deadline_at, on_expired, rank))
+            order.add(HeldMessage(envelope, size, keys, deadline_at, on_expired, rank))
             self._count(1, size)
         else:
             self._append(envelope, size, deadline_at, on_expired, rank)
 
     def _supersede(self, older: Ordered | None) -> None:
         """Drop the older message of a `latest` name, unless it has begun to leave."""
-        if isinstance(older, Follower):
+        if isinstance(older, HeldMessage):
             self._superseded += 1
             self._drop_follower(older)
         elif isinstance(older, Transfer) and older in self._transfers.unbegun:
@@ -361,7 +361,7 @@ class Outbox(Departures):
         if self._writable:
             self._go_on()
 
-    def _drop_follower(self, follower: Follower) -> None:
+    def _drop_follower(self, follower: HeldMessage) -> None:
         self._transfers.order.remove(follower)
         self._messages_queued -= 1
         self._bytes_queued -= follower.size

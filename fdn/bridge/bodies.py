@@ -42,6 +42,7 @@ _ERROR_PREFIX: Final = b"fdn.error "
 _BINARY: Final = (bytes, bytearray, memoryview)
 _ESCAPED: Final = re.compile(r"[\s%*>\x00-\x1f\x7f-\x9f\udc80-\udcff]")  # `%`, and what no subject may contain
 _EMPTY_TOKEN: Final = "%"
+_BODY_BYTES_MAX: Final = 16 * 1024 * 1024  # of bytes and text; the bridge's queues count messages
 _TOPIC_BYTES_MAX: Final = 1024  # no subject is longer, and the caches stay small
 _SUBJECT_CHARACTERS_MAX: Final = 256
 
@@ -61,6 +62,8 @@ class BodyFormat:
 
     def read(self, frames: MessageParts) -> Any:
         """Return the payload of a body, or raise `BadRequest`. Several frames become a list."""
+        if not self.has_maps and (size := sum(map(len, frames))) > _BODY_BYTES_MAX:
+            raise BadRequest(f"a body of {size} bytes exceeds {_BODY_BYTES_MAX}", hint="send it in several messages")
         try:
             return self.decode(frames[0]) if len(frames) == 1 else [*map(self.decode, frames)] or None
         except (ValueError, TypeError, RecursionError) as error:

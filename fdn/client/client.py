@@ -267,10 +267,12 @@ class Client(ClientVerbs):
         priority: int = 0,
         match: str | None = None,
         latest: str | None = None,
+        copy: bool = True,
     ) -> None:
         """Send a one-way message, at most once and in order.
 
         `call` describes the arguments. `latest` conflates casts, as it conflates events in `publish`.
+        `copy` has no effect here or in `publish`, because a client always copies its payload.
         """
         wishes = meta_of(self, target, headers, key, priority, match, latest)
         if self._checked_on != get_ident():
@@ -292,6 +294,7 @@ class Client(ClientVerbs):
         id: str | None = None,
         durable: bool = False,
         latest: str | None = None,
+        copy: bool = True,
     ) -> Published | None:
         """Publish an event to all subscribers of `subject`, in order. The default delivery is at most once.
 

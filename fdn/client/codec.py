@@ -32,7 +32,6 @@ __all__ = (
 
 _VERSION_OCTET: Final = b"\x01"
 _KEY_BYTES_MAX: Final = 256
-_BODY_BYTES_MAX: Final = 16 * 1024 * 1024  # section 7: a larger frame would cost us the connection
 _PRIORITY_MAX: Final = 4
 _TARGET_LENGTH_MAX: Final = 1024
 # A node drops a whole frame that is nested past Python's recursion limit. msgpack stops at 1024 levels.
@@ -64,6 +63,7 @@ class Kind:
     EVENT: Final = 14
     ACK: Final = 15
     CREDIT: Final = 16
+    CHUNK: Final = 17
     CORE: Final = 18
     RUN: Final = 21
     HANDLED: Final = 22
@@ -113,7 +113,7 @@ def encode(value: Any) -> bytes:
     """A body.
 
     Raises:
-        BadRequest: MessagePack cannot hold it, or a frame cannot.
+        BadRequest: MessagePack cannot hold it.
     """
     if type(value) is bytes and len(value) < _SHORT_BYTES_MAX:  # a packer would cost more than the rest
         return _SHORT_HEADS[len(value)] + value
@@ -136,11 +136,6 @@ def encode(value: Any) -> bytes:
             f"a {type(value).__name__} cannot be sent: {error}",
             hint="send plain values, dataclasses, msgspec.Structs or pydantic models; convert other objects first",
         ) from error
-    if len(packed) > _BODY_BYTES_MAX:
-        raise BadRequest(
-            f"a body of {len(packed)} bytes exceeds {_BODY_BYTES_MAX}, the most that a client sends at once",
-            hint="send it in parts, as a stream (items=), or from a node",
-        )
     return packed
 
 
@@ -323,7 +318,7 @@ def _received(fields: Any, size: int) -> ReceivedEnvelope | None:
 
 def _whole(received: ReceivedEnvelope, attachments: Sequence[bytes]) -> ReceivedEnvelope:
     """Put an envelope's attachments into its body."""
-    if Meta.ATTACHMENTS not in received.meta or received.kind == Kind.UNDECODABLE:
+    if Meta.ATTACHMENTS not in received.meta or received.kind in (Kind.UNDECODABLE, Kind.CHUNK):
         return received
     try:
         body, size = put_back(received.body, received.meta[Meta.ATTACHMENTS], attachments)

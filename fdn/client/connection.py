@@ -20,11 +20,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from fdn.client.addresses import SeedAddresses, host_name
+from fdn.client.chunks import BULK, Frames, reassembled
+from fdn.client.chunks import FEATURE as CHUNKS
 from fdn.client.codec import Kind, ReceivedEnvelope, batch, decode, encode, envelope, pair_of
-from fdn.client.outbox import ClientOutbox, Credit
+from fdn.client.outbox import ClientOutbox, Credit, QueuedEnvelope
 from fdn.client.parts import FEATURE
 from fdn.client.signals import Signal
-from fdn.errors import ConfigError, Denied, Error, Unreachable, VersionMismatch
+from fdn.errors import ConfigError, Denied, Error, Unreachable, VersionMismatch, may_have_run, to_wire
 from fdn.messages.allowances import Allowances
 
 __all__ = (
@@ -138,16 +140,16 @@ class ClientLink:
         self.refusal: Error | None = None
         self._hello = b""
         self._dial_ends_at = 0.0
-        self._held: bytes | None = None
+        self._held: bytes | Frames | None = None
 
-    def next_frame(self, now: float) -> bytes | None:
+    def next_frame(self, now: float) -> bytes | Frames | None:
         """What to send now, if anything."""
         if self._held is not None:
             frame, self._held = self._held, None
             return frame
         return self.outbox.next_batch(self.credit, now) if self.ready else None
 
-    def hold(self, frame: bytes) -> None:
+    def hold(self, frame: bytes | Frames) -> None:
         """The socket did not take it: it is the next one again."""
         self._held = frame
 
@@ -334,6 +336,8 @@ class ClientConnection:
         """A message came in."""
         link = self.links[channel]
         envelopes = decode(frame, attachments)
+        if attachments and envelopes and envelopes[0].kind == Kind.CHUNK:
+            envelopes = reassembled(envelopes, attachments)
         self.received += len(envelopes)
         for received in envelopes:
             if not link.dialled:
@@ -344,6 +348,8 @@ class ClientConnection:
                 self._on_bye(link, received.body, now)
             elif received.kind == Kind.CREDIT and not received.to:
                 link.credit.on_credit(received.body)
+            elif received.kind == Kind.CREDIT and received.to == BULK:
+                self._on_bulk_credit(link, received, now)
             elif received.kind == Kind.CORE and received.to == _ALLOWANCES:
                 link.allowances.on_notice(received.body, now)
             else:
@@ -455,7 +461,7 @@ class ClientConnection:
             "channel": link.name,
             "epoch": self._epoch,
             "role": "client",
-            "features": [FEATURE, "handled", "begun", "marks", _FLOWS, _RUNS["events"]],
+            "features": [FEATURE, CHUNKS, "handled", "begun", "marks", _FLOWS, _RUNS["events"]],
         }
         frame = batch([envelope(Kind.HELLO, "", 0, 0, None, encode(hello))])
         link.begin(endpoint, self._epoch, frame, now + seconds)
@@ -519,6 +525,7 @@ class ClientConnection:
             link.has_flows = isinstance(features, list) and _FLOWS in features
             link.ends_subscriptions = isinstance(features, list) and "subscription_end" in features
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))
+            self._fail_unsent(link, link.outbox.on_welcome(body), now)
             self._announce(link, now)
         elif (identity := _identity(body)) is None:
             error = Unreachable(f"{where} sent a WELCOME without its endpoints", hint="is it an fdn node's base port?")
@@ -543,6 +550,25 @@ class ClientConnection:
     def _announce(self, link: ClientLink, now: float) -> None:
         self._owner.on_ready(link.name, now)
         self.changed.fire()
+
+    # -- large messages
+
+    def _on_bulk_credit(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
+        match received.body:
+            case [link.epoch, said]:
+                self._fail_unsent(link, link.outbox.on_bulk_credit(received.id, said), now)
+
+    def _fail_unsent(self, link: ClientLink, refused: Iterable[tuple[QueuedEnvelope, Error]], now: float) -> None:
+        """Tell both ends of each large message that the node does not take, as if the other end had said so."""
+        for message, error in refused:
+            is_answer = message.kind == Kind.REPLY or (message.kind == Kind.ITEM and not message.to)
+            body = to_wire(may_have_run(error) if is_answer or message.kind == Kind.ITEM else error)
+            if is_answer:
+                link.outbox.put(QueuedEnvelope(Kind.ERROR, "", message.number, encode(body)))
+            elif message.kind == Kind.ITEM:
+                link.outbox.put(QueuedEnvelope(Kind.CANCEL, "", message.number))
+            kind = Kind.CANCEL if is_answer else Kind.ERROR
+            self._owner.on_envelope(link.name, ReceivedEnvelope(kind, "", message.number, 0, {}, body, 0), now)
 
     # -- the loss
 

@@ -260,8 +260,8 @@ class Core(Owner):
         pending.outgoing = QueuedEnvelope(
             Kind.CALL, pending.target, pending.number, body, deadline_at, meta, pending.on_sent
         )
-        self._calls[pending.number] = pending
         self._outboxes[pending.channel].put(pending.outgoing)
+        self._calls[pending.number] = pending
 
     def forget(self, pending: Pending) -> None:
         """Abandon a call, and cancel it at the other side unless it was answered. Idempotent."""
@@ -336,8 +336,8 @@ class Core(Owner):
         pending.outgoing = QueuedEnvelope(
             Kind.EVENT, pending.target, pending.number, body, meta=meta, on_sent=pending.on_sent
         )
-        self._calls[pending.number] = pending
         self._outboxes[pending.channel].put(pending.outgoing)
+        self._calls[pending.number] = pending
 
     # -- subscriptions and services
 
@@ -412,6 +412,7 @@ class Core(Owner):
         """The handler has returned."""
         try:
             body = encode(value) if job.number else b""  # the result of a cast goes nowhere
+            self._outboxes["data"].check_size(body)
         except BadRequest as error:
             self.fail(job, blame_handler(error), now)
             return

@@ -4,6 +4,8 @@ It outlives connections: what was not sent on one goes out on the next.
 
 Consecutive casts or events without meta share one entry. They leave as one RUN if the node takes runs (section 4.16).
 
+A body above the node's frame limit leaves in chunks. It stays first in the queue until its last chunk has left.
+
 Senders that find the queue full wait in a line. Room wakes only as many as it holds, in their order: waking all would
 make a burst's cost grow with the square of its size.
 """
@@ -15,8 +17,10 @@ from typing import Any, Final
 
 import msgpack
 
+from fdn.client.chunks import ChunkWriter, Frames, SizeLimits
 from fdn.client.codec import Kind, array, batch, envelope
 from fdn.client.signals import Signal
+from fdn.errors import Error, Overloaded
 
 __all__ = ("ClientOutbox", "Credit", "QueuedEnvelope")
 
@@ -27,6 +31,7 @@ _BATCH_BYTES_MAX: Final = 64 * 1024
 _RUN_BYTES_MAX: Final = 16 * 1024  # which a node passes on to a client in one piece
 _WAITING_MAX: Final = 1024  # beyond which verbs wait for room; the same for the bytes
 _WAITING_BYTES_MAX: Final = 8 * 1024 * 1024
+_TRANSFERS_KEPT: Final = 256  # because a refusal may come after the last chunk has left
 
 
 class Credit:
@@ -95,6 +100,10 @@ class QueuedEnvelope:
         self.dropped = False
         self.run = [body]
 
+    def left_ms(self, now: float) -> int:
+        """Return the milliseconds until the deadline, or 0 without one."""
+        return int((self.deadline_at - now) * 1000) or 1 if self.deadline_at else 0
+
 
 class ClientOutbox:
     """Two queues: what needs credit waits for it, and what does not goes ahead.
@@ -104,6 +113,7 @@ class ClientOutbox:
         line: The signals of the senders that wait for room, oldest first.
         is_held: Whether the messages that need credit wait as if there were none.
         takes_runs: Whether the connected node takes runs on this channel.
+        limits: The sizes of body that the connected node takes on this channel.
     """
 
     def __init__(self) -> None:
@@ -118,6 +128,9 @@ class ClientOutbox:
         self.line: collections.OrderedDict[Signal, None] = collections.OrderedDict()
         self.takes_runs = False
         self.is_held = False
+        self.limits = SizeLimits({})
+        self._chunks = ChunkWriter({})
+        self._transfers: dict[int, QueuedEnvelope] = {}  # the newest ones by number, without their bodies
 
     def __len__(self) -> int:
         return self._paid_count + len(self._exempt)
@@ -138,14 +151,46 @@ class ClientOutbox:
             next(iter(self.line)).fire()
 
     def put(self, outgoing: QueuedEnvelope) -> None:
-        """Send it when its turn comes."""
-        if outgoing.kind in _PAID:
+        """Send it when its turn comes.
+
+        Raises:
+            BadRequest: Its body is larger than the node takes.
+        """
+        if is_chunked := len(outgoing.body) > self.limits.whole_bytes:
+            self.check_size(outgoing.body)
+        if outgoing.kind in _PAID or is_chunked:
             (self._rested if self._rests and outgoing.kind in _FRESH else self._paid).append(outgoing)
             self._paid_count += 1
             self._paid_bytes += len(outgoing.body)
             self._open = None
         else:
             self._exempt.append(outgoing)
+
+    def check_size(self, body: bytes) -> None:
+        """Raise `BadRequest` if a body is larger than the node takes."""
+        if len(body) > self.limits.body_bytes:
+            raise self.limits.refusal(len(body))
+
+    def on_welcome(self, welcome: Mapping[str, Any]) -> list[tuple[QueuedEnvelope, Error]]:
+        """Take over the limits of a new connection. Drop the queued messages that exceed them, and return those."""
+        self.limits = limits = SizeLimits(welcome)
+        self._chunks = ChunkWriter(welcome)
+        self._transfers.clear()
+        too_large = [each for each in (*self._paid, *self._rested) if len(each.body) > limits.body_bytes]
+        for each in too_large:
+            each.dropped = True
+        return [(each, limits.refusal(len(each.body))) for each in too_large]
+
+    def on_bulk_credit(self, number: int, said: object) -> list[tuple[QueuedEnvelope, Error]]:
+        """Handle a new window for transfers, or the reason why the node refuses one. Return a refused message."""
+        if isinstance(said, int):
+            self._chunks.grant(said)
+        if not isinstance(said, str) or (refused := self._transfers.pop(number, None)) is None:
+            return []
+        if self._chunks.offset and self._chunks.number == number:
+            self._paid[0].dropped = True
+        hint = "send fewer at once, or try again later"
+        return [(refused, Overloaded(f"the node took no more large messages: {said}", hint=hint))]
 
     def put_plain(self, kind: int, to: str, body: bytes, on_sent: Callable[[], object] | None = None) -> None:
         """Queue a cast or event without meta. A channel carries only one of the two kinds."""
@@ -172,18 +217,20 @@ class ClientOutbox:
 
     def ready(self, credit: Credit) -> bool:
         """Whether something may be sent now."""
-        return bool(self._exempt) or (bool(self._paid) and not credit.spent and not self.is_held)
+        return bool(self._exempt) or (bool(self._paid) and not credit.spent and not self._is_stalled())
 
-    def next_batch(self, credit: Credit, now: float) -> bytes | None:
+    def next_batch(self, credit: Credit, now: float) -> bytes | Frames | None:
         """A frame to send now, if there is one; its credit is spent with that."""
+        frame: bytes | Frames | None
         if self._exempt:
             frame = self._batch(self._exempt, now)
             if self.room and not self:
                 self.room.fire()
             return frame or self.next_batch(credit, now)
-        if not self._paid or credit.spent or self.is_held:
+        if not self._paid or credit.spent or self._is_stalled():
             return None
-        frame = self._batch(self._paid, now, credit)
+        is_chunked = len(self._paid[0].body) > self.limits.whole_bytes
+        frame = self._next_chunk(credit, now) if is_chunked else self._batch(self._paid, now, credit)
         if not self._paid or not self.full:
             self._wake(max(0, _WAITING_MAX - self._paid_count))
         return frame or self.next_batch(credit, now)
@@ -203,10 +250,38 @@ class ClientOutbox:
         unsent = list(self._paid)
         self._paid.clear()
         self._exempt.clear()
+        self._chunks.offset = 0
         self._paid_count = self._paid_bytes = 0
         self._open = None
         self._wake(len(self.line))
         return unsent
+
+    def _is_stalled(self) -> bool:
+        return self.is_held or (len(self._paid[0].body) > self.limits.whole_bytes and not self._chunks.may_write)
+
+    def _next_chunk(self, credit: Credit, now: float) -> bytes | Frames | None:
+        """Return the next chunk of the first message, or its end. None: it was given up before it began."""
+        first, chunks = self._paid[0], self._chunks
+        is_given_up = first.dropped or 0.0 < first.deadline_at <= now
+        if not is_given_up and chunks.offset < len(first.body):
+            frames = chunks.piece(first.body)
+            credit.spend(1, sum(map(len, frames)))
+            self._transfers[chunks.number] = QueuedEnvelope(first.kind, first.to, first.number)
+            self._transfers.pop(chunks.number - _TRANSFERS_KEPT, None)
+            return frames
+        self._paid.popleft()
+        self._paid_count -= 1
+        self._paid_bytes -= len(first.body)
+        if not chunks.offset:
+            return None
+        if is_given_up:
+            frame = chunks.abort()
+        else:
+            frame = chunks.end(first.kind, first.to, first.number, first.left_ms(now), first.meta)
+            if first.on_sent is not None:
+                first.on_sent()
+        credit.spend(1, len(frame))
+        return frame
 
     def _wake(self, senders: int) -> None:
         self.room.fire()
@@ -223,6 +298,8 @@ class ClientOutbox:
         pack = msgpack.Packer().pack
         self._open = None
         while queue and size < _BATCH_BYTES_MAX and count + len(run := queue[0].run) <= _ENVELOPES_MAX:
+            if credit is not None and len(queue[0].body) > self.limits.whole_bytes:
+                break
             each = queue.popleft()
             if credit is not None:
                 self._paid_count -= len(run)
@@ -230,7 +307,7 @@ class ClientOutbox:
             if each.dropped or (each.deadline_at and each.deadline_at <= now):
                 continue
             # Written here, so that the time spent waiting for credit counts.
-            left_ms = int((each.deadline_at - now) * 1000) or 1 if each.deadline_at else 0
+            left_ms = each.left_ms(now)
             count += len(run)
             kind = each.kind
             if len(run) > 1 and self.takes_runs:

@@ -660,12 +660,12 @@ class Verbs:
 
     def put_reply(self, job: ClientJob, value: Any) -> Steps[bool]:
         """Send one reply item when there is room. Return False if the caller wants no more."""
+        outbox = self._connection.links["data"].outbox
         try:
-            body = encode(value)
+            outbox.check_size(body := encode(value))
         except Error as error:
             blame_handler(error)
             raise
-        outbox = self._connection.links["data"].outbox
         while not job.over and (not job.reply.may_send or outbox.full):
             yield Wait(outbox.room if job.reply.may_send else job.signal, FOREVER)
         if job.over:

@@ -201,6 +201,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         priority: int = 0,
         match: str | None = None,
         latest: str | None = None,
+        copy: bool = True,
     ) -> None:
         """Blocking form of `fdn.Client.cast`: send a one-way message, at most once and in order."""
         wishes = meta_of(self, target, headers, key, priority, match, latest)
@@ -219,6 +220,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         id: str | None = None,
         durable: bool = False,
         latest: str | None = None,
+        copy: bool = True,
     ) -> Published | None:
         """Blocking form of `fdn.Client.publish`: publish an event to all subscribers of `subject`."""
         wishes = meta_of(self, subject, headers, key, priority, None, latest)

@@ -49,10 +49,10 @@ class Greeter:
         sees: Whether another's is on this host.
         bulk: Bytes of large messages that a peer may begin per link epoch before our first CREDIT for them.
         vouch: Why a peer with this key may not be that node or client, or be called so; None without keys.
+        frame_bytes_max: The largest body in one frame, which clients are told.
+        body_bytes_max: The largest body in chunks, which clients are told; 0 if this plane takes no chunks.
 
     Attributes:
-        frame_bytes_max: See `Welcome`; told to clients.
-        body_bytes_max: See `Welcome`; told to clients.
         cluster_id: See `Hello`; a peer with another one is refused.
         on_rival: Called with the name, cluster id and `restored_at` of a node that belongs to another consensus group.
     """
@@ -69,12 +69,14 @@ class Greeter:
         sees: Callable[[str], bool] = lambda probe: False,
         bulk: int = 0,
         vouch: Vouch | None = None,
+        frame_bytes_max: int = 0,
+        body_bytes_max: int = 0,
     ) -> None:
         self.cluster = cluster
         self.cluster_id = ""
         self.restored_at = 0
-        self.frame_bytes_max = 0
-        self.body_bytes_max = 0
+        self._frame_bytes_max = frame_bytes_max
+        self._body_bytes_max = body_bytes_max
         self.on_rival: Callable[[str, str, int], None] = lambda name, cluster_id, restored_at: None
         self.identity = identity
         self.fingerprint = fingerprint_
@@ -167,6 +169,6 @@ class Greeter:
             features=(*self._features, SHARED_MEMORY) if self._sees(hello.probe) else self._features,
             bulk=self._bulk,
             lanes=LANES_MAX if channel in (Channel.DATA, Channel.EVENTS) else 1,
-            frame_bytes_max=self.frame_bytes_max if is_client else 0,
-            body_bytes_max=self.body_bytes_max if is_client else 0,
+            frame_bytes_max=self._frame_bytes_max if is_client else 0,
+            body_bytes_max=self._body_bytes_max if is_client else 0,
         )

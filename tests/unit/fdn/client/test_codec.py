@@ -101,12 +101,6 @@ def test_windows_and_headers():
             headers_of(bad_headers)
 
 
-def test_a_body_that_no_frame_holds_is_refused_before_it_costs_the_connection():
-    assert len(encode(bytes(16 * 1024 * 1024 - 5))) == 16 * 1024 * 1024
-    with pytest.raises(BadRequest, match="16777217 bytes exceeds 16777216"):
-        encode(bytes(16 * 1024 * 1024 - 4))
-
-
 def test_key_and_priority_travel_as_meta():
     assert wishes_of(None, 0) == {}
     assert wishes_of("k", 0) == {2: "k"}

@@ -1,0 +1,109 @@
+"""A client's messages that exceed one frame, in chunks. Wire format: `docs/spec/0001-wire.md`, section 4.12.
+
+A client sends one transfer at a time, whose only part is the encoded body. A node sends a whole transfer in one batch.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import msgpack
+
+from fdn.client.codec import Kind, Meta, ReceivedEnvelope, batch, decode, envelope
+from fdn.errors import BadRequest
+
+__all__ = ("BULK", "FEATURE", "ChunkWriter", "Frames", "SizeLimits", "reassembled")
+
+FEATURE: Final = "chunks"
+BULK: Final = "bulk"  # the `to` of a CREDIT about transfers
+_FRAME_BYTES_ASSUMED: Final = 16 * 1024 * 1024  # of a node that states no limit
+_CHUNK_BYTES: Final = 1024 * 1024
+_FIRST_ATTACHMENT: Final = {Meta.ATTACHMENTS: [0]}
+_BODY_IS_ATTACHED: Final = b"\xd5\x03\x00\x00"
+_NIL: Final = b"\xc0"
+
+Frames = tuple[bytes, memoryview]  # a batch, and its attachment
+
+
+class SizeLimits:
+    """The sizes of body that a node takes on one connection, as its WELCOME states them.
+
+    Attributes:
+        whole_bytes: The largest body in one frame.
+        body_bytes: The largest body, in chunks if necessary.
+    """
+
+    def __init__(self, welcome: Mapping[str, Any]) -> None:
+        self.whole_bytes = _count(welcome.get("frame_bytes_max")) or _FRAME_BYTES_ASSUMED
+        self.body_bytes = max(self.whole_bytes, _count(welcome.get("body_bytes_max")))
+
+    def refusal(self, size: int) -> BadRequest:
+        """Return the error for a body above `body_bytes`."""
+        return BadRequest(
+            f"a body of {size} bytes exceeds {self.body_bytes}, the most that this client's node takes on this channel",
+            hint="send it in parts, as a stream (items=), or raise data.body_bytes_max on every node",
+        )
+
+
+class ChunkWriter:
+    """Cuts the large bodies of one connection into chunks, within the node's window for transfers.
+
+    Attributes:
+        number: The number of the newest transfer.
+        offset: The bytes of the open transfer that have left; 0 if none is open.
+    """
+
+    def __init__(self, welcome: Mapping[str, Any]) -> None:
+        self.number = 0
+        self.offset = 0
+        self._chunk_bytes = min(_CHUNK_BYTES, SizeLimits(welcome).whole_bytes)
+        self._granted = _count(welcome.get("bulk"))  # 0 is no limit
+        self._begun = 0
+
+    @property
+    def may_write(self) -> bool:
+        """Whether a transfer is open, or the window lets one begin."""
+        return bool(self.offset) or not self._granted or self._begun < self._granted
+
+    def grant(self, total: int) -> None:
+        """Raise the total bytes of the transfers that may begin."""
+        self._granted = self._granted and max(self._granted, total)
+
+    def piece(self, body: bytes) -> Frames:
+        """Return the next chunk of a body. The first chunk begins a transfer."""
+        if not self.offset:
+            self.number += 1
+            self._begun += len(body)
+        view = memoryview(body)[self.offset : self.offset + self._chunk_bytes]
+        head = msgpack.packb((len(body), 0, len(body), self.offset))
+        self.offset += len(view)
+        return batch([envelope(Kind.CHUNK, "", self.number, 0, _FIRST_ATTACHMENT, head)]), view
+
+    def end(self, kind: int, to: str, number: int, deadline_ms: int, meta: Mapping[int, Any] | None) -> bytes:
+        """Return the frame that completes the transfer with the fields of its envelope."""
+        message = envelope(kind, to, number, deadline_ms, {**(meta or {}), **_FIRST_ATTACHMENT}, _BODY_IS_ATTACHED)
+        return self._close(msgpack.packb(message))
+
+    def abort(self) -> bytes:
+        """Return the frame that gives the transfer up."""
+        return self._close(_NIL)
+
+    def _close(self, body: bytes) -> bytes:
+        self.offset = 0
+        return batch([envelope(Kind.CHUNK, "", self.number, 0, None, body)])
+
+
+def reassembled(chunks: Sequence[ReceivedEnvelope], attachments: Sequence[bytes]) -> list[ReceivedEnvelope]:
+    """Return the message of a batch that holds one whole transfer, or nothing if the batch is malformed."""
+    *pieces, end = chunks
+    parts: dict[int, list[bytes]] = {}
+    for piece, data in zip(pieces, attachments, strict=False):
+        match piece.body:
+            case [_, int(part), _, _]:
+                parts.setdefault(part, []).append(data)
+    if type(end.body) is not bytes or not len(pieces) == len(attachments) == sum(map(len, parts.values())):
+        return []
+    return decode(batch([end.body]), [b"".join(each) for each in parts.values()])
+
+
+def _count(value: object) -> int:
+    return value if type(value) is int and value > 0 else 0
