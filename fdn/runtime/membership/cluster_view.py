@@ -76,6 +76,7 @@ def make_view(
     members: dict[str, Member] = {}
     offers: dict[str, bytes] = {}
     parts: dict[str, Mapping[str, bytes]] = {}
+    dead_workers = set(former.dead_workers)
     # Where links are few, that there is none says nothing of a member; that we have none at all says it of all.
     in_touch = neighbours is not None and any(map(is_linked, neighbours))
     if in_touch and changed is not None:
@@ -107,6 +108,10 @@ def make_view(
         )
         before = former.members.get(node)
         members[node] = before if before is not None and before == member else member
+        if claim.status is not swim.Status.DEAD:
+            dead_workers.discard(node)
+        elif before is not None and before.is_stateless:  # a dead member's record is dropped
+            dead_workers.add(node)
         if is_live:
             offers[node] = offered
         else:
@@ -122,6 +127,7 @@ def make_view(
         broadcast_peers,
         parts,
         direct_max,
+        dead_workers=frozenset(filter(members.__contains__, dead_workers)),
     )
 
 

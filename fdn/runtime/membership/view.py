@@ -56,6 +56,8 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
         restored_at: When another cluster's backup was restored into the cluster, in seconds since 1970; 0 if never.
         retiring: Whether the node hands its votes and copies over, or has done so.
         stateless: Whether the node takes no vote and no copy, because of its setting `stateless`.
+        has_app: Whether a node without `data_dir` runs an app.
+        visits: Whether the node is a script or notebook, which takes no vote and no copy beside a server.
         problems: Faults that need an operator's attention, by kind. Each text states the cause and the remedy.
     """
 
@@ -76,6 +78,8 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
     stateless: bool = False
     first_voters: tuple[str, ...] = ()
     restored_at: int = 0
+    has_app: bool = False
+    visits: bool = False
 
 
 class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -178,6 +182,7 @@ class View(msgspec.Struct, frozen=True):
         parts: The bytes that parts gossip on living members, by node id and part name.
         direct_max: The largest number of nodes that a publisher or a new subscriber contacts directly.
         compared: The members and offers of a former view, and the ids that have changed since. See `after`.
+        dead_workers: The ids of the dead members that this node has known as stateless.
     """
 
     members: Mapping[str, Member]
@@ -187,6 +192,7 @@ class View(msgspec.Struct, frozen=True):
     parts: Mapping[str, Mapping[str, bytes]] = {}
     direct_max: int = sys.maxsize
     compared: tuple[object, object, Sequence[str]] = (None, None, ())
+    dead_workers: frozenset[str] = frozenset()
 
     @property
     def is_founded(self) -> bool:

@@ -46,6 +46,7 @@ _JUST_LOST_S: Final = 45.0  # for which calls that were sent to a dead member st
 _ELECTION_S: Final = 1.5  # for which a missing leader is no problem yet
 _SHORTFALLS: Final = ("stream_copies", "partition_copies")
 _RESTART_S: Final = 30.0  # for which a member that has left in order is not missed, and a new one may be slow
+_REPLACED_S: Final = 600.0  # for which the death of a replaced worker stays in the list
 _PROBLEMS_MAX: Final = 500
 
 
@@ -78,6 +79,8 @@ class ProblemBoard:
         self._collected_at = 0.0
         self._is_first = True
         self._heard: dict[str, tuple[float, Vitals]] = {}
+        self._dead_workers: set[str] = set()  # by id; other members tell a node that has started after their death
+        self._forgotten: set[str] = set()  # the names of the replaced workers that have left the list
         self.vitals: dict[str, Vitals] = {}
         self.missing: dict[str, str] = {}
         self.news: list[Problem] = []
@@ -98,7 +101,9 @@ class ProblemBoard:
             found, _ = self._list()
         if by_spell:
             found = [replace(it, since=self._since.get(it.id, it.since)) for it in found]
-        return ProblemList(found[:_PROBLEMS_MAX], len(found[_PROBLEMS_MAX:]), self.missing, self._collected_at)
+        closed = {key.removeprefix("node_gone:") for key in self._standing.closed} | self._forgotten
+        missing = {name: why for name, why in self.missing.items() if why != "dead" or name not in closed}
+        return ProblemList(found[:_PROBLEMS_MAX], len(found[_PROBLEMS_MAX:]), missing, self._collected_at)
 
     async def close(self) -> None:
         """End the rounds under way."""
@@ -163,6 +168,13 @@ class ProblemBoard:
         """Return the problems of the present view and of the last vitals. See `outages.gone_services`."""
         kernel, view, now = self._kernel, self._kernel.control.last_view, self._kernel.wall()
         members, instances, consensus = outages.members_by_name(view), self.instances(), kernel.consensus.awake
+        ages_s = kernel.control.gone_s()
+        self._dead_workers.update(view.dead_workers, *(it.dead_workers for it in self.vitals.values()))
+        self._dead_workers &= ages_s.keys()
+        replaced = outages.replaced_workers(members, self._dead_workers, services, instances)
+        self._forgotten = {name for name in replaced if ages_s[members[name].node] > _REPLACED_S}
+        members = {name: it for name, it in members.items() if name not in self._forgotten}
+        unreplaced = {name: it for name, it in members.items() if name not in replaced}
         here = {name for name, member in members.items() if member.status in ("alive", "suspect")}
         moves = kernel.journal.recent(("member",), now - _RESTART_S)
         silent = {name: why for name, why in self._silent.items() if all(it.subject != name for it in moves)}
@@ -171,18 +183,17 @@ class ProblemBoard:
                 *outages.consensus_dangers(view, consensus.why_not() if consensus else "", self._settings.gone_s),
                 *outages.gone_services(services, alerting, members, instances, self.vitals, gone_s),
                 *(each for each in self._reported if not each.sources or here.intersection(each.sources)),
-                *outages.gone_nodes(members, gone_s, self.vitals),
-                *outages.unwell_nodes(members, silent, self._reported),
+                *outages.gone_nodes(members, gone_s, self.vitals, replaced),
+                *outages.unwell_nodes(unreplaced, silent, self._reported),
                 *outages.impaired_services(members, instances),
             ]
         )
         found = merged([*outages.crashes_behind(found, self._crashes(), now), *found])
-        if not any(it.kind == "node_gone" for it in found):
+        if not any(it.kind == "node_gone" and it.subject not in replaced for it in found):
             stops = {f"node_gone:{it.subject}" for it in moves if it.event == "left"}
             found = [it for it in found if it.kind not in _SHORTFALLS or stops.isdisjoint(it.causes)]
         # After a pause without readers, a problem with a known id may be a new one.
         known = self._since if self._now() - self._judged_at < 2 * self._settings.interval_s + _STALE_S else {}
-        ages_s = kernel.control.gone_s()
         died = {f"node_gone:{name}": now - ages_s[it.node] for name, it in members.items() if it.node in ages_s}
         self._since = {it.id: known.get(it.id) or it.since or died.get(it.id, now) for it in found}
         self._judged_at = self._now()
@@ -200,7 +211,7 @@ class ProblemBoard:
             services = self._services = self._services or self.recalled_services()
             outages.remember_services(services, self.instances(), standing.gone_services)
         found = self.judge(services, standing.gone_services, self._settings.gone_s)
-        has_dead = any(each.kind == "node_gone" for each in found)
+        has_dead = any(each.kind == "node_gone" and each.level == "critical" for each in found)
         settle_s = {"consensus:majority": _ELECTION_S, "consensus:margin": 0.0 if has_dead else _RESTART_S}
         shown = [each for each in found if now - each.since >= settle_s.get(each.id, -math.inf)]
         is_electing = any(each.id == "consensus:majority" and each not in shown for each in found)

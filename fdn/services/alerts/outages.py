@@ -2,7 +2,7 @@
 
 import collections
 import shlex
-from collections.abc import Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, MutableMapping, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -24,6 +24,7 @@ __all__ = (
     "instances_in",
     "members_by_name",
     "remember_services",
+    "replaced_workers",
     "unwell_nodes",
     "with_levels_of_effects",
 )
@@ -64,10 +65,31 @@ def remember_services(
             services[name] = tuple(hosts[:_HOSTS_MAX])
 
 
+def replaced_workers(
+    members: Mapping[str, Member],
+    dead_workers: Collection[str],
+    services: Mapping[str, Sequence[str]],
+    instances: _Instances,
+) -> set[str]:
+    """Name the dead stateless members whose work goes on: another worker lives, and their services have instances.
+
+    Args:
+        dead_workers: The ids of the dead members that were stateless.
+        services: The last hosts of each service that has worked.
+    """
+    if not dead_workers or not any(it.is_stateless and it.status in ("alive", "suspect") for it in members.values()):
+        return set()
+    missed = {host for name, hosts in services.items() if name not in instances for host in hosts}
+    return {name for name, it in members.items() if it.node in dead_workers and it.status == "dead"} - missed
+
+
 def gone_nodes(
-    members: Mapping[str, Member], hold_s: float, vitals: Mapping[str, Vitals] | None = None
+    members: Mapping[str, Member],
+    hold_s: float,
+    vitals: Mapping[str, Vitals] | None = None,
+    replaced: Collection[str] = (),
 ) -> Iterator[Problem]:
-    """Find the members that died or are wedged. A member that left is not gone."""
+    """Find the members that died or are wedged. A member that left is not gone, and a `replaced` one is a notice."""
     for name, member in members.items():
         if member.status == "dead":
             text, reason = f"node {name} is dead", member.reason or "it answers no probe"
@@ -79,8 +101,8 @@ def gone_nodes(
         yield Problem(
             kind="node_gone",
             subject=name,
-            level="critical",
-            sentence=text,
+            level="notice" if name in replaced else "critical",
+            sentence=f"{text}, and other workers do its work" if name in replaced else text,
             reason=reason,
             look=f"fdn why {name}",
             node=name,

@@ -72,9 +72,12 @@ class VitalsReporter:
             last = self._sampling = start_task(self._sample(services, is_first=last is None))
         # An earlier release names no witnesses, and would take vitals without figures for good figures.
         late = asyncio.wait([last], timeout=_SAMPLE_S if witnesses else None)
-        _, found = await asyncio.gather(late, self._read_problems(as_witness=kernel.identity.node in witnesses))
+        is_witness = kernel.identity.node in witnesses
+        _, found = await asyncio.gather(late, self._read_problems(as_witness=is_witness))
         vitals = last.result() if last.done() else Vitals(is_late=True)
-        return msgspec.structs.replace(vitals, problems=found, work=redacted(kernel.control.holder()[0]))
+        dead_workers = sorted(kernel.control.last_view.dead_workers) if is_witness else []
+        work = redacted(kernel.control.holder()[0])
+        return msgspec.structs.replace(vitals, problems=found, work=work, dead_workers=dead_workers)
 
     async def close(self) -> None:
         """End the sample under way."""

@@ -148,6 +148,7 @@ class Vitals(msgspec.Struct, omit_defaults=True):
         is_cold: Whether the member has just begun to sample, and so cannot date its errors yet.
         is_late: Whether the sample has not ended in time. Only `problems` is then valid.
         work: The work that has wedged the member's event loop, if it is known.
+        dead_workers: The ids of the dead members that a witness has known as stateless.
         age_s: For how long the asking node has held the answer, in the place of a newer one.
     """
 
@@ -163,6 +164,7 @@ class Vitals(msgspec.Struct, omit_defaults=True):
     is_late: bool = False
     work: str = ""
     age_s: _Amount = 0.0
+    dead_workers: list[str] = []
 
 
 class _Onset:

@@ -11,11 +11,14 @@ const NEEDS_FIRST = 4;
 const NAMED_MAX = 50;
 const CELLS_MAX = 1000;
 const GROUPS = { All: "", Host: "host", Zone: "zone", Service: "services", Version: "version" };
+const UNMEASURED = { rate: null, errors: null };
+
+const calm = ({ collected_at }) => (collected_at ? "Nothing needs you." : "Loading…");
 
 /** `blocks` are the cards that parts add, each a function of the overview. */
 export const overviewPage = (overview, blocks) => [
   h("h1.sentence", ui.mark(overview.status.level), h("span", overview.status.sentence)),
-  needsCard(overview) ?? ui.card("Needs you", null, ui.quiet("Nothing needs you."), ui.link("alerts", {}, "Alerts")),
+  needsCard(overview) ?? ui.card("Needs you", null, ui.quiet(calm(overview)), ui.link("alerts", {}, "Alerts")),
   timeline(overview),
   servicesCard(overview),
   blocks.map((block) => block(overview)),
@@ -43,7 +46,7 @@ function place({ kind = "", subject = "" }) {
   return kind.startsWith("lock_") && ui.link("locks", {}, "Locks");
 }
 
-export function servicesCard({ services = {}, services_total }) {
+export function servicesCard({ services = {}, services_total, collected_at }) {
   const omitted = services_total - Object.keys(services).length;
   const order = (a, b) => ui.rank(a) - ui.rank(b) || (b.errors ?? 0) - (a.errors ?? 0) || ui.byName(a, b);
   const fields = [
@@ -58,10 +61,11 @@ export function servicesCard({ services = {}, services_total }) {
     ...ui.CALL_COLUMNS,
     ui.column("Traffic", null, (_, row) => sparkline(row.spark), "figure wide"),
   ];
+  const rows = ui.rowsOf(services, order).map((row) => (collected_at ? row : { ...row, ...UNMEASURED }));
   const none = ["No service runs here yet. ", ui.code("fdn new shop"), " writes a first one."];
   return ui.card(
     "Services",
-    ui.table("services", ui.rowsOf(services, order), fields, { none, first: 10 }),
+    ui.table("services", rows, fields, { none, first: 10 }),
     omitted > 0 && ui.quiet(`${number(omitted)} healthier services are not shown`),
   );
 }

@@ -36,11 +36,12 @@ export function timeline(overview, concerns = () => true) {
   const changes = ui.rowsOf(overview.changes, ui.newestFirst).filter(concerns).map(neutral);
   const listed = changes.filter(({ at }) => !from || (from <= at && at <= to));
   const hint = !saved && h("span.quiet.wide", "Drag over a range to see what moved");
-  const shown = from && !overview.moved ? { ...overview, figures: {} } : overview; // the range is being read
+  const isLoading = !overview.collected_at || (from && !overview.moved); // the nodes, or the range, are being read
+  const shown = isLoading ? { ...overview, figures: {} } : overview;
   const charts = [plot(shown, changes), incomplete("The charts", overview.timeline.incomplete)];
   const moved = overview.moved ? movedTable(overview.moved) : ui.empty("Comparing…");
   return [
-    ui.card("What changed", [charts, changeTable(listed, overview.timeline)], hint),
+    ui.card("What changed", [charts, changeTable(listed, overview)], hint),
     from && ui.card("What moved most", [moved, incomplete("The range's figures", overview.range_incomplete)]),
   ];
 }
@@ -202,7 +203,7 @@ function gestures({ start, end, step_s, x }) {
   };
 }
 
-function changeTable(changes, { step_s }) {
+function changeTable(changes, { timeline: { step_s }, collected_at }) {
   const after = (at) => ({
     href: changedUrl({ from: Math.floor(at), to: Math.floor(at) + 6 * step_s }),
     title: "Select the time after this change",
@@ -213,7 +214,8 @@ function changeTable(changes, { step_s }) {
     ui.column("Kind", "kind", ui.tag, "wide"),
     ui.column("By", "actor", undefined, "wide"),
   ];
-  return ui.table("changes", changes, fields, { first: 3, none: "Nothing changed in this period." });
+  const none = collected_at ? "Nothing changed in this period." : "Loading…";
+  return ui.table("changes", changes, fields, { first: 3, none });
 }
 
 function movedTable(moved) {

@@ -4,10 +4,11 @@ import contextlib
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
+from fdn.cli.cluster_problems import cluster_problems
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
@@ -20,6 +21,9 @@ from fdn.services.doctor.commands.node_checks import checkup_of, examine_drift, 
 from fdn.services.doctor.commands.security_checks import examine_security
 from fdn.services.doctor.commands.service_checks import examine_services
 from fdn.services.doctor.commands.source_checks import examine_sources
+
+if TYPE_CHECKING:
+    from fdn.sync import Client
 
 __all__ = ("command",)
 
@@ -71,9 +75,21 @@ def command(invocation: Invocation, /, everywhere: bool, bundle: str | None) -> 
 def _examine_nodes(invocation: Invocation) -> list[CheckResult]:
     try:
         with connected(invocation) as client:
-            return [*judge(checkup_of(client), time.time()), *examine_drift(client)]
+            found = checkup_of(client)
+            _drop_settled_deaths(client, found.missing)
+            return [*judge(found, time.time()), *examine_drift(client)]
     except Error as error:
         return [CheckResult("all: answers", Verdict.FAIL, f"no member was examined: {error.message}", error.hint)]
+
+
+def _drop_settled_deaths(client: "Client", missing: dict[str, str]) -> None:
+    """Remove the dead members whose alert is closed, and the workers that have been replaced."""
+    if dead := {name for name, why in missing.items() if why == "dead"}:
+        with contextlib.suppress(Error):  # without the list, each death stays a warning
+            found = cluster_problems(client)
+            missed = {it.subject for it in found if it.kind == "node_gone" and it.level != "notice"}
+            for name in dead - missed if not found.omitted else ():
+                del missing[name]
 
 
 def _write_bundle(
@@ -96,7 +112,9 @@ def _print_hints(checks: Sequence[CheckResult]) -> None:
 
 
 def _print_steps(checks: Sequence[CheckResult]) -> None:
-    faults = sorted((it for it in checks if it.verdict is not Verdict.OK), key=lambda it: it.verdict is Verdict.WARN)
+    faults = [it for it in checks if it.verdict is not Verdict.OK]
+    # Every other recovery needs consensus.
+    faults.sort(key=lambda it: (it.verdict is Verdict.WARN, it.name != "consensus:majority"))
     steps = dict.fromkeys(f"{it.name.removeprefix('all: ')}: {it.hint or it.detail}" for it in faults)
     click.echo("\nWhat to do, the most urgent first:" if steps else "\nNothing to do.")
     for number, step in enumerate(steps, 1):
