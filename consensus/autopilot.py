@@ -16,6 +16,7 @@ one vote less.
 - A witness votes beside an even number of voters with data, where it lets one more of them die.
 - Volatile members never hold exactly half of the votes. That survives no more failures than one volatile voter fewer,
   and their end would leave the stored log without a majority for good.
+- A visitor loses its vote as soon as the other voters form a healthy group.
 """
 
 import collections
@@ -79,12 +80,14 @@ class Candidate:
         zone: What fails together: a rack, a data centre; empty if it does not matter.
         is_witness: It would vote, and hold no data.
         is_volatile: The member loses its log, and its identity, when its process ends.
+        is_visitor: The member votes, but may end at any moment without a successor.
     """
 
     alive: bool
     zone: str = ""
     is_witness: bool = False
     is_volatile: bool = False
+    is_visitor: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -227,7 +230,20 @@ class _Chooser:
         """The first of these that is called for."""
         if not self._is_majority(self._voters):
             return None  # nothing could be committed anyway
-        return self._without_dead_learners() or self._replace() or self._promote() or self._recruit() or self._demote()
+        return (
+            self._without_dead_learners()
+            or self._without_visitors()
+            or self._replace()
+            or self._promote()
+            or self._recruit()
+            or self._demote()
+        )
+
+    def _without_visitors(self) -> MembershipPlan | None:
+        visitors = frozenset(node for node, it in self._candidates.items() if it.is_visitor) & self._voters
+        if not visitors or self._configuration.witnesses or not self._is_majority(self._voters - visitors):
+            return None
+        return MembershipPlan(self._voters - visitors, self._learners, f"removing visitors: {_named(visitors)}")
 
     def _without_dead_learners(self) -> MembershipPlan | None:
         gone = frozenset(node for node in self._learners if self._is_gone(node))

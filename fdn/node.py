@@ -184,6 +184,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         try:
             self._identity = establish(self._name_to_go_by(), self.settings.data_dir)
             await self._assemble(self._identity, self._stop_soon)
+            self._consensus.note_purpose(has_app=bool(self._apps), is_command=self._loaded is not None)
             self._closers += [self._close_work, self._lifespans.leave]
             if not self._lifespans:
                 await self._add_declared(classes=not has_sections())
@@ -298,6 +299,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         self._check_running()
         joined = Settings(join=seeds, cluster=self.settings.cluster).join
         known = {node for node, member in self._view.members.items() if member.status == "alive"}
+        await self._host.call(self._consensus.on_join)
         await self._host.run(self._control.join(joined))
         await self._refresh_view()
         self._events.gate.joined(self._view, known=known)

@@ -5,6 +5,7 @@ decides.
 """
 
 import asyncio
+import dataclasses
 import logging
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
@@ -19,6 +20,7 @@ from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
 from fdn.coordination.raft_group.log_problems import STORAGE, problem_of
 from fdn.errors import Error
 from fdn.runtime.membership.view import Member, NodeState
+from fdn.runtime.membership.visitors import visitors
 from fdn.runtime.parts.hand_over import is_retiring
 from fdn.settings import ConsensusSettings
 
@@ -55,6 +57,7 @@ class AutopilotDriver:
         self._on_changed = on_changed
         self._autopilot = Autopilot(_settings_of(consensus.settings.consensus))
         self._changes = TaskSet()
+        self._visitors = frozenset[str]()
         self._timer: asyncio.Handle = loop.call_later(_LOOK_S, self._look)
 
     async def close(self) -> None:
@@ -77,7 +80,11 @@ class AutopilotDriver:
         self._timer = self._loop.call_later(_LOOK_S, self._look)
         self._on_look()
         status = self._group.status()
-        known = _staying(self._consensus, status.configuration)
+        members = self._consensus.members
+        # A dead member's standing is forgotten.
+        dead = {node for node in self._visitors if node in members and members[node].status == "dead"}
+        self._visitors = visitors(members) | dead.intersection(status.configuration.members)
+        known = _staying(self._consensus, status.configuration, self._visitors)
         plan = self._autopilot.decide(status, known, self._loop.time())
         if plan is not None:
             _log.info("consensus: %s", plan.reason)
@@ -94,19 +101,44 @@ class AutopilotDriver:
 def first_voters(consensus: LazyConsensus, backers: Collection[str]) -> tuple[NodeId, ...]:
     """Return the voters of the group that this node founds: its `backers`, or else three present members."""
     me = NodeId(consensus.identity.node)
-    known = _staying(consensus, Configuration((me,)))
+    visiting = visitors(consensus.members)
+    known = _staying(consensus, Configuration((me,)), visiting)
     target = consensus.settings.consensus.voters_target
-    others = sorted(node for node in known if node in backers and node != me)[: target - 1]
+    able = known.keys() | visiting  # `expect` needs its backers
+    others = sorted(NodeId(node) for node in able if node in backers and node != me)[: target - 1]
     added = others or reinforcements(frozenset([me]), known, min(_VOTERS_MIN, target))
     return tuple(sorted([me, *added]))
 
 
-def _staying(consensus: LazyConsensus, configuration: Configuration) -> dict[NodeId, Candidate]:
+def _staying(
+    consensus: LazyConsensus, configuration: Configuration, visiting_ids: Collection[str]
+) -> dict[NodeId, Candidate]:
     known = candidates(consensus.members, consensus.foreign, configuration.members)
     for node, member in consensus.members.items():
         if (member.state is NodeState.DRAINING or is_retiring(member)) and node not in configuration.voters:
             known.pop(NodeId(node), None)  # a stopping node must not gain a vote
+    visiting = {node for node in known if node in visiting_ids}
+    tie_breaker = _tie_breaker(known, visiting, configuration)
+    for visitor in visiting - {tie_breaker}:
+        if visitor in configuration.voters:
+            known[visitor] = dataclasses.replace(known[visitor], is_visitor=True)
+        else:
+            del known[visitor]
     return known
+
+
+def _tie_breaker(
+    known: Mapping[NodeId, Candidate], visiting: set[NodeId], configuration: Configuration
+) -> NodeId | None:
+    """Return the visitor that may be the third voter beside two other members. Their majority never needs it."""
+    living = sorted(node for node in visiting if known[node].alive)
+    voting = [node for node in living if node in configuration.voters]
+    if voting and len(set(configuration.voters) - visiting) == 2:
+        return voting[0]
+    others = [node for node, it in known.items() if node not in visiting and (it.alive or node in configuration.voters)]
+    if len(others) == 2:
+        return min(living, key=lambda it: it not in configuration.members, default=None)
+    return None
 
 
 def candidates(

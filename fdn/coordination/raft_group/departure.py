@@ -39,7 +39,7 @@ def change_before_stop(me: str, configuration: Configuration, members: Mapping[s
     others = voters - {me}
     if not others:
         successors = [
-            (it.storage != "disk", node not in configuration.learners, node)
+            (it.storage != "disk", it.visits, node not in configuration.learners, node)
             for node, it in alive.items()
             if node in staying and not (it.aside or it.witness) and it.cluster_id in ("", alive[me].cluster_id)
             if it.storage == "disk" or not is_durable  # stored data must not come to depend on one process

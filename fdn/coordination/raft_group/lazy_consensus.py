@@ -19,6 +19,7 @@ from fdn.runtime.control.control_plane import ControlPlane
 from fdn.runtime.control.control_requests import Answer
 from fdn.runtime.membership.identity import NodeIdentity
 from fdn.runtime.membership.view import FIRST_VERSION, Member, Standing, View
+from fdn.runtime.membership.visitors import is_visit
 from fdn.runtime.parts.upgrade_confirmation import adopted, obstacle_to_confirming
 from fdn.settings import Settings
 
@@ -75,10 +76,22 @@ class LazyConsensus:
         )
         self._loop = loop
         self._load = load
+        self._has_app = False
+        self._may_visit = False  # until the node has met the members, and has decided
+        self._visits = False
         self._problems: dict[str, str] = {}
         self._stood: tuple[str, int, tuple[str, ...], bool] = ("", 0, (), False)
         self.awake: ConsensusMember | None = None
         self._tasks = TaskSet()
+
+    def note_purpose(self, *, has_app: bool, is_command: bool) -> None:
+        """Note, before `start`, whether the node runs an app, and whether `fdn run` has started it."""
+        settings = self.settings
+        self._has_app = has_app and not settings.data_dir
+        self._may_visit = not (
+            has_app or is_command or settings.data_dir or settings.stateless or settings.consensus.witness
+        )
+        self._visits = self._may_visit and settings.joins
 
     def start(self) -> None:
         """Gossip this node's standing, and follow the views of the control plane."""
@@ -148,6 +161,12 @@ class LazyConsensus:
         self.is_retiring = is_retiring
         self.stand(*self._stood)
 
+    def on_join(self) -> None:
+        """A node without seeds joins a cluster after its start, and so may be a visitor."""
+        if self._may_visit and not self._visits and not self.identity.cluster_id and len(self.members) <= 1:
+            self._visits = True
+            self.stand(*self._stood)
+
     def keep(self, task: "asyncio.Task[None]") -> None:
         """Cancel this one in the end, if it still runs."""
         self._tasks.keep(task)
@@ -192,6 +211,8 @@ class LazyConsensus:
                 backs="" if self.identity.cluster_id else self.identity.backs,
                 first_voters=self.first_voters,
                 restored_at=self.identity.restored_at,
+                has_app=self._has_app,
+                visits=self._visits and not (settings.join and self.founding.may_found),  # a seed joins only itself
             )
         )
 
@@ -207,6 +228,10 @@ class LazyConsensus:
     def on_view(self, view: View) -> None:
         """Adopt the cluster id that members gossip, and note the members that gossip another one."""
         self.members = view.members
+        if self._visits and self._may_visit and (visits := is_visit(self.members, self.settings.expect)) is not None:
+            self._may_visit = False
+            self._visits = visits
+            self.stand(*self._stood)
         self.founding.on_view(self.members)
         telling = [
             it

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 import msgspec
 
 from fdn.runtime.membership.view import Member, NodeState
+from fdn.runtime.membership.visitors import visitors
 
 __all__ = ("PendingMove", "RetireReport", "StopSafety", "heirs", "is_retiring", "no_heir")
 
@@ -60,11 +61,13 @@ def heirs(members: Mapping[str, Member]) -> list[Member]:
     Stored data passes only to members with a `data_dir`.
     """
     own = next(it.standing for it in members.values() if it.me)
+    visiting = visitors(members)
     able = [
         (it.standing.storage != "disk", it.node, it)
         for it in members.values()
         if not it.me and it.status == "alive" and it.state is not NodeState.DRAINING and not it.is_stateless
         if it.standing is not None and own is not None and not (it.standing.retiring or it.standing.witness)
+        if it.node not in visiting
         if it.standing.cluster_id in ("", own.cluster_id) and it.standing.storage in ("disk", own.storage)
     ]
     return [member for *_, member in sorted(able)]

@@ -15,6 +15,7 @@ from fdn.parts import PartOf
 from fdn.problems import Problem
 from fdn.runtime.control.responding import answers
 from fdn.runtime.membership.view import View
+from fdn.runtime.membership.visitors import visitors
 from fdn.runtime.parts.hand_over import StopSafety
 from fdn.services.log.disk import damage_for_caller
 from fdn.services.log.holder import CopyHolder
@@ -335,7 +336,7 @@ class PartitionsPart(LogsPart[LedPartition]):
         return would_know(view, self.kernel.settings) and not may_have_missed
 
     def _adjusted(self, health: CopyHealth, view: View) -> CopyHealth:
-        return adjusted_health(health, self.rows(), self.dead())
+        return adjusted_health(health, self.rows(), self.dead(), visitors(view.members))
 
     def on_view(self, view: View) -> None:
         super().on_view(view)

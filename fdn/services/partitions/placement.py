@@ -20,20 +20,25 @@ def first_row(former: StreamRow, uid: str, stores: Collection[str], copies: int)
     return StreamRow(former.name, uid, former.version + 1, policy, former.epoch + 1, copies=chosen, heir=chosen[0])
 
 
-def adjusted_health(health: CopyHealth, rows: Sequence[StreamRow], dead: Collection[str]) -> CopyHealth:
-    """Return the health for partitions, given the ids of the dead nodes.
+def adjusted_health(
+    health: CopyHealth, rows: Sequence[StreamRow], dead: Collection[str], visitors: Collection[str] = ()
+) -> CopyHealth:
+    """Return the health for partitions, given the ids of the dead nodes and of the visitors.
 
-    A store in memory retires as soon as a disk can replace it. A dead copy is lost at once if it cannot return, or if
-    it is one of two copies, because nothing commits while it is listed.
+    A store in memory retires as soon as a disk can replace it. A visitor's store takes no copy, and retires as soon as
+    any store can replace it. A dead copy is lost at once if it cannot return, or if it is one of two copies, because
+    nothing commits while it is listed.
     """
     listed = {copy for row in rows for copy in row.copies}
     in_pairs = {copy for row in rows if len(row.copies) == 2 for copy in row.copies}
     gone = {copy for copy in listed if node_of(copy) in dead and (copy in in_pairs or is_volatile(copy))}
     has_disks = not all(map(is_volatile, health.fit | listed))
     replaced = frozenset(filter(is_volatile, health.up)) if has_disks else frozenset()
-    return replace(
-        health, fit=health.fit - replaced, lost=health.lost | gone | replaced, retiring=health.retiring | replaced
-    )
+    visiting = frozenset(copy for copy in health.up if node_of(copy) in visitors)
+    fit = health.fit - replaced - visiting
+    if fit:
+        replaced |= visiting
+    return replace(health, fit=fit, lost=health.lost | gone | replaced, retiring=health.retiring | replaced)
 
 
 def is_wrecked(row: StreamRow, dead: Collection[str]) -> bool:

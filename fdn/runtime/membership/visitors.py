@@ -1,0 +1,45 @@
+"""Which members only visit the cluster, and so get no vote and no replica. Pure.
+
+A visitor is a `Node` that a program starts without an app and without `data_dir`, and that joins a server. A server is
+a state node that has either. A script or notebook ends without notice, and its vote would end the server's majority.
+
+Each node decides once whether it visits, by the members that it meets. So the nodes of a cluster that began without a
+server keep their votes when a server joins. The autopilot lets one visitor break the tie between two servers.
+"""
+
+from collections.abc import Mapping
+
+from fdn.runtime.membership.view import Member, NodeState
+
+__all__ = ("is_visit", "visitors")
+
+_LIVING = ("alive", "suspect")
+
+
+def is_visit(members: Mapping[str, Member], expect: int) -> bool | None:
+    """Return whether a joining node without an app and `data_dir` is a visitor, or None while it cannot know."""
+    others = [it for it in members.values() if not it.me and it.status != "left"]
+    living = [it.standing for it in others if it.status in _LIVING]
+    standings = [it for it in living if it is not None]
+    if not living or len(standings) < len(living):
+        return None
+    if sum(it.expect == expect and not it.visits for it in standings) < expect:
+        return False
+    if any(map(_is_server, others)):
+        return True
+    has_vote = any(it.me and it.standing and it.standing.role for it in members.values())
+    return False if has_vote or len(living) == len(others) else None  # a dead member may be a server
+
+
+def visitors(members: Mapping[str, Member]) -> frozenset[str]:
+    """Return the ids of the living visitors. Without a server, they take votes and replicas like any member."""
+    found = frozenset(node for node, it in members.items() if it.standing and it.standing.visits)
+    return found if found and any(map(_is_server, members.values())) else frozenset()
+
+
+def _is_server(member: Member) -> bool:
+    standing = member.standing
+    if standing is None or member.status not in _LIVING or standing.aside or standing.witness:
+        return False
+    # A server without a disk never returns from a stop, so the visitors inherit its state.
+    return standing.storage == "disk" or (standing.has_app and member.state is not NodeState.DRAINING)
