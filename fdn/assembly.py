@@ -61,7 +61,7 @@ from fdn.runtime.loops.fork import ForkGuard
 from fdn.runtime.loops.plane_thread import InlinePlane, PlaneHost, PlaneThread
 from fdn.runtime.membership.identity import NodeIdentity
 from fdn.runtime.membership.machine_load import is_overloaded
-from fdn.runtime.membership.view import EMPTY_VIEW, View
+from fdn.runtime.membership.view import EMPTY_VIEW, NodeState, View
 from fdn.runtime.parts.part_host import PartHost
 from fdn.scopes.context import get_scope
 from fdn.scopes.scope_blocks import warning_logs
@@ -153,6 +153,7 @@ class Assembly:
             compose=lambda: self._own_services.compose(self._dispatcher.offers().services),
             compose_one=lambda service: self._own_services.compose_one(service),
             interests=lambda: self._events.interests(),
+            of_clients=lambda: (self._client_services.names(), self._event_gateway.subscriptions.interests()),
             send=self._send_offers,
             apply_here=lambda *change: self._on_instances(self._directory.put_unpublished(self.id, *change)),
         )
@@ -338,7 +339,7 @@ class Assembly:
         handlers[Kind.RUN] = by_channel(
             guard.before("call", self._dispatcher.on_run), guard.before("publish", self._event_gateway.on_run)
         )
-        handlers[Kind.SUBSCRIBE] = by_channel(
+        self._late_subscribers.subscribe = by_channel(
             guard.before("serve", self._client_services.on_subscribe),
             guard.before("subscribe", self._event_gateway.on_subscribe),
         )
@@ -455,6 +456,7 @@ class Assembly:
 
     def _put_events_on_top(self, kept: NodeIdentity) -> None:
         from fdn.calls.client_liveness import BEGUN
+        from fdn.calls.late_subscribers import LateSubscribers
         from fdn.events.delivery.courier import Courier
         from fdn.events.gateway import EventGateway
         from fdn.events.service import Events
@@ -504,12 +506,16 @@ class Assembly:
         self._data.handlers[Kind.HANDLED] = self._event_gateway.on_handled
         self._data.handlers[Kind.EVENT] = self._events.on_event
         self._data.handlers[Kind.RUN] = by_channel(self._dispatcher.on_run, self._event_gateway.on_run)
-        self._data.handlers[Kind.SUBSCRIBE] = by_channel(
-            self._client_services.on_subscribe, self._event_gateway.on_subscribe
+        self._late_subscribers = LateSubscribers(
+            by_channel(self._client_services.on_subscribe, self._event_gateway.on_subscribe),
+            by_channel(self._client_services.on_unsubscribe, self._event_gateway.on_unsubscribe),
+            self._has_successor,
+            functools.partial(self._host.post, self._control.send_clients_away),
+            self._loop,
         )
-        self._data.handlers[Kind.UNSUBSCRIBE] = by_channel(
-            self._client_services.on_unsubscribe, self._event_gateway.on_unsubscribe
-        )
+        self._closers.append(self._late_subscribers.close)
+        self._data.handlers[Kind.SUBSCRIBE] = self._late_subscribers.on_subscribe
+        self._data.handlers[Kind.UNSUBSCRIBE] = self._late_subscribers.on_unsubscribe
         self._data.protocols[ALLOWANCES] = by_channel(
             self._caller.allowances.on_notice, self._events.publisher.allowances.on_notice
         )
@@ -641,9 +647,15 @@ class Assembly:
 
     def _on_client_session_closed(self, session: Session) -> None:
         self._flow_queues.session_closed(session)
+        self._late_subscribers.session_closed(session)
         self._gateway.session_closed(session)
         self._event_gateway.session_closed(session)
         self._client_services.session_closed(session)
+
+    def _has_successor(self) -> bool:
+        """Return whether this node drains, while another member could take its clients."""
+        others = (it for it in self._view.members.values() if it.reachable and not it.me)
+        return self._draining and any(it.state is NodeState.SERVING for it in others)
 
     async def _close_streams(self) -> None:
         self._streams.close()

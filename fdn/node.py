@@ -412,7 +412,9 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         self._state = "running"
         _running.add(self)
         try:
+            self._announcer.offers_clients = True
             if self._lifespans:
+                self._announcer.publish()
                 await self._lifespans.enter()
             await self._add_declared()
             await self._parts.on_declared()
@@ -421,8 +423,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             self._closers += [app._in_use(self.name, self._loop) for app in self._apps]
             await self._own_services.start(_SETTLE_S)
             self._announcer.is_offering = True
+            self._announcer.publish()  # a client may have connected during the start
             if self._apps:
-                self._announcer.publish()
                 await self._host.run(self._record_acks.wait_told(_SETTLE_S, is_start=True))
                 await self._refresh_view()
         except BaseException:

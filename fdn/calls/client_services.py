@@ -6,7 +6,7 @@ Wire format: spec 0001, section 4.7.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -104,6 +104,10 @@ class ClientServices:
         self._has_withdrawn = False  # since the last announcement of withdrawals
         self._tasks = TaskSet()
         self._judging: asyncio.TimerHandle | None = None
+
+    def names(self) -> Collection[str]:
+        """Return the names that clients serve."""
+        return self._served.keys()
 
     def on_subscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """A client wants to serve."""

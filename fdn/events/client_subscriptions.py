@@ -28,6 +28,7 @@ from fdn.events.subscriptions import Subscription, meta_to_forward
 from fdn.handlers.holdup_watch import Receiver
 from fdn.messages.holdups import Holdup
 from fdn.messages.latest import LATEST
+from fdn.messages.offers import Interest
 from fdn.messages.payloads import encode
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.links.sessions import Session
@@ -124,6 +125,10 @@ class ClientSubscriptions:
     async def close(self) -> None:
         """End all subscriptions."""
         await cancel_all(*self._tasks)
+
+    def interests(self) -> set[Interest]:
+        """Return what the clients have subscribed to."""
+        return {Interest(it.pattern, it.queue) for it in self._subscriptions.values()}
 
     def on_subscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """A SUBSCRIBE came in."""

@@ -6,7 +6,7 @@ that, a changed service takes effect on this node at once, and the members get a
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 import msgspec
@@ -31,12 +31,14 @@ class Announcer:
         compose: Returns the offers of all services.
         compose_one: Returns the offer of one service, or None if the service has ended.
         interests: Returns the events that this node wants.
+        of_clients: Returns the names that clients serve, and the events that clients want.
         send: Hands `encoded` to the members and to this node's own directory.
         apply_here: Hands one changed offer to this node's own directory.
 
     Attributes:
         encoded: The record that was published last.
-        is_offering: Whether the node has started. Until then the record is empty.
+        offers_clients: Whether the node has joined. Until then the record is empty.
+        is_offering: Whether the node has started. Until then the record holds only what its clients offer.
     """
 
     def __init__(
@@ -44,18 +46,21 @@ class Announcer:
         compose: Callable[[], Offers],
         compose_one: Callable[[str], Offer | None],
         interests: Callable[[], tuple[Interest, ...]],
+        of_clients: Callable[[], tuple[Collection[str], Collection[Interest]]],
         send: Callable[[], None],
         apply_here: Callable[[str, Offer | None], None],
     ) -> None:
         self._compose = compose
         self._compose_one = compose_one
         self._interests = interests
+        self._of_clients = of_clients
         self._send = send
         self._apply_here = apply_here
         self._published = Offers()
         self._unpublished_bytes = 0
         self._batch: asyncio.TimerHandle | None = None
         self.encoded = encode_offers(self._published)
+        self.offers_clients = False
         self.is_offering = False
 
     def publish(self, *, only_interests: bool = False) -> None:
@@ -81,7 +86,7 @@ class Announcer:
         Raises:
             Overloaded: The record is larger than members accept. They keep the previous one.
         """
-        if len(self._published.services) + len(self._published.aside) < _AT_ONCE_SERVICES_MAX:
+        if not self.is_offering or len(self._published.services) + len(self._published.aside) < _AT_ONCE_SERVICES_MAX:
             self.publish()
             return
         offer = self._compose_one(service)
@@ -102,10 +107,18 @@ class Announcer:
         self._cancel_batch()
 
     def _services(self) -> Offers:
-        return self._compose() if self.is_offering else Offers()
+        if self.is_offering:
+            return self._compose()
+        if not self.offers_clients or not (names := self._of_clients()[0]):
+            return Offers()
+        return Offers(tuple(it for it in self._compose().services if it.name in names))
 
     def _encode(self, offers: Offers) -> bytes:
-        return encode_offers(msgspec.structs.replace(offers, interests=self._interests() if self.is_offering else ()))
+        interests = self._interests()
+        if not self.is_offering:
+            wanted = self._of_clients()[1] if self.offers_clients else ()
+            interests = tuple(it for it in interests if it in wanted)
+        return encode_offers(msgspec.structs.replace(offers, interests=interests))
 
     def _cancel_batch(self) -> None:
         cancel(self._batch)

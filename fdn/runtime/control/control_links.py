@@ -359,10 +359,10 @@ class ControlLinks:
         if link is not None and link.connection is not None:
             link.connection.when_idle(callback)
 
-    def send_clients(self, envelope: Envelope) -> None:
-        """Tell every client that has a session now; one whose queue is full is not told, and counted."""
+    def send_clients(self, envelope: Envelope, only: str = "") -> None:
+        """Tell every connected client, or the client `only`. A client whose queue is full is not told, and counted."""
         for session in self._sessions.open_sessions():
-            if session.is_client:
+            if session.is_client and only in ("", session.peer):
                 session.answer(envelope)
 
     def probe_clients(self, clients: Collection[str], probe: Envelope) -> set[str]:

@@ -274,9 +274,9 @@ class ControlPlane:
         """The latest blocks of the user's loop, oldest first."""
         return list(self._own.watch.stalls)
 
-    def send_clients_away(self) -> None:
-        """Tell clients that this node will stop; each goes elsewhere once it has its answers. Spec: section 5."""
-        self.links.send_clients(Envelope(Kind.CORE, "fdn.draining"))
+    def send_clients_away(self, only: str = "") -> None:
+        """Tell all clients, or the client `only`, that this node will stop. Spec: section 5."""
+        self.links.send_clients(Envelope(Kind.CORE, "fdn.draining"), only)
 
     def leave(self, reason: str) -> None:
         """Say goodbye to the cluster. What was sent still has to leave the sockets: `close` with a goodbye sees to

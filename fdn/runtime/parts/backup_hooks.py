@@ -65,8 +65,10 @@ def is_named(name: str, pattern: str) -> bool:
 
 def lost_in_restore(what: str) -> Corrupt:
     """Return the error for restored data that cannot be read back."""
-    hint = "check the nodes' disks with `fdn doctor`, and repeat the restore"
-    return Corrupt(f"the restored {what} are missing, or differ from the backup", hint=hint)
+    return Corrupt(
+        f"the restored {what} are missing, or differ from the backup",
+        hint="check the nodes' disks with `fdn doctor`, and repeat the restore",
+    )
 
 
 def row_bytes(row: BackupRow) -> int:
