@@ -401,7 +401,7 @@ class Assembly:
         self._client_probe = probe = ClientProbe(self._data.give_up, self._loop)
         fence = StallFence(lambda: len(self._view.members) > 1, self._loop)
         self._data.on_client_session_opened = fence.session_opened
-        self._flow_queues = queues = FlowQueues(fence, self._recorder.drops, settings.links.sessions_max, self._loop)
+        self._flow_queues = queues = FlowQueues(fence, self._recorder, settings.links.sessions_max, self._loop)
         self._closers.append(queues.close)
         self._gateway = Gateway(
             self._caller, self._streams, queues, probe, kept.node, settings, self._loop, self._parts.load

@@ -14,6 +14,7 @@ the queues in bytes, and slows their sender.
 import asyncio
 import collections
 import contextvars
+import functools
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator
 from typing import Final, NamedTuple
 
@@ -21,10 +22,11 @@ from fdn.background import cancel_all, settle, start_task
 from fdn.calls.stall_fence import StallFence
 from fdn.errors import Error
 from fdn.handlers.handler_tasks import loop_pass
-from fdn.messages.drops import DropLog
+from fdn.messages.latest import series_of
+from fdn.messages.meters import Recorder
 from fdn.runtime.data.data_plane import NoTicket, Ticket
 from fdn.runtime.links.sessions import Session
-from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.runs import members
 
 __all__ = ("FlowKeys", "FlowQueues", "WaitingMessage")
@@ -108,16 +110,21 @@ class _Backlog:
         return is_first
 
     def leave(self, message: WaitingMessage) -> list[WaitingMessage]:
-        """Remove a message that is the first in all its queues. Return the messages that are first now."""
+        """Remove a message from its queues. Return the messages that are first in all their queues because of that."""
         heads: dict[WaitingMessage, None] = {}
-        for key in message.keys:
+        keys, message.keys = message.keys, ()
+        for key in keys:
             queue = self.queues[key]
-            queue.popleft()
-            if queue:
-                heads[queue[0]] = None
-            else:
+            was_first = queue[0] is message
+            queue.remove(message)
+            if not queue:
                 del self.queues[key]
-        return [head for head in heads if all(self.queues[key][0] is head for key in head.keys)]
+            elif was_first:
+                heads[queue[0]] = None
+        return list(filter(self.is_first, heads))
+
+    def is_first(self, message: WaitingMessage) -> bool:
+        return all(self.queues[key][0] is message for key in message.keys)
 
     def messages(self) -> Iterable[WaitingMessage]:
         return dict.fromkeys(message for queue in self.queues.values() for message in queue)
@@ -132,18 +139,18 @@ class FlowQueues:
 
     Attributes:
         backlogs: The sessions with waiting messages. It is empty as a rule, so test it first.
-        replaced: The messages that a later value has replaced.
     """
 
-    def __init__(self, fence: StallFence, drops: DropLog, departed_max: int, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self, fence: StallFence, recorder: Recorder, departed_max: int, loop: asyncio.AbstractEventLoop
+    ) -> None:
         self.fence = fence
-        self._drops = drops
+        self._recorder = recorder
         self._departed_max = departed_max
         self._loop = loop
         self._context = contextvars.copy_context()
         self._departed: dict[Session, None] = {}  # oldest first
         self.backlogs: dict[Session, _Backlog] = {}
-        self.replaced = 0
         fence.on_thawed = self._drop_abandoned
 
     @property
@@ -178,6 +185,7 @@ class FlowQueues:
         marker = WaitingMessage(flow._replace(is_blocked=bool), Envelope(Kind.CALL), NoTicket(), None)
         marker.turn = turn = self._loop.create_future()
         self.put(session, marker)
+        turn.add_done_callback(functools.partial(self._withdraw, session, self.backlogs[session], marker))
         return turn
 
     def when_empty(self, session: Session, callback: Callable[[], object]) -> None:
@@ -222,9 +230,17 @@ class FlowQueues:
     def _tasks(self) -> list[asyncio.Task[None]]:
         return [task for backlog in self.backlogs.values() for task in backlog.tasks]
 
+    def _withdraw(self, session: Session, backlog: _Backlog, marker: WaitingMessage, _: object) -> None:
+        """Remove the marker of a call that has given up, or repeated calls would fill a flow that hangs."""
+        if self.backlogs.get(session) is backlog and marker.keys and not backlog.is_first(marker):
+            following = backlog.leave(marker)
+            self._forget(session, backlog, marker)
+            for message in following:
+                self._start(session, backlog, message)
+
     def _replace(self, backlog: _Backlog, older: WaitingMessage, newer: WaitingMessage) -> None:
         """Give a newer value the place of an older value."""
-        self.replaced += 1
+        self._recorder.superseded += 1
         backlog.size -= _size_of(older)
         ticket = older.ticket
         older.envelope = newer.envelope
@@ -309,7 +325,9 @@ class FlowQueues:
         envelope = message.envelope
         if not envelope.id:  # otherwise the client waits for an answer
             kind = "cast" if envelope.kind == Kind.CAST else "event"
-            self._drops.report(kind, envelope.to, reason, members(envelope) if envelope.kind == Kind.RUN else 1)
+            self._recorder.drops.report(
+                kind, envelope.to, reason, members(envelope) if envelope.kind == Kind.RUN else 1
+            )
 
 
 def _size_of(message: WaitingMessage) -> int:
@@ -320,5 +338,5 @@ def _size_of(message: WaitingMessage) -> int:
 def _latest_of(message: WaitingMessage) -> Hashable | None:
     """Return the key under which a later value replaces the message, or None."""
     envelope = message.envelope
-    name = None if envelope.meta is None or envelope.id else envelope.meta.get(MetaKey.LATEST)
-    return (message.flow.path, message.flow.receivers, envelope.to, name) if isinstance(name, str) else None
+    series = None if envelope.id else series_of("", envelope.to, envelope.meta)
+    return series and (message.flow.path, message.flow.receivers, series)

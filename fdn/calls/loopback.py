@@ -47,7 +47,7 @@ class Loopback:
         on_waiting: Counts a message of this size that waits in a mailbox, so that a full flow slows its senders.
     """
 
-    __slots__ = ("_answers", "_dispatcher", "_now", "answer", "on_waiting", "outlet", "peer")
+    __slots__ = ("_answers", "_dispatcher", "_first", "_now", "answer", "on_waiting", "outlet", "peer")
     is_client = False
 
     def __init__(self, node: str, dispatcher: Dispatcher, answers: ReplySink) -> None:
@@ -55,6 +55,7 @@ class Loopback:
         self.answer: Callable[[Envelope], None] = self._on_answer
         self.outlet: Callable[[], Outlet] = lambda: DirectOutlet(self.answer)
         self.on_waiting: Callable[[FlowTicket, int], None] = lambda ticket, size: None
+        self._first: dict[str, FlowTicket] = {}  # by target; one waiting message needs no flow
         self._dispatcher = dispatcher
         self._answers = answers
         self._now = dispatcher.recorder.now
@@ -93,8 +94,12 @@ class Loopback:
         ticket, size = FlowTicket(None, envelope.to), len(envelope.body)
         (self._dispatcher.on_call if envelope.kind == _CALL else self._dispatcher.on_cast)(self, envelope, ticket)
         ticket.release()
-        if ticket.held:
+        if not ticket.held:
+            return
+        if (first := self._first.get(envelope.to)) is not None and first.held:
             self.on_waiting(ticket, size)
+        else:
+            self._first[envelope.to] = ticket
 
     def withdraw(self, call_id: int) -> None:
         """Nothing is ever on its way."""

@@ -21,6 +21,7 @@ from fdn.client.chunks import ChunkWriter, Frames, SizeLimits
 from fdn.client.codec import Kind, array, batch, envelope
 from fdn.client.signals import Signal
 from fdn.errors import Error, Overloaded
+from fdn.messages.latest import Series, series_of
 
 __all__ = ("ClientOutbox", "Credit", "QueuedEnvelope")
 
@@ -31,6 +32,7 @@ _BATCH_BYTES_MAX: Final = 64 * 1024
 _RUN_BYTES_MAX: Final = 16 * 1024  # which a node passes on to a client in one piece
 _WAITING_MAX: Final = 1024  # beyond which verbs wait for room; the same for the bytes
 _WAITING_BYTES_MAX: Final = 8 * 1024 * 1024
+_NO_SERIES: Final = ("", "", "")
 _TRANSFERS_KEPT: Final = 256  # because a refusal may come after the last chunk has left
 
 
@@ -113,6 +115,7 @@ class ClientOutbox:
         line: The signals of the senders that wait for room, oldest first.
         is_held: Whether the messages that need credit wait as if there were none.
         takes_runs: Whether the connected node takes runs on this channel.
+        superseded: The queued casts and events that a newer value with `latest=` has replaced.
         limits: The sizes of body that the connected node takes on this channel.
     """
 
@@ -128,6 +131,8 @@ class ClientOutbox:
         self.line: collections.OrderedDict[Signal, None] = collections.OrderedDict()
         self.takes_runs = False
         self.is_held = False
+        self.superseded = 0
+        self._latest: dict[Series, QueuedEnvelope] = {}  # the queued values that a newer one replaces
         self.limits = SizeLimits({})
         self._chunks = ChunkWriter({})
         self._transfers: dict[int, QueuedEnvelope] = {}  # the newest ones by number, without their bodies
@@ -158,6 +163,10 @@ class ClientOutbox:
         """
         if is_chunked := len(outgoing.body) > self.limits.whole_bytes:
             self.check_size(outgoing.body)
+        elif outgoing.meta is not None and not outgoing.number and self._replaces(outgoing):
+            return
+        if is_chunked and self._latest:
+            self._latest.pop(series_of("", outgoing.to, outgoing.meta) or _NO_SERIES, None)
         if outgoing.kind in _PAID or is_chunked:
             (self._rested if self._rests and outgoing.kind in _FRESH else self._paid).append(outgoing)
             self._paid_count += 1
@@ -165,6 +174,19 @@ class ClientOutbox:
             self._open = None
         else:
             self._exempt.append(outgoing)
+
+    def _replaces(self, newer: QueuedEnvelope) -> bool:
+        """Give a value with `latest=` the place of a queued value of its series. Return False if there is none."""
+        series = series_of("", newer.to, newer.meta)
+        if series is None or (older := self._latest.setdefault(series, newer)) is newer:
+            return False
+        self.superseded += 1
+        self._paid_bytes += len(newer.body) - len(older.body)
+        older.body = newer.body
+        older.run = newer.run
+        older.meta = newer.meta
+        older.deadline_at = newer.deadline_at
+        return True
 
     def check_size(self, body: bytes) -> None:
         """Raise `BadRequest` if a body is larger than the node takes."""
@@ -176,6 +198,7 @@ class ClientOutbox:
         self.limits = limits = SizeLimits(welcome)
         self._chunks = ChunkWriter(welcome)
         self._transfers.clear()
+        self._latest.clear()  # a value may have to leave in chunks from now on
         too_large = [each for each in (*self._paid, *self._rested) if len(each.body) > limits.body_bytes]
         for each in too_large:
             each.dropped = True
@@ -250,6 +273,7 @@ class ClientOutbox:
         unsent = list(self._paid)
         self._paid.clear()
         self._exempt.clear()
+        self._latest.clear()
         self._chunks.offset = 0
         self._paid_count = self._paid_bytes = 0
         self._open = None
@@ -301,6 +325,8 @@ class ClientOutbox:
             if credit is not None and len(queue[0].body) > self.limits.whole_bytes:
                 break
             each = queue.popleft()
+            if self._latest and self._latest.get(series := series_of("", each.to, each.meta) or _NO_SERIES) is each:
+                del self._latest[series]
             if credit is not None:
                 self._paid_count -= len(run)
                 self._paid_bytes -= len(each.body) if len(run) == 1 else sum(map(len, run))

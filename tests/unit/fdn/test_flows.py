@@ -204,6 +204,39 @@ async def test_a_call_waits_behind_the_casts_to_a_full_service(monkeypatch):
             assert await client.call("ledger.count") == accepted
 
 
+@virtual
+async def test_calls_that_give_up_behind_a_waiting_cast_leave_nothing_behind(monkeypatch):
+    async with Cluster(2) as cluster:
+        await Receiver(hangs=True).attach(cluster[1], "cast", "ticks")
+        async with sender_at(cluster, "client", monkeypatch) as client:
+            await flood(cluster[0].cast, "ticks")
+            await client.cast("ticks", [0, b""])
+            for _ in range(20):
+                with pytest.raises(fdn.DeadlineExceeded):
+                    await client.call("ticks", [0, b""], timeout=0.1)
+            await asyncio.sleep(1)
+            assert cluster[0]._flow_queues.count == 1
+
+
+@pytest.mark.parametrize("verb", ["cast", "publish"])
+@virtual
+async def test_latest_conflates_in_the_client_and_at_its_node(verb, monkeypatch):
+    async with Cluster(2) as cluster:
+        hung = Receiver(hangs=True)
+        await hung.attach(cluster[1], verb, "ticks")
+        async with sender_at(cluster, "client", monkeypatch) as client:
+            await flood(getattr(cluster[0], verb), "ticks")
+            for number in range(-100, 0):
+                await getattr(client, verb)("ticks", [number, b""], latest="price")
+                if number % 10 == 0:
+                    await asyncio.sleep(0.01)
+            await asyncio.sleep(1)
+            assert cluster[0]._flow_queues.count == 2  # the first value is being sent
+            assert sum(link.outbox.superseded for link in client._core.connection.links.values()) > 50
+            hung.go.set()
+            await until(lambda: hung.numbers[-1:] == [-1])
+
+
 @pytest.mark.parametrize("kind", ["member", "client"])
 @virtual
 async def test_casts_avoid_a_full_instance(kind, monkeypatch):
