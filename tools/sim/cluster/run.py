@@ -28,7 +28,6 @@ from tools.sim.cluster.log_watch import watching_logs
 from tools.sim.cluster.restores.plan import NEEDED, RESTORE, draw_restore_shape, draw_steps
 from tools.sim.cluster.restores.story import RestoreStory
 from tools.sim.cluster.shapes import MESSAGE_KINDS, Shape, ShapeNemesis, SimCluster, draw_shape
-from tools.sim.cluster.workloads._drills import Drills
 from tools.sim.cluster.world import FINISH_S, PASSING, Process, Workload, World
 
 __all__ = ("RARE", "WORKLOADS", "Played", "Recipe", "play")
@@ -38,7 +37,7 @@ _FAULTLESS_ONE_IN: Final = 4
 _FAULTLESS_S: Final = 12.0
 _RESTORE_ONE_IN: Final = 20
 _RESTORE_REMAINDER: Final = 13  # which no faultless and no patient seed has
-_MESSAGES: Final = ("calls", "events")  # each seed without faults runs these workloads
+_MESSAGES: Final = ("calls", "events", "flows")  # each seed without faults runs these workloads
 _WARNING: Final = "code_warning"
 _POLL_S: Final = 0.5
 _JUDGE_S: Final = 600.0
@@ -123,7 +122,7 @@ class Recipe:
         if self.is_restore:
             return [RESTORE]
         rng = random.Random(f"{self.seed} features")
-        features = [it for it in self.features if not (self.is_plain and issubclass(WORKLOADS[it], Drills))]
+        features = [it for it in self.features if WORKLOADS[it].IS_BASIC or not self.is_plain]
         drawn = rng.sample(features, min(len(features), rng.choice((2, 2, 3, 3, 4))))
         return sorted(it for it in {*self.features} if it in drawn or (self.is_faultless and it in _MESSAGES))
 

@@ -277,12 +277,14 @@ class Workload:
         RARE: The states that a long run must reach, each prefixed with `NAME`, such as `locks: lease expired`.
         PROBLEMS: The kinds of problem that the workload causes on purpose, and its warnings as `code_warning:ID`.
         IS_JUDGED_ALONE: Whether no other `judge` may run beside this workload's.
+        IS_BASIC: Whether a plain seed may draw the workload.
     """
 
     NAME: ClassVar[str]
     RARE: ClassVar[tuple[str, ...]] = ()
     PROBLEMS: ClassVar[tuple[str, ...]] = ()
     IS_JUDGED_ALONE: ClassVar[bool] = False
+    IS_BASIC: ClassVar[bool] = True
 
     def __init__(self, world: World) -> None:
         self.world = world

@@ -22,6 +22,7 @@ class Drills(Workload):
     """
 
     DRILLS: ClassVar[tuple[str, ...]]
+    IS_BASIC = False
 
     def __init_subclass__(cls) -> None:
         cls.RARE = tuple(f"{cls.NAME}: {drill}" for drill in cls.DRILLS)

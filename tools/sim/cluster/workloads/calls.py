@@ -7,10 +7,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import fdn
-from tools.sim.cluster.workloads._excuses import (
-    faults_of,
-    nodes_of,
-)
+from tools.sim.cluster.workloads._excuses import nodes_of
 from tools.sim.cluster.workloads._messages import CLASSES, Message, Messages
 from tools.sim.cluster.workloads._runs import insist
 from tools.sim.cluster.workloads._traffic import Bursts, LongWork, draw_timeout, living_nodes, was_hit
@@ -23,8 +20,6 @@ __all__ = ("Calls",)
 _EXPECTED = (fdn.NotFound,)
 # A client waits this much longer than its timeout for the node's own error.
 _GRACE_S = 1.0
-_DIAL_S = 0.1  # a cast that took longer may have waited for a connection
-_GONE_S = 1.0  # in which the members learn that a node has ended
 _ITEMS = 6
 
 
@@ -106,10 +101,6 @@ class Calls(Workload):
         async def note(first: int, number: int) -> None:
             self._begin(process, number)
             is_in_order = self._last_casts.get((process, first), -1) < number
-            # A cast whose instance is unreachable goes to another one, later (docs/explanation/delivery.md).
-            sent = self._requests[number].answer
-            is_in_order |= sent is not None and self._may_have_waited(self._requests[number].caller, sent)
-            is_in_order |= sent is not None and self._had_gone_node(sent.began_at)  # which refuses at once
             self.world.require(is_in_order, "calls: casts of one task overtook each other", f"{number} {process.id}")
             self._last_casts[process, first] = number
 
@@ -123,17 +114,6 @@ class Calls(Workload):
         if not self.world.is_plain:
             app.service("calls-job", concurrency=self._slots)(job)
             app.service("calls-delegate")(delegate)
-
-    def _may_have_waited(self, sender: Process, sent: Answer[Any]) -> bool:
-        """Return whether a cast may have waited for a connection."""
-        world = self.world
-        route = [sender, *nodes_of(world)]
-        return world.now - sent.ended_at > _DIAL_S and bool(faults_of(world, route, sent.began_at, world.now))
-
-    def _had_gone_node(self, at: float) -> bool:
-        """Return whether a node had ended so recently that others may still have sent casts to it."""
-        ends = (it.ended_at for it in self.world.processes if it.kind != "client" and it.ended_at is not None)
-        return any(at - _GONE_S < ended_at for ended_at in ends)
 
     def _begin(self, process: Process, number: int) -> None:
         if process.is_alive:

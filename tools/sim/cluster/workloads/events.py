@@ -88,8 +88,8 @@ class Events(Workload):
             world.require(is_once, "events: an effectively-once event came twice", evidence)
         elif event.is_shared and any(not it.is_alive for it in event.runs):
             world.reach("events: another member got a dead member's job")
-        # A client that changes its node sends its later events by another way.
-        is_ordered = event.sender.kind != "client" and (event.delivery == "at_most_once" or event.key is not None)
+        # A retransmission keeps the order of a key, but only among the events that one node has accepted.
+        is_ordered = event.delivery == "at_most_once" or (event.key is not None and event.sender.kind != "client")
         if is_ordered and not is_repeat and not (event.is_shared and is_redelivered):
             latest = self._latest.get((process, event.series), -1)
             world.require(latest < number, "events: events of one task overtook each other", evidence)
