@@ -64,7 +64,8 @@ def _getter(owner: object, name: str) -> Callable[[], Any]:
 def _unless(condition: Callable[[], object], read: Callable[[], _T]) -> _T | None:
     """Return `read()` if `condition()` is false. If both are written in C, no other thread runs between them."""
     allowed = itertools.compress((read,), map(operator.not_, map(operator.call, (condition,))))
-    return _without_collection(functools.partial(next, map(operator.call, allowed), None))
+    step: Callable[[], _T | None] = functools.partial(next, map(operator.call, allowed), None)
+    return _without_collection(step)
 
 
 def _without_collection(read: Callable[[], _T]) -> _T:

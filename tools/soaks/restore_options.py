@@ -197,7 +197,7 @@ async def _compare(cluster: ProcessCluster, record: _Record) -> list[str]:
             expect(f"the events of {name} {options}", events, [*range(_EVENTS)][-options.get("events_max", _EVENTS) :])
             if "dedup_window" in options:
                 again = await client.publish(f"{name}.event", _EVENTS - 1, id=f"e{_EVENTS - 1}")
-                expect(f"a known id of {name} is a duplicate", again.duplicate, True)
+                expect(f"a known id of {name} is a duplicate", getattr(again, "duplicate", None), True)
         for key, value in record.keys.items():
             row = await client.kv.get(key)
             expect(f"the key {key}", row and row.value, value)
