@@ -11,7 +11,7 @@ import pytest
 
 import fdn
 from fdn.hosting.processes.launcher import launch
-from fdn.testing import NodeProcess, eventually
+from fdn.testing import NodeProcess, ProcessCluster, eventually
 from tests.docs.snippets import blocks
 from tests.interop.peers import C_FLAGS, HERE, PATIENCE_S, ROOT
 from tests.interop.program import Program
@@ -87,3 +87,39 @@ def test_a_plain_copy_builds_and_bounds_its_queue(home: Path, tmp_path: Path) ->
         assert program.errors == "fdn: casts or events are dropped: their queue exceeds FDN_QUEUE_BYTES_MAX\n"
     finally:
         program.end()
+
+
+OVERSIZED = """
+#include <stdio.h>
+#include "fdn.h"
+
+int main(int count, char **arguments)
+{
+    static uint8_t octets[2 << 20];
+    const char *nodes[] = {arguments[count - 1], NULL};
+    fdn *client = fdn_open("test", "large", nodes, &(fdn_handlers){0}, NULL);
+    mp_writer body = {0};
+    mp_span answer;
+    mp_bin(&body, (mp_span){.at = octets, .size = sizeof octets});
+    fdn_call *call = fdn_begin(client, &(fdn_request){.to = "nobody", .body = mp_written(&body)});
+    if (fdn_wait(call, &answer) == FDN_FAILED)
+        printf("%d ", mp_is(mp_find(answer, "code"), "bad_request"));
+    fdn_done(call);
+    fdn_publish(client, "frames", mp_written(&body), (mp_span){0});
+    printf("%d ", fdn_flush(client, 0));
+    printf("%d", fdn_flush(client, 0));
+    mp_free(&body);
+    fdn_close(client);
+}
+"""
+
+
+def test_a_body_above_the_nodes_limit_is_refused_and_costs_no_connection(home: Path, tmp_path: Path) -> None:
+    (tmp_path / "large.c").write_text(OVERSIZED)
+    shell(f"cp -r '{HERE}/c' copy && rm copy/{{peer,handlers,say}}.c", tmp_path, home)
+    shell("cc $CFLAGS -Icopy copy/*.c large.c -lzmq", tmp_path, home)
+    with ProcessCluster(environment={"FDN_DATA__FRAME_BYTES_MAX": str(2**20)}) as cluster:
+        [node] = cluster.start(1)
+        said = shell(f"./a.out {node.endpoint} 2>errors", tmp_path, home)
+    assert said == "1 0 1"
+    assert (tmp_path / "errors").read_text().endswith("are dropped: the body exceeds the node's data.frame_bytes_max\n")

@@ -147,3 +147,20 @@ else require("fdn-client").connect({ timeout: "60s" }).then((client) => {
 def test_a_commonjs_thread_logs_an_actor_and_ends_without_its_process(project, node):
     (project / "thread.cjs").write_text(THREAD)
     assert run("node", "thread.cjs", cwd=project, env=environment(node)) == '{"cart":{}}\n'
+
+
+OVERSIZED = """
+import { connect } from "fdn-client";
+const client = await connect({ timeout: "60s" });
+for (const mebibytes of [20, 40]) {
+  await client.call("nobody", new Uint8Array(mebibytes * 2 ** 20)).catch((error) => console.log(error.code));
+}
+await client.close();
+"""
+
+
+def test_a_client_learns_its_nodes_limit_for_a_body(project):
+    (project / "oversized.mjs").write_text(OVERSIZED)
+    with ProcessCluster(environment={"FDN_DATA__FRAME_BYTES_MAX": str(32 * 2**20)}) as cluster:
+        [node] = cluster.start(1)
+        assert run("node", "oversized.mjs", cwd=project, env=environment(node)) == "not_found\nbad_request\n"

@@ -139,7 +139,10 @@ void late(call_state *call)
         return;
     }
     cancel(call);
-    fail_with(call, "deadline_exceeded", "no answer before the deadline", false);
+    if (call->is_too_large)
+        fail_with(call, "bad_request", TOO_LARGE, false);
+    else
+        fail_with(call, "deadline_exceeded", "no answer before the deadline", false);
 }
 
 void came(call_state *call, mp_span body, bool counted)

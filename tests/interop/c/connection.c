@@ -11,6 +11,8 @@
 #define GREETING_MS 5000
 #define PING_MS 1000
 #define SILENCE_MS 5000
+#define BODY_BYTES_ASSUMED ((uint64_t)16 << 20) /* of a node that states no limit */
+#define FRAME_SLACK (128 << 10)                 /* by which a frame may exceed that limit */
 #define RECEIVE_TURN 256 /* frames of one connection before another has its turn */
 
 static void forget(outgoing *entry)
@@ -106,6 +108,27 @@ static bool has_ended(const connection *open)
     return open->state == OPEN && zmq_getsockopt(open->monitor, ZMQ_EVENTS, &events, &size) == 0 && events & ZMQ_POLLIN;
 }
 
+/* Turns an answer that is too large into an ERROR. Drops any other such envelope, and tells its sender. */
+static void refuse(connection *to, outgoing *entry)
+{
+    envelope *sent = &entry->envelope;
+    if (sent->kind == REPLY || (sent->kind == ITEM && sent->to.size == 0)) {
+        release(&sent->body);
+        sent->kind = ERROR;
+        sent->body = failure_body("bad_request", text_span(TOO_LARGE), NULL, false);
+        return;
+    }
+    entry->dropped = true;
+    if (is_post(entry)) {
+        report(to->client, "casts or events are dropped", text_span(TOO_LARGE));
+        to->client->has_losses = true;
+        to->transmitted++;
+    } else if (entry->call) {
+        entry->call->state->is_too_large = true;
+        entry->call->state->deadline_at = now_ms();
+    }
+}
+
 void pump(connection *to)
 {
     /* The node may have gone while the program was busy. Unsent envelopes then go to the next node. */
@@ -120,7 +143,9 @@ void pump(connection *to)
             return;
         if (from == &to->waiting && !within(to->sent, to->granted))
             return;
-        bool late = from->first->deadline_at <= now_ms();
+        if (to->state == OPEN && from->first->envelope.body.size > to->body_bytes_max && !from->first->dropped)
+            refuse(to, from->first);
+        bool late = from->first->deadline_at <= now_ms() || (from->first->call && from->first->call->state->is_too_large);
         if (!late && !from->first->dropped && !transmit(to, from->first))
             return;
         forget(shift(from));
@@ -249,6 +274,8 @@ static void on_welcome(connection *from, mp_span body)
     if (memcmp(from->granted, no_limit, sizeof no_limit) == 0)
         from->granted[0] = from->granted[1] = UNLIMITED;
     from->state = OPEN;
+    uint64_t stated = mp_number(mp_find(body, "frame_bytes_max"), 0);
+    from->body_bytes_max = (stated ? stated : BODY_BYTES_ASSUMED) + FRAME_SLACK;
     from->takes_attachments = has_feature(body, "attachments");
     if (from->channel != COORDINATION)
         return;

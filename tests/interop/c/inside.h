@@ -7,6 +7,7 @@
 
 #define CALL_MS 5000
 #define SLICE_MS 100 /* of a wait whose condition may come true just before the poll blocks */
+#define TOO_LARGE "the body exceeds the node's data.frame_bytes_max"
 #define QUEUE_MAX 64 /* items waiting for the connection's credit, until `fdn_item` says no */
 #define REDIAL_MS_MIN 50
 #define KEY_SIZE 32
@@ -42,6 +43,7 @@ typedef struct {
     int64_t progress_at; /* the dial, or the last use of credit */
     uint64_t epoch;
     uint64_t granted[2], sent[2]; /* messages and bytes since HELLO */
+    uint64_t body_bytes_max;      /* a larger frame would end the connection */
     bool deaf, takes_attachments;
     queue exempt, waiting; /* what does not need credit goes ahead */
     uint64_t posted, transmitted, settled; /* totals of casts and events, over all nodes: see posts.c */
@@ -61,6 +63,7 @@ struct fdn_call_state {
     bool dead;   /* swept at the end of the turn */
     bool is_internal; /* the program does not know this call */
     bool is_sent;     /* its CALL has left, so a lost connection fails it */
+    bool is_too_large; /* its CALL or an item exceeds the node's limit, so the next poll fails it */
     bool windowed;
     /* What comes in: a reply's items, or a request's. */
     item *first, **last;

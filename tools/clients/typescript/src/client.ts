@@ -211,7 +211,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
           job.context,
         );
         if (Symbol.asyncIterator in Object(result)) await job.stream(result as AsyncIterable<unknown>);
-        else await job.succeed(encodeBody(result), false);
+        else await job.succeed(job.encodeBody(result), false);
       },
     );
     return this.#start(served, options);
@@ -346,7 +346,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     return {
       channel,
       to: checkedTarget(to),
-      body: encodeBody(input),
+      body: encodeBody(input, this.#connection.bodyBytesMax),
       meta: metaOf(options),
       deadline: deadlineOf(options.timeout ?? this.#connection.timeoutMs),
       signal: options.signal,

@@ -9,7 +9,7 @@ import { Posts } from "./posts.js";
 import { type Call, type Request, Session } from "./session.js";
 import { Changes, deadlineOf, type Limits, sleep, within } from "./time.js";
 import { encode } from "./values.js";
-import { NIL } from "./wire.js";
+import { BODY_BYTES_ASSUMED, NIL } from "./wire.js";
 
 const PAUSE_MS = 50;
 const PAUSE_MS_MAX = 2000;
@@ -40,6 +40,8 @@ export class Connection {
   readonly offers = new Set<Offer>();
   readonly posts: Posts;
   session: Session | undefined;
+  /** The largest body that the latest node takes. */
+  bodyBytesMax = BODY_BYTES_ASSUMED;
   readonly #settings: ConnectionSettings;
   readonly #changes = new Changes();
   readonly #closing = new AbortController();
@@ -166,6 +168,7 @@ export class Connection {
       this.#onLost(session, session.failure); // it has ended right after its WELCOME
       return;
     }
+    this.bodyBytesMax = session.link("coordination").bodyBytesMax;
     for (const offer of this.offers) offer.moveTo(session);
     this.#changes.notify();
     if (this.#settings.discovers) void this.#discover();

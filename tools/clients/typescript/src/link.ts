@@ -6,6 +6,7 @@ import type { Curve } from "./keys.js";
 import { Changes } from "./time.js";
 import { encode } from "./values.js";
 import {
+  BODY_BYTES_ASSUMED,
   type Channel,
   decodeBatch,
   encodeBatch,
@@ -63,7 +64,13 @@ export interface Queued extends Outgoing {
   isSent?: boolean;
 }
 
-type Welcome = { epoch: number; identity: NodeIdentity; credit?: [number, number]; features?: string[] };
+type Welcome = {
+  epoch: number;
+  identity: NodeIdentity;
+  credit?: [number, number];
+  features?: string[];
+  frame_bytes_max?: number;
+};
 
 export class Link {
   /** Resolves at WELCOME. Envelopes may be queued before. */
@@ -118,6 +125,11 @@ export class Link {
   /** The number of envelopes that have not left. */
   get backlog(): number {
     return this.#free.length + this.#waiting.length;
+  }
+
+  /** The largest body that the node takes. */
+  get bodyBytesMax(): number {
+    return this.#welcome?.frame_bytes_max || BODY_BYTES_ASSUMED;
   }
 
   get isClosed(): boolean {

@@ -86,6 +86,11 @@ export class Job {
     if (!this.#progressTimer) this.#sendProgress();
   }
 
+  /** Returns the MessagePack of a reply or item, which must fit into one of the node's frames. */
+  encodeBody(value: unknown): Uint8Array {
+    return encodeBody(value, this.#link.bodyBytesMax);
+  }
+
   /** Answers with a value's MessagePack. Only a worker may answer in pieces. */
   async succeed(packed: Uint8Array, mayCut: boolean): Promise<void> {
     if (!mayCut || packed.length <= WHOLE_BYTES_MAX) return this.#answer(Kind.REPLY, packed);
@@ -95,7 +100,7 @@ export class Job {
 
   async stream(items: AsyncIterable<unknown>): Promise<void> {
     for await (const item of items) {
-      if (!(await this.reply.send(encodeBody(item)))) return;
+      if (!(await this.reply.send(this.encodeBody(item)))) return;
     }
     this.#answer(Kind.END);
   }

@@ -4,7 +4,7 @@ import { FdnError, fromWire } from "./errors.js";
 import type { Link } from "./link.js";
 import { Changes } from "./time.js";
 import { decode, encode } from "./values.js";
-import { BODY_BYTES_MAX, type Id, type Incoming, Kind } from "./wire.js";
+import { type Id, type Incoming, Kind } from "./wire.js";
 
 export const WINDOW = [256, 4 * 2 ** 20] as const;
 export const WHOLE_BYTES_MAX = 4 * 2 ** 20; // a larger value of a task leaves in pieces
@@ -157,9 +157,9 @@ export class Outflow {
 }
 
 /** Returns the MessagePack of a value that travels in one message. */
-export function encodeBody(value: unknown): Uint8Array {
+export function encodeBody(value: unknown, bytesMax: number): Uint8Array {
   const body = encode(value);
-  if (body.length <= BODY_BYTES_MAX) return body;
-  const message = `a body of ${body.length} bytes exceeds ${BODY_BYTES_MAX}`;
+  if (body.length <= bytesMax) return body;
+  const message = `a body of ${body.length} bytes exceeds ${bytesMax}, the node's data.frame_bytes_max`;
   throw new FdnError("bad_request", message, { hint: "send it as a stream, or as the argument of a task" });
 }

@@ -60,7 +60,7 @@ export interface Incoming {
 }
 
 export const NIL = Uint8Array.of(0xc0);
-export const BODY_BYTES_MAX = 16 * 2 ** 20;
+export const BODY_BYTES_ASSUMED = 16 * 2 ** 20; // of a node that states no limit
 const NO_META: MetaMap = new Map();
 const WITH_CREDIT: ReadonlySet<number> = new Set([Kind.CALL, Kind.ITEM, Kind.END, Kind.CAST, Kind.EVENT]);
 
