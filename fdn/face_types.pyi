@@ -740,6 +740,7 @@ class BlockingNodeVerbs:
         when_full: WhenFull | None = ...,
         match: str | None = ...,
         headers: Mapping[str, str] | None = ...,
+        copy: bool = ...,
     ) -> None:
         """Send a one-way message to one instance of a service. The default delivery is at most once."""
     def cast_many(self, target: str, payloads: Iterable[Any]) -> None:
@@ -845,6 +846,7 @@ class BlockingNodeVerbs:
         headers: Mapping[str, str] | None = ...,
         id: str,
         durable: bool = ...,
+        copy: bool = ...,
     ) -> Published:
         """Publish an event to all subscribers of `subject`. The default delivery is at most once."""
     @overload
@@ -863,6 +865,7 @@ class BlockingNodeVerbs:
         headers: Mapping[str, str] | None = ...,
         id: str | None = ...,
         durable: Literal[True],
+        copy: bool = ...,
     ) -> Published:
         """Publish an event to all subscribers of `subject`. The default delivery is at most once."""
     @overload
@@ -881,6 +884,7 @@ class BlockingNodeVerbs:
         headers: Mapping[str, str] | None = ...,
         id: str | None = ...,
         durable: bool = ...,
+        copy: bool = ...,
     ) -> int:
         """Publish an event to all subscribers of `subject`. The default delivery is at most once."""
     def queue(

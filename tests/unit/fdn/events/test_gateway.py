@@ -207,7 +207,7 @@ async def test_a_client_that_does_not_read_misses_the_oldest_and_is_told():
         client = await Client(world).connect(node)
         await client.subscribe("a")
         listener = node._data._listeners[Channel.EVENTS]
-        sends, listener.send = listener.send, lambda source, envelope: False  # type: ignore[method-assign]
+        sends, listener.send = listener.send, lambda *arguments: False  # type: ignore[method-assign]
         for number in range(1000):
             await node.publish("a", number)
         await asyncio.sleep(1)
@@ -225,6 +225,6 @@ async def test_a_client_that_takes_nothing_for_long_is_given_up():
         client = await Client(world).connect(node)
         await client.subscribe("a")
         listener = node._data._listeners[Channel.EVENTS]
-        listener.send = lambda source, envelope: False  # type: ignore[method-assign]
+        listener.send = lambda *arguments: False  # type: ignore[method-assign]
         await node.publish("a", 1)
         await until(lambda: node._events.stats().subscriptions == 0)

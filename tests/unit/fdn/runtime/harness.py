@@ -86,7 +86,7 @@ class FakeListener:
     def kinds(self) -> list[int]:
         return [envelope.kind for _, envelope in self.sent]
 
-    def send(self, source: bytes, envelope: Envelope) -> bool:
+    def send(self, source: bytes, envelope: Envelope, takes_chunks: bool = False) -> bool:
         refused = self.full or self.gone
         if not refused:
             self.sent.append((source, envelope))
