@@ -20,7 +20,7 @@ from fdn.calls.serving_clients import Provider, ServingClients
 from fdn.calls.stream_calls import StreamCaller
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
 from fdn.handlers.dispatch import Dispatcher
-from fdn.handlers.holdup_watch import Receiver
+from fdn.handlers.holdup_watch import WatchedReceiver
 from fdn.handlers.services import Service
 from fdn.messages.holdups import Holdup
 from fdn.messages.payloads import encode
@@ -147,14 +147,14 @@ class ClientServices:
         if isinstance(origin, Session) and (window := self._windows.get((origin, envelope.id))) is not None:
             window.on_notice(envelope)
 
-    def holdups(self) -> Iterator[tuple[Receiver, Holdup]]:
+    def holdups(self) -> Iterator[tuple[WatchedReceiver, Holdup]]:
         """Ask the busy clients for their holdups, and yield those that they have reported."""
         for name, served in list(self._served.items()):
             jobs = self._dispatcher.workers_of(name)
             waiting = jobs.unsent if isinstance(jobs, ClientJobs) else served.waiting
             for provider in list(served.providers):
                 if (holdup := provider.window.holdup(waiting)) is not None:
-                    yield Receiver(provider, name, is_service=True, client=provider.session.peer), holdup
+                    yield WatchedReceiver(provider, name, is_service=True, client=provider.session.peer), holdup
 
     def session_closed(self, session: Session) -> None:
         """A client is gone, or has said goodbye."""

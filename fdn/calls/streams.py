@@ -45,9 +45,11 @@ class Stream(Generic[T]):
         decoder: "msgspec.msgpack.Decoder[T]",
         timeout_s: float,
         loop: asyncio.AbstractEventLoop,
+        tried: list[str] | None = None,
     ) -> None:
         self.target = target
         self._opener = opener
+        self._tried = [] if tried is None else tried  # the nodes that have not begun the call; `opener` avoids them
         self._decoder = decoder
         self._decode = decoder.decode
         self._timeout_s = timeout_s
@@ -98,6 +100,7 @@ class Stream(Generic[T]):
         if body is None:
             self._reads = 0
             body = await self._wait(call)
+            call = self._call or call
         try:
             return self._decode(body) if type(body) is not Parcel else open_parcel(body, self._decoder)
         except MISFITS as misfit:
@@ -132,6 +135,11 @@ class Stream(Generic[T]):
             call.close()
         return call
 
+    def _may_move(self, call: OpenCall, error: Error) -> bool:
+        """Return whether the instance has gone before it began the call, so that another instance may run it."""
+        is_unbegun = error.facts.get("not_begun") and error.node == call.node and not call.received.items_came
+        return bool(is_unbegun) and call.sender is None and call.node not in self._tried
+
     async def _wait(self, call: OpenCall) -> Body:
         try:
             body = await call.next_body(self._timeout_s)
@@ -144,6 +152,11 @@ class Stream(Generic[T]):
             call.close()
             self._is_cut_short = True
             raise
+        except Error as error:
+            if not self._may_move(call, error):
+                raise
+            self._tried.append(call.node)
+            return await self._wait(await self._open())
         if body is None:
             if self._is_cut_short and not self._closed:
                 raise Cancelled(f"an earlier read has aborted the stream of {self.target}", hint="begin it again")

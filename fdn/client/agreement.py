@@ -10,7 +10,7 @@ from fdn.client.decoded import Decoded
 from fdn.client.driver import Driver, converter
 from fdn.client.scopes import meta_of, remaining_s
 from fdn.client.verbs import node_timeout_s, resolved
-from fdn.events.handler_options import OrderedBy, SubscribeOptions, check_concurrency
+from fdn.events.handler_options import OrderedBy, SubscribeOptions, check_concurrency, limited_handler
 from fdn.faces import add_handles
 from fdn.messages.rerun_pauses import subscription_retries
 from fdn.shared_verbs import SharedVerbs
@@ -242,6 +242,7 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         durable: str = "",
         since: Moment | None = None,
         backoff: Duration | None = None,
+        handler_timeout: Duration | None = None,
     ) -> ClientSubscription | DurableSubscription[Any]:
         """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
 
@@ -265,11 +266,14 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
             durable: The name of a durable group on the streams that store `pattern`. See `fdn.Node.subscribe`.
             since: Where a new durable group starts. None is the oldest stored event.
             backoff: A durable subscription's first pause after a failure. None is 0.5 s.
+            handler_timeout: The time limit of one run. A run beyond it fails with `WorkerTimeout`. `fdn.Client` cancels
+                its `async def`; on `fdn.sync.Client`, the thread goes on beside the next run.
 
         Raises:
             ConfigError: The pattern, the handler or an option is invalid.
             Overloaded: The node has too many subscriptions, or their names exceed its record.
         """
+        handler = limited_handler(pattern, handler, handler_timeout, max(1, concurrency) if self._BLOCKS else 0)
         order: dict[str, Any] = {"concurrency": concurrency, "ordered_by": ordered_by}
         if durable or since is not None or backoff is not None:
             options = {"queue": queue, "retries": retries, "durable": durable, "since": since, "backoff": backoff}

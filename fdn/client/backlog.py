@@ -6,10 +6,10 @@ from typing import Any
 
 from fdn.messages.holdups import LASTING_S, Holdup, HoldupClock, describe
 
-__all__ = ("Backlog", "locator")
+__all__ = ("BacklogReports", "locator")
 
 
-class Backlog(collections.deque[tuple[int, int]]):
+class BacklogReports(collections.deque[tuple[int, int]]):
     """The node's marks that wait behind queued messages, each as its position and its value. False without marks.
 
     Attributes:

@@ -124,7 +124,8 @@ class ConcurrentRuns:
 
 def _size_of(payload: object) -> int:
     """Estimate the bytes of a decoded payload. Objects beyond the first `_OBJECTS_MAX` count as their mean."""
-    found, size, measured = [payload], 0, 0
+    found: list[Any] = [payload]
+    size = measured = 0
     while found and measured < _OBJECTS_MAX:
         value = found.pop()
         if isinstance(value, type):

@@ -5,7 +5,7 @@ import types
 from collections.abc import Mapping
 from typing import Any, Final, Generic, NamedTuple
 
-from fdn.client.backlog import Backlog
+from fdn.client.backlog import BacklogReports
 from fdn.client.codec import Meta, ReceivedEnvelope
 from fdn.client.decoded import Decoded
 from fdn.client.signals import Signal
@@ -129,7 +129,7 @@ class Inbox:
         self.unreported = 0
         self.is_draining = self.is_drained = False
         self.signal = Signal()
-        self.backlog = Backlog()
+        self.backlog = BacklogReports()
         self.title = f"the subscription to {pattern}"
         self._running: dict[object, int] = {}  # the numbers of the events in concurrent runs, in ascending order
         self._finished = 0  # the highest number of a handled event

@@ -5,7 +5,7 @@ import contextvars
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 
-from fdn.client.backlog import Backlog
+from fdn.client.backlog import BacklogReports
 from fdn.client.codec import Meta, ReceivedEnvelope, pair_of
 from fdn.client.flow import Inflow, Outflow
 from fdn.client.pending import WINDOW_BYTES, WINDOW_ITEMS
@@ -152,7 +152,7 @@ class ServedName:
         self.running = 0
         self.dropped = self.superseded = self.expired = self.refusals = 0
         self._was_confirmed = False
-        self.backlog = Backlog()
+        self.backlog = BacklogReports()
         self.title = f"service {name}"
         self.signal = Signal()
         self._waiting: collections.deque[ClientJob] = collections.deque()

@@ -25,7 +25,7 @@ from fdn.events.delivery.frames import HANDLED
 from fdn.events.queue import EventQueue, Gap, OverflowPolicy
 from fdn.events.service import Events
 from fdn.events.subscriptions import Subscription, meta_to_forward
-from fdn.handlers.holdup_watch import Receiver
+from fdn.handlers.holdup_watch import WatchedReceiver
 from fdn.messages.holdups import Holdup
 from fdn.messages.latest import LATEST
 from fdn.messages.offers import Interest
@@ -195,12 +195,12 @@ class ClientSubscriptions:
         if isinstance(origin, Session) and (window := self._windows.get((origin, envelope.id))) is not None:
             window.on_notice(envelope)
 
-    def holdups(self) -> Iterator[tuple[Receiver, Holdup]]:
+    def holdups(self) -> Iterator[tuple[WatchedReceiver, Holdup]]:
         """Ask the busy clients for their holdups, and yield those that they have reported."""
         for key, window in list(self._windows.items()):
             subscription = self._subscriptions[key]
             if (holdup := window.holdup(subscription.pending)) is not None:
-                yield Receiver(window, subscription.pattern, is_service=False, client=key[0].peer), holdup
+                yield WatchedReceiver(window, subscription.pattern, is_service=False, client=key[0].peer), holdup
 
     def session_closed(self, session: Session) -> None:
         """End the subscriptions of a client whose session has ended."""

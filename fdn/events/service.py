@@ -29,7 +29,7 @@ from fdn.events.stream_gate import StreamGate
 from fdn.events.subscriptions import Subscription, policy_of
 from fdn.events.trees import EventTrees, EventTreesStats, Spread
 from fdn.handlers.handler_tasks import loop_pass
-from fdn.handlers.holdup_watch import Receiver
+from fdn.handlers.holdup_watch import WatchedReceiver
 from fdn.messages.directory import Balance
 from fdn.messages.holdups import Holdup
 from fdn.messages.interceptors import Incoming, Interceptor, compose_dispatch
@@ -330,11 +330,11 @@ class Events:
         """Return this node's open subscriptions."""
         return list(self._here)
 
-    def holdups(self) -> Iterator[tuple[Receiver, Holdup]]:
+    def holdups(self) -> Iterator[tuple[WatchedReceiver, Holdup]]:
         """Yield the subscriptions whose events wait for a run."""
         for subscription in self._here:
             if (holdup := subscription._find_holdup()) is not None:
-                yield Receiver(subscription, subscription.pattern, is_service=False), holdup
+                yield WatchedReceiver(subscription, subscription.pattern, is_service=False), holdup
 
     def stats(self) -> EventsStats:
         dropped, failed, expired = self._here.counts()

@@ -22,7 +22,7 @@ from fdn.errors import (
 )
 from fdn.exits import from_signal
 from fdn.handlers.handler_tasks import Run, Workers
-from fdn.handlers.holdup_watch import Receiver
+from fdn.handlers.holdup_watch import WatchedReceiver
 from fdn.handlers.inline_runs import run_inline, run_observed
 from fdn.handlers.jobs import Job, scope_of
 from fdn.handlers.queued_jobs import QueuedJobs
@@ -225,12 +225,12 @@ class Dispatcher(QueuedJobs):
         """How busy each service is: what it has to do, for each worker that it may have."""
         return {name: workers.load for name, workers in self._workers.items() if not self._services[name].system}
 
-    def holdups(self) -> Iterator[tuple[Receiver, Holdup]]:
+    def holdups(self) -> Iterator[tuple[WatchedReceiver, Holdup]]:
         """Yield the program's services whose messages wait for a run."""
         for name, service in self._services.items():
             is_relayed = any(method.relay is not None for method in service.methods.values())
             if not service.system and not is_relayed and (holdup := self._workers[name].holdup(service.place)):
-                yield Receiver(service, name, is_service=True), holdup
+                yield WatchedReceiver(service, name, is_service=True), holdup
 
     def set_default_concurrency(self, concurrency: int) -> None:
         """Resize the services that chose no `concurrency` of their own."""

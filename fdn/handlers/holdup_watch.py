@@ -8,13 +8,13 @@ from typing import Final, NamedTuple
 from fdn.messages.holdups import LASTING_S, Holdup, HoldupClock, describe
 from fdn.problems import Problem
 
-__all__ = ("HoldupWatch", "Receiver")
+__all__ = ("HoldupWatch", "WatchedReceiver", "holdup_problem")
 
 _log = logging.getLogger("fdn.messaging.holdups")
 _LOOK_S: Final = 5.0
 
 
-class Receiver(NamedTuple):
+class WatchedReceiver(NamedTuple):
     """A subscription or a service.
 
     Attributes:
@@ -37,10 +37,10 @@ class HoldupWatch:
     """
 
     def __init__(self, node_name: str, loop: asyncio.AbstractEventLoop) -> None:
-        self.sources: list[Callable[[], Iterable[tuple[Receiver, Holdup]]]] = []
+        self.sources: list[Callable[[], Iterable[tuple[WatchedReceiver, Holdup]]]] = []
         self._node = node_name
         self._loop = loop
-        self._clocks: dict[Receiver, HoldupClock] = {}
+        self._clocks: dict[WatchedReceiver, HoldupClock] = {}
         self._problems: dict[str, Problem] = {}
         self._timer = loop.call_later(_LOOK_S, self._look)
 
@@ -60,23 +60,25 @@ class HoldupWatch:
         for receiver, holdup in (found for source in self.sources for found in source()):
             clock = self._clocks[receiver] = clocks.get(receiver) or HoldupClock()
             if (held_s := clock.measure(holdup, now)) >= LASTING_S:
-                problem = self._problem(receiver, holdup, held_s)
+                problem = holdup_problem(receiver, holdup, held_s, self._node)
                 self._problems[problem.subject] = problem
                 if clock.is_news(held_s):
                     _log.warning("%s", problem.sentence)
         for subject in sorted(earlier.keys() - self._problems.keys()):
             _log.info("the handler of %s holds up no messages any more", subject)
 
-    def _problem(self, receiver: Receiver, holdup: Holdup, held_s: float) -> Problem:
-        what = f"service {receiver.name}" if receiver.is_service else f"the subscription to {receiver.name}"
-        where = f"client {receiver.client} of {self._node}" if receiver.client else self._node
-        return Problem(
-            kind="handler_stuck",
-            subject=f"{receiver.name}@{receiver.client or self._node}",
-            sentence=describe(f"{what} on {where}", holdup.waiting, held_s, holdup.locate()),
-            reason="fdn does not cancel a long run; limit it with handler_timeout=, or raise concurrency=",
-            look=f"fdn logs {self._node}" if receiver.client else f"fdn debug stacks {self._node}",
-            numbers={"waiting_messages": holdup.waiting, "held_s": round(held_s, 1)},
-            node=self._node,
-            service=receiver.name if receiver.is_service else "",
-        )
+
+def holdup_problem(receiver: WatchedReceiver, holdup: Holdup, held_s: float, node: str) -> Problem:
+    """Return the problem for a lasting holdup on the node named `node`, or in one of its clients."""
+    what = f"service {receiver.name}" if receiver.is_service else f"the subscription to {receiver.name}"
+    where = f"client {receiver.client} of {node}" if receiver.client else node
+    return Problem(
+        kind="handler_stuck",
+        subject=f"{receiver.name}@{receiver.client or node}",
+        sentence=describe(f"{what} on {where}", holdup.waiting, held_s, holdup.locate()),
+        reason="fdn does not cancel a long run; limit it with handler_timeout=, or raise concurrency=",
+        look=f"fdn logs {node}" if receiver.client else f"fdn debug stacks {node}",
+        numbers={"waiting_messages": holdup.waiting, "held_s": round(held_s, 1)},
+        node=node,
+        service=receiver.name if receiver.is_service else "",
+    )

@@ -4,6 +4,8 @@ import asyncio
 import concurrent.futures
 import contextvars
 import functools
+import threading
+import types
 from collections.abc import Callable
 from typing import Any
 
@@ -16,7 +18,10 @@ async def on_thread(threads: WorkerThreads, function: Callable[..., Any], *argum
     """Call `function` in a copy of the caller's context, and return its result."""
     done: concurrent.futures.Future[tuple[Any, BaseException | None]] = concurrent.futures.Future()
 
+    call = types.SimpleNamespace(thread=0)  # `fdn.runner.waiting_line` finds the thread here
+
     def run() -> None:
+        call.thread = threading.get_ident()
         if done.set_running_or_notify_cancel():
             try:
                 done.set_result((function(*arguments), None))

@@ -7,13 +7,14 @@ from types import FrameType
 from typing import Any, Final
 
 from fdn.metrics.frames import coroutine_of, current_frames, frame_attribute, suspended_local
+from fdn.runner.on_thread import on_thread
 from fdn.runner.place import Place
 from fdn.runtime.diagnostics.inspection import await_chain
 
 __all__ = ("waiting_line",)
 
 _FRAMES_MAX: Final = 4  # the outermost frames are the user's, and the innermost frame is the one that waits
-_AWAITS_THREAD: Final = Place._outcome.__code__
+_AWAIT_THREADS: Final = (Place._outcome.__code__, on_thread.__code__)  # their `call` knows the thread
 
 
 def waiting_line(runner: "asyncio.Task[Any] | int") -> str:
@@ -32,7 +33,7 @@ def waiting_line(runner: "asyncio.Task[Any] | int") -> str:
 def _frames_of_task(task: "asyncio.Task[Any]") -> Iterable[FrameType]:
     frames = [frame for frame, _ in await_chain(coroutine_of(task)) if frame is not None]
     for frame in frames:
-        if frame.f_code is _AWAITS_THREAD and (call := suspended_local(frame, "call")) is not None:
+        if frame.f_code in _AWAIT_THREADS and (call := suspended_local(frame, "call")) is not None:
             return _frames_of_thread(call.thread)
     return frames
 

@@ -2,7 +2,7 @@
 
 import dataclasses
 import functools
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, overload
 
@@ -232,10 +232,11 @@ class RequestVerbs(Assembly):
         options = self._no_options
         if key is not None or priority is not None or when_full is not None or match is not None:
             options = send_options(key, priority, None, when_full, self.settings.data.when_full, match)
-        opener = functools.partial(self._open_call, target, payload, items, timeout_s, options)
+        tried: list[str] = []
+        opener = functools.partial(self._open_call, target, payload, items, timeout_s, options, tried)
         if headers:
             opener = functools.partial(with_headers, headers, opener)
-        return Stream(target, opener, decoder, timeout_s, self._loop)
+        return Stream(target, opener, decoder, timeout_s, self._loop, tried)
 
     def proxy(
         self,
@@ -377,16 +378,22 @@ class RequestVerbs(Assembly):
         )(Outgoing(target, payload, is_call=True, timeout_s=timeout, options=options))
 
     async def _open_call(
-        self, target: str, payload: Any, items: Items | None, timeout_s: float, options: SendOptions | None
+        self,
+        target: str,
+        payload: Any,
+        items: Items | None,
+        timeout_s: float,
+        options: SendOptions | None,
+        tried: Sequence[str] = (),
     ) -> OpenCall:
         self._check_running()
         if not self._interceptors:
-            return await self._streams.open(target, payload, items, timeout_s, (), options)
+            return await self._streams.open(target, payload, items, timeout_s, tried, options)
         opened: list[OpenCall] = []
         chosen: OpenCall | None = None
 
         async def last(out: Outgoing) -> OpenCall:
-            opened.append(await self._streams.open(out.target, out.payload, items, timeout_s, (), out.options))
+            opened.append(await self._streams.open(out.target, out.payload, items, timeout_s, tried, out.options))
             return opened[-1]
 
         outgoing = Outgoing(target, payload, True, timeout_s, is_stream=True, options=options)

@@ -2,15 +2,17 @@
 
 import os
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fdn.errors import ConfigError
-from fdn.port import Port
 from fdn.services.streams.consumers.handling import event_handler
 from fdn.services.streams.consumers.options import durable_options
 from fdn.services.streams.consumers.subscription import DurableSubscription
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bytes
+
+if TYPE_CHECKING:
+    from fdn.client.port import ClientPort
 
 __all__ = ("client_subscription", "subscribe_durably")
 
@@ -23,7 +25,7 @@ async def subscribe_durably(client: Any, pattern: str, handler: Any, **options: 
 
 
 async def client_subscription(
-    port: Port,
+    port: "ClientPort",
     on_closed: Callable[[Any], object],
     pattern: str,
     handler: Callable[..., Any] | None,
@@ -36,6 +38,9 @@ async def client_subscription(
     checked = durable_options(pattern, handler, **options)
     consumer = f"{os.uname().nodename} pid {os.getpid()}//{random_bytes(5).hex()}"
     adapted = None if handler is None else event_handler(handler, payload)
-    subscription = DurableSubscription[Any](port, checked, consumer, adapted, payload, on_closed)
+    has_no_key = not port.client.key_file  # with a key, only an operator may list groups
+    subscription = DurableSubscription[Any](
+        port, checked, consumer, adapted, payload, on_closed, may_list_groups=has_no_key
+    )
     await subscription._open(to_seconds("timeout", timeout, error=ConfigError))
     return subscription

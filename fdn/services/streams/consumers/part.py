@@ -11,6 +11,7 @@ import msgspec
 from fdn._dataclass import dataclass
 from fdn.declarations import DeclaredSubscription
 from fdn.errors import ConfigError, DeadlineExceeded, NotFound, NotLeader, Unreachable
+from fdn.handlers.holdup_watch import WatchedReceiver, holdup_problem
 from fdn.keys.acts import acts_of
 from fdn.messages.subjects import Patterns, valid_pattern
 from fdn.parts import typed_request
@@ -271,6 +272,9 @@ def _problem_of(subscription: DurableSubscription[Any], node: str) -> Problem | 
     what = f"The durable subscription {subscription.durable} to {subscription.pattern} on {node}"
     facts: dict[str, Any] = {"subject": f"{subscription.durable}@{node}", "node": node, "reason": str(error or "")}
     if error is None:
+        if (holdup := subscription._holdups.current) is not None:
+            receiver = WatchedReceiver(subscription, subscription.pattern, is_service=False)
+            return holdup_problem(receiver, holdup, holdup.known_s, node)
         if is_declared and not subscription._has_tried and not subscription.closed:
             sentence = f"{what} is joining its group"
             return Problem(kind="subscription_starting", level="notice", sentence=sentence, unready=True, **facts)

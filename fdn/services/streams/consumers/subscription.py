@@ -25,6 +25,7 @@ from fdn.scopes.context import scope_var
 from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.event import DurableEvent, opened
 from fdn.services.streams.consumers.feed import UNBEGUN_S, ConsumerIdentity, EventRun, GroupFeed
+from fdn.services.streams.consumers.holdups import ConsumerHoldups
 from fdn.services.streams.consumers.moments import resolve_moment
 from fdn.services.streams.consumers.options import DurableOptions
 from fdn.services.streams.consumers.replay import find_streams
@@ -86,6 +87,7 @@ class DurableSubscription(Generic[T]):
         siblings: Sized = (),
         is_declared: bool = False,
         is_on_member: bool = False,
+        may_list_groups: bool = True,
     ) -> None:
         self._is_on_member = is_on_member  # whose part renews its pulls, and tells it of new streams
         self.pattern, self.durable = options.pattern, options.group
@@ -120,6 +122,8 @@ class DurableSubscription(Generic[T]):
         self._workers: set[asyncio.Task[None]] = set()
         self._closing: asyncio.Task[None] | None = None
         self._ended = asyncio.Event()
+        self._holdups = ConsumerHoldups(access, self.durable, self._feeds.keys)
+        self._may_watch = handler is not None and may_list_groups
 
     def __repr__(self) -> str:
         return f"<subscription {self.pattern!r} durable={self.durable!r} pending={self.pending}>"
@@ -400,6 +404,9 @@ class DurableSubscription(Generic[T]):
         self._unbegun += sum(len(run.events) for run in runs)
         self._runs += runs
         self._wake(len(runs))
+        if self._may_watch and not self._holdups.is_watching and not self.closed:
+            self._holdups.is_watching = True
+            self._spawn(self._holdups.watch(), self._tasks)
         self._loop.call_later(0 if self.closed or self._is_paused else UNBEGUN_S, self._on_stale, runs)
 
     def _on_stale(self, runs: list[EventRun]) -> None:
@@ -491,7 +498,10 @@ class DurableSubscription(Generic[T]):
     async def _work(self, handler: StoredHandler) -> None:
         _handling.set(self)
         context = contextvars.copy_context()
+        task, began = asyncio.current_task(), self._holdups.began
+        assert task is not None
         while begun := await self._begin():
+            began[task] = begun[3]
             try:
                 await handler(begun[0].feed.stream, begun[1], begun[2])
             except DeliveryInterrupted as end:
@@ -505,6 +515,8 @@ class DurableSubscription(Generic[T]):
                 release_frames(error)
             else:
                 self._end(begun, "handled")
+            finally:
+                del began[task]
             if contextvars.copy_context() != context:  # the next event must not see this handler's variables
                 self._add_worker()
                 return

@@ -43,3 +43,21 @@ async def test_calls_that_a_departed_client_has_not_begun_go_to_another_instance
         await closing
         results = await asyncio.gather(*calls, return_exceptions=True)
         assert results.count("survivor") == len(calls) - 1
+
+
+@virtual
+async def test_streams_that_a_departed_client_has_not_begun_go_to_another_instance():
+    begun = asyncio.Event()
+
+    async def hang() -> None:
+        begun.set()
+        await asyncio.Event().wait()
+
+    async with Cluster(2) as cluster:
+        doomed = cluster.client(1)
+        await doomed.serve("who", hang, concurrency=1)
+        await cluster.client(0).serve("who", lambda: "survivor")
+        reads = [asyncio.ensure_future(anext(cluster[0].stream("who"))) for _ in range(20)]
+        await begun.wait()
+        await doomed.close()
+        assert (await asyncio.gather(*reads, return_exceptions=True)).count("survivor") == len(reads) - 1

@@ -70,7 +70,7 @@ async def test_a_streamed_reply_that_an_interrupted_read_has_ended_does_not_look
         assert await anext(stream, "closed") == "closed"
 
 
-@pytest.mark.parametrize("publisher", [0])
+@pytest.mark.parametrize("publisher", [0, 1])
 @pytest.mark.parametrize("payload", [bytes(300_000), "x" * 300_000], ids=["bytes", "text"])
 @virtual
 async def test_an_event_that_is_too_large_for_a_client_counts_as_missed(publisher, payload):
