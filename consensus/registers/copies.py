@@ -1,5 +1,6 @@
 """One replica's storage of registers: its own, and the hints that it keeps for unreachable replicas."""
 
+import math
 from collections.abc import Iterator
 from typing import Final
 
@@ -26,7 +27,7 @@ NEVER: Final = Register((0, 0), None)  # what is held of a key that was never wr
 
 
 class CopiesFull(Exception):
-    """There is no room for another key."""
+    """There is no room for another key, or for a larger value."""
 
 
 class Copies:
@@ -35,9 +36,12 @@ class Copies:
     Args:
         keys_max: Keys at most, deleted ones among them.
         hints_max: Copies at most that are kept for others.
+        bytes_max: The bytes of all keys and values, in registers and hints together.
     """
 
-    def __init__(self, keys_max: int, hints_max: int) -> None:
+    def __init__(self, keys_max: int, hints_max: int, bytes_max: float = math.inf) -> None:
+        self._bytes_max = bytes_max
+        self._size = 0
         self._keys_max = keys_max
         self._hints_max = hints_max
         self._own: dict[str, Register] = {}
@@ -51,8 +55,8 @@ class Copies:
             found = max(found, owed.get(key, NEVER), key=_stamp_of)
         return found
 
-    def check(self, key: str, owner: str = "") -> None:
-        """See whether there is room.
+    def check(self, key: str, owner: str = "", value: bytes | None = None) -> None:
+        """See whether there is room for a value.
 
         Raises:
             CopiesFull: There is none.
@@ -62,6 +66,10 @@ class Copies:
                 raise CopiesFull(f"{self._hints_max} hints are already stored for other replicas")
         elif len(self._own) >= self._keys_max and key not in self._own:
             raise CopiesFull(f"there are {self._keys_max} keys already")
+        held = self._hints.get(owner, {}) if owner else self._own
+        growth = _growth(held, key, value)
+        if growth > 0 and self._size + growth > self._bytes_max:
+            raise CopiesFull(f"registers and hints take {self._size} of {self._bytes_max} bytes already")
 
     def store(self, key: str, register: Register, owner: str = "") -> None:
         """Hold it, unless what is held is later.
@@ -75,6 +83,7 @@ class Copies:
         if owner and key not in held:
             self._hint_count += 1
         if register.stamp > held.get(key, NEVER).stamp:
+            self._size += _growth(held, key, register.value)
             held[key] = register
 
     def owners(self) -> list[str]:
@@ -94,7 +103,7 @@ class Copies:
         owed = self._hints.get(owner, {})
         if key not in owed or owed[key].stamp > stamp:
             return False
-        del owed[key]
+        self._size -= len(key) + len(owed.pop(key).value or b"")
         self._hint_count -= 1
         if not owed:
             del self._hints[owner]
@@ -104,6 +113,11 @@ class Copies:
     def hint_count(self) -> int:
         """Copies that are kept for others."""
         return self._hint_count
+
+
+def _growth(held: dict[str, Register], key: str, value: bytes | None) -> int:
+    former = held.get(key)
+    return len(value or b"") + (len(key) if former is None else -len(former.value or b""))
 
 
 def _stamp_of(register: Register) -> Stamp:

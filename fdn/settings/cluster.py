@@ -1,5 +1,6 @@
 """The cluster sections of the settings: `links`, `discovery`, `overlay`, `consensus` and others."""
 
+import os
 from typing import ClassVar, Final
 
 from fdn._dataclass import dataclass
@@ -314,8 +315,16 @@ class ReplicaSettings:
     # Bytes of one value, with its key.
     value_bytes_max: int = within(32 * _KIB, 64, 60 * _KIB)
 
+    # Bytes of keys and values in this node's CRDTs, and likewise in its registers with their hints. A write that needs
+    # more raises Overloaded. 0 means half of the machine's memory, and at least 1 GiB.
+    bytes_max: int = within(0, 0, 1024 * _GIB)
+
     def __post_init__(self) -> None:
         check_section(self, self.KEY)
+
+    def effective_bytes_max(self) -> int:
+        """Return `bytes_max`, or the limit that its 0 stands for on this machine."""
+        return self.bytes_max or max(_GIB, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

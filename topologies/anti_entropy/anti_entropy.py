@@ -241,7 +241,7 @@ class AntiEntropy:
     def _take(self, sender: NodeId, entry: VersionedEntry) -> None:
         if self._entries.get(entry.key) == entry:  # each neighbour passes the same news on
             return
-        if self._flaw(entry) is not None or self._total_bytes + self._growth(entry) > self._settings.total_bytes_max:
+        if self._flaw(entry) is not None or not self.has_room(entry):
             self._ignored += 1
         elif self._hold(entry):
             self._taken += 1
@@ -263,6 +263,11 @@ class AntiEntropy:
         if held is not None:
             self._tree.remove(key)
             self._total_bytes -= len(key) + len(held.value)
+
+    def has_room(self, entry: VersionedEntry) -> bool:
+        """Whether an entry fits into `total_bytes_max`. An entry that needs no further bytes always fits."""
+        growth = self._growth(entry)
+        return growth <= 0 or self._total_bytes + growth <= self._settings.total_bytes_max
 
     def _growth(self, entry: VersionedEntry) -> int:
         """How many more bytes are held with it."""

@@ -79,6 +79,7 @@ class EventualDriver:
             interval_s=settings.compare_interval_s,
             entries_max=settings.parts_max,
             entry_bytes_max=settings.value_bytes_max,
+            total_bytes_max=settings.effective_bytes_max(),
         )
         self._replica = Replica(self._me, compared, rng)
         self._pump = CorePump(loop, lambda: None)

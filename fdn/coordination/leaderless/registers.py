@@ -102,7 +102,7 @@ class Registers:
         self._loop = loop
         self._rng = rng
         self._wall = wall
-        self._copies = Copies(settings.registers_max, settings.hints_max)
+        self._copies = Copies(settings.registers_max, settings.hints_max, settings.effective_bytes_max())
         self._known: dict[str, frozenset[str]] = {}  # the replicas of the registers held here, by name
         self._tasks = TaskSet()
         self._handing: asyncio.Task[None] | None = None
@@ -168,9 +168,11 @@ class Registers:
         asked = read(payload, _Store)
         self._check_replicas(asked)
         try:
-            self._copies.check(asked.key, asked.owner)
+            self._copies.check(asked.key, asked.owner, asked.value)
         except CopiesFull as error:
-            raise Overloaded(str(error), hint="raise replicas.registers_max or replicas.hints_max") from None
+            raise Overloaded(
+                str(error), hint="raise replicas.registers_max, replicas.hints_max or replicas.bytes_max"
+            ) from None
         if asked.replicas:
             self._known[asked.name] = frozenset(asked.replicas)
         keeping = self._keep(Copy(_space(asked.owner), asked.key.encode(), asked.stamp, asked.value))

@@ -135,6 +135,8 @@ class Replica:
         effects: list[ReplicaEffect] = []
         for key, writer, held in [*changed(change, parts, self._me, time)]:
             entry = VersionedEntry(_encode((change.kind, change.name, key, writer)), held.version, held.value)
+            if not change.gone and not self._core.has_room(entry):
+                raise ValueError("the CRDTs of this node fill replicas.bytes_max; remove some entries, or raise it")
             self._core.handle(LearnEntry(entry), now)
             self._index(entry)
             effects.append(EntryChanged(entry, self._me))

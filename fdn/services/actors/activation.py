@@ -275,6 +275,7 @@ class Activation:
         self._start_reviews()
         self._has_started.set_result(None)
         self.check_idle()
+        self._weigh()
 
     async def _release(self, successor: str, pins: bool) -> None:
         self._end = ActorRedirect(successor)
@@ -567,6 +568,12 @@ class Activation:
             self._answer(turn, outcome)
         self._in_commit.clear()
         self._commit()
+        self._weigh()
+
+    def _weigh(self) -> None:
+        declared = self._host.declared
+        if declared.is_saved and declared.idle_s is not None and self._leaving is None:
+            self._host.peers.room.on_resized(self, len(self.state) + self._replies.size)
 
     def _fail(self, error: BaseException | None) -> None:
         """End the activation. Its open calls get the error, or without one a redirect."""

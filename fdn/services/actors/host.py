@@ -359,6 +359,7 @@ class ActorHost:
         """Remove an activation that has ended."""
         del self.active[activation.key]
         self.warm.pop(activation, None)
+        self.peers.room.forget(activation)
 
     def note(self, kind: str, actor: str, detail: str) -> None:
         """Record a refusal or a warning for the list of problems."""

@@ -103,7 +103,7 @@ class ActorsPart(Part):
         self.runner = kernel.runner
         self.hosts: dict[str, ActorHost] = {}
         self._settings: ActorSettings = kernel.settings.section("actors")
-        self.room = ActorRoom(self.hosts, self._settings.active_max)
+        self.room = ActorRoom(self.hosts, self._settings.active_max, self._settings.active_bytes_max)
         self._balancer = ActorBalancer(self.hosts, self._settings, self)
         self._balancing: asyncio.Task[None] | None = None
         self._nodes: dict[str, tuple[int, dict[str, ActorNode]]] = {}  # by class, with the registry's revision

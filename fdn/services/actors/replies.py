@@ -18,6 +18,7 @@ from fdn.values.unset_marks import may_have_marks, without_marks
 __all__ = ("KeptReplies", "renewed")
 
 _SLACK_S: Final = 30.0  # a handle's reply outlives its call by this time, for late copies and skewed clocks
+_REPLY_OVERHEAD_BYTES: Final = 300
 _READ_BYTES_MAX: Final = 256  # a call that changes nothing runs again rather than keep a larger result
 _REVIEWED_MAX: Final = 1000
 _REVIEW_S_MAX: Final = 86_400.0
@@ -50,6 +51,12 @@ class KeptReplies:
     def __init__(self, actor: str, settings: ActorSettings) -> None:
         self._actor, self._settings = actor, settings
         self._brief, self._lasting = _Shelf(), _Shelf()
+
+    @property
+    def size(self) -> int:
+        """The bytes that the replies take in memory."""
+        count = len(self._brief.replies) + len(self._lasting.replies)
+        return self._brief.size + self._lasting.size + count * _REPLY_OVERHEAD_BYTES
 
     @property
     def has_lasting(self) -> bool:

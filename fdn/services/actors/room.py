@@ -1,4 +1,4 @@
-"""Keeps a node's actors within `actors.active_max`: idle saved actors make room, and alarms get only a share."""
+"""Keeps a node's actors within their count and bytes: idle saved actors make room, and alarms get only a share."""
 
 import collections
 import contextlib
@@ -21,11 +21,14 @@ _RINGING_SHARE: Final = 0.5
 
 
 class ActorRoom:
-    """The limit that the classes of one node share."""
+    """The limits that the classes of one node share."""
 
-    def __init__(self, hosts: Mapping[str, "ActorHost"], active_max: int) -> None:
+    def __init__(self, hosts: Mapping[str, "ActorHost"], active_max: int, bytes_max: int) -> None:
         self._hosts = hosts
         self._active_max = active_max
+        self._bytes_max = bytes_max
+        self._sizes: dict[Activation, int] = {}  # of the actors that can make room, and are not leaving
+        self._size = 0
         self._leaving = 0
         self._ringing = collections.Counter[str]()
 
@@ -33,12 +36,18 @@ class ActorRoom:
         """Return whether one more actor may start. At the limit, an idle actor leaves for it."""
         if sum(len(host.active) for host in self._hosts.values()) - self._leaving < self._active_max:
             return True
-        if self._leaving >= max(1, _LEAVING_SHARE * self._active_max) or (idle := self._find_idle()) is None:
-            return False
-        idle.leave()
-        self._leaving += 1
-        idle.task.add_done_callback(self._on_left)
-        return True
+        return self._evict_one()
+
+    def on_resized(self, activation: "Activation", size: int) -> None:
+        """Note the bytes of an actor. Idle actors leave until the node is within its limit."""
+        self._size += size - self._sizes.get(activation, 0)
+        self._sizes[activation] = size
+        while self._size > self._bytes_max and self._evict_one():
+            pass
+
+    def forget(self, activation: "Activation") -> None:
+        """Stop counting the bytes of an actor that leaves."""
+        self._size -= self._sizes.pop(activation, 0)
 
     @contextlib.contextmanager
     def ringing(self, kind: str) -> Iterator[None]:
@@ -55,6 +64,15 @@ class ActorRoom:
             yield
         finally:
             self._ringing[kind] -= 1
+
+    def _evict_one(self) -> bool:
+        if self._leaving >= max(1, _LEAVING_SHARE * self._active_max) or (idle := self._find_idle()) is None:
+            return False
+        idle.leave()
+        self.forget(idle)
+        self._leaving += 1
+        idle.task.add_done_callback(self._on_left)
+        return True
 
     def _on_left(self, task: object) -> None:
         self._leaving -= 1

@@ -19,6 +19,9 @@ class ActorSettings:
     # Actors in this node's memory. At the limit, an idle saved actor leaves for a new one.
     # Without such an actor, the call fails with `Overloaded`. Running alarms take at most half of the limit.
     active_max: int = within(100_000, 1, 10_000_000)
+    # Encoded states and kept replies of the saved actors in this node's memory. Past the limit, idle actors leave, and
+    # no call fails. A class with `idle=None` does not count.
+    active_bytes_max: int = within(1024 * _MIB, 1024, 2**50)
     # Unanswered calls of one actor, unless its class sets `mailbox_max`. Further calls fail with `Overloaded`.
     mailbox_max: int = within(1000, 1, 100_000)
     # Calls of one actor class that this node runs or forwards at once.

@@ -106,3 +106,22 @@ async def test_mass_alarms_begin_a_few_at_a_time_and_fill_their_slots_if_they_wa
         assert 0 < len(rung) <= 32
         await cluster.advance(1)
         assert len(rung) == 200
+
+
+@virtual
+async def test_idle_actors_leave_when_their_states_fill_the_limit_in_bytes():
+    app = fdn.App("shop")
+
+    @app.actor("album", idle="1d")
+    class Album:
+        state: bytes
+
+        async def add(self, size: int) -> int:
+            self.state += bytes(size)
+            return len(self.state)
+
+    async with Cluster(1, app=app, parts={"actors": {"active_bytes_max": 550_000}}) as cluster:
+        for size, total in ((10, 10), (100_000, 100_010), (0, 100_010)):
+            assert [await cluster[0].actor(Album, key).add(size) for key in range(20)] == [total] * 20
+            await cluster.advance(1)
+            assert len(cluster[0]._parts.get("actors").hosts["album"].active) == (20 if total == 10 else 5)

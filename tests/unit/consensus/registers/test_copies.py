@@ -38,3 +38,12 @@ def test_is_bounded():
     for key, owner in (("b", ""), ("b", "n1"), ("x", "n2")):
         with pytest.raises(CopiesFull):
             copies.check(key, owner)
+
+
+def test_a_hint_frees_its_bytes_when_its_owner_has_it():
+    copies = Copies(10, 10, 150)
+    copies.store("a", Register((1, 1), bytes(100)), "n1")
+    with pytest.raises(CopiesFull, match="101 of 150 bytes"):
+        copies.check("b", value=bytes(100))
+    assert copies.handed_over("n1", "a", (1, 1))
+    copies.check("b", value=bytes(149))
