@@ -166,6 +166,17 @@ class SimulatedDisk:
             with contextlib.suppress(FileNotFoundError):  # another thread has renamed it
                 if path.stat().st_size in map(len, contents) and (content := path.read_bytes()) in contents:
                     self.synced[path] = content
+        self._forget_deleted()
+
+    def _forget_deleted(self) -> None:
+        """Free the content of deleted files. A file of the same size may be such a file under its new name."""
+        sizes = set()
+        for path in self._paths():
+            with contextlib.suppress(FileNotFoundError):
+                sizes.add(path.stat().st_size)
+        for path, content in list(self.synced.items()):
+            if len(content) not in sizes and not path.exists():
+                self.synced.pop(path, None)
 
     def _after_cut(self, path: Path, content: bytes) -> bytes:
         """Return a file after a power cut. Each sector that was written and not synced is old or new."""

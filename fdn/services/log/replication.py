@@ -140,6 +140,7 @@ class StreamCopy:
         self._lagged = 0  # the commit index at the previous look at the followers
         self._notes_at = 0.0
         self._led_epoch = 0
+        self._trimmed_to = 0  # by retention, during the present leadership
         self._health = CopyHealth()
         self._unsynced: list[int] = []  # for each write under way, the index that it makes durable
         self._writes_done = 0
@@ -214,6 +215,8 @@ class StreamCopy:
         if self.leads and (not self._is_named(row) or row.epoch != self._led_epoch):
             self.leads, self._followers, self._tail = False, {}, []
             self._awaits_copies = False
+            self.on_trimmed(self._trimmed_to)
+            self._trimmed_to = 0
             self._host.on_role(self)
         if self._is_named(row):
             known = self._followers
@@ -267,8 +270,10 @@ class StreamCopy:
             self._advance()
 
     def on_trimmed(self, base_index: int) -> None:
-        """Forget the epochs that retention has removed. A leader keeps them, for the batches that it has fetched."""
-        if not self.leads and base_index <= self.settled:
+        """Forget the epochs that retention has removed. A leader keeps them until its epoch ends, for its fetches."""
+        if self.leads:
+            self._trimmed_to = base_index
+        elif base_index <= self.settled:
             self._ends = {epoch: end for epoch, end in self._ends.items() if end >= base_index}
 
     def on_fetched(self, to: str, round: int, base: LogBase | None, batches: list[EventBatch], now: float) -> None:

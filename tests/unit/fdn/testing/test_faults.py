@@ -48,6 +48,15 @@ async def test_a_crash_keeps_each_file_that_was_synced_under_one_temporary_name(
         assert [file.name for file, content in files.items() if file.read_bytes() != content] == []
 
 
+@virtual
+async def test_a_simulated_disk_keeps_no_copy_of_a_deleted_file():
+    async with Cluster(1) as cluster:
+        for number in range(1, 6):
+            replace_file(file := folder_of(cluster[0]) / f"snapshot.{number}", bytes(100_000 + number))
+            file.unlink()
+        assert {len(it) for it in cluster._machine(0).disk.synced.values() if len(it) > 100_000} == {100_005}
+
+
 @pytest.mark.parametrize(("synchronous", "rows"), [(None, [1]), ("OFF", [])])
 @virtual
 async def test_a_crash_tears_the_commit_under_way_and_keeps_only_synced_commits(synchronous, rows, monkeypatch):

@@ -75,6 +75,14 @@ def test_a_follower_forgets_the_epochs_that_retention_has_removed():
         assert host.send.call_args.args[1].ends == ends
 
 
+def test_a_leader_that_succeeds_itself_forgets_the_epochs_that_retention_has_removed():
+    copy = StreamCopy(Mock(), "a", 7, ROW, {0: 0, 1: 5, 2: 9}, 9)
+    copy.on_row(row := ROW.changed(leader="a", boot=7, sealed=9))
+    copy.on_trimmed(8)
+    copy.on_row(row.changed(epoch=4))
+    assert (copy.leads, copy._ends) == (True, {2: 9})
+
+
 def test_a_leader_knows_the_epoch_of_a_batch_that_it_fetched_before_a_sweep():
     copy = StreamCopy(host := Mock(), "a", 7, ROW, {0: 0, 1: 5, 2: 9}, 9)
     copy.on_row(ROW.changed(leader="a", boot=7, sealed=9))
