@@ -51,14 +51,19 @@ RUNS = {
     "soaks.everything.command": (
         zeros("lost doubled unfinished diverged")
         | {"operations": {"call": 9}, "faults": {"cut": 1}, "errors": [], "availability": 1}
-        | {"slopes": {"disk_mb": {"low": -1}}},
+        | {"heaps": {"n1": {"bytes_per_operation": 3, "over_limit": []}}, "resident_growth": {"memory_mb": 0.01}}
+        | {"disk": {"bytes_per_operation": 3, "over_limit": []}, "slopes": {"descriptors": {"low": -1}}},
         {
             "faults": {},
             "lost": 1,
             "diverged": 1,
             "availability": 0.99,
-            "slopes.disk_mb": None,
-            "slopes.disk_mb.low": 0.1,
+            "slopes.descriptors": None,
+            "slopes.descriptors.low": 0.1,
+            "heaps.n1.bytes_per_operation": 100,
+            "heaps.n1.over_limit": ["Log._entries"],
+            "disk.bytes_per_operation": 100,
+            "resident_growth.memory_mb": 0.2,
         },
     ),
     "soaks.flows.command": (

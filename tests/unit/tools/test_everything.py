@@ -1,7 +1,18 @@
 """The verdicts of `soak everything` can fail."""
 
-from tools.soaks.everything import census
+import gc
+import itertools
+import sys
+import types
+
+import pytest
+
+from tools.soaks.everything import census, growth
+from tools.soaks.everything.command import busy_verdict
+from tools.soaks.everything.growth import LEAK_BYTES_MAX, Weighing, judge_growth
+from tools.soaks.everything.recovery import RateRecord
 from tools.soaks.everything.slopes import slope_of
+from tools.soaks.everything.tables import TableLimit
 
 
 def test_only_a_steady_rise_has_an_interval_above_zero():
@@ -11,11 +22,68 @@ def test_only_a_steady_rise_has_an_interval_above_zero():
     assert slope_of(hours[:2], [1, 2]) is None
 
 
-def test_the_census_names_the_container_that_keeps_untracked_objects():
-    leaky = type("Leaky", (), {"__module__": "fdn.planted"})()
-    leaky.kept = {}
-    half = census.count_objects()
-    leaky.kept |= {f"key {number}": None for number in range(50_000)}
-    found = census.grown(half, census.count_objects())
-    assert found["entries of fdn.planted.Leaky.kept"] == (0, 50_000)
-    assert census.grown({"a": 100, "b": 100_000}, {"a": 1100, "b": 102_000, "c": 1001}) == {"c": (0, 1001)}
+class Planted:
+    __module__ = "fdn.planted"
+
+    def __init__(self):
+        self.alias = self.ring = []
+        self.kept = {}
+        self.buffer = bytearray()
+
+
+def contents(each):
+    return [it for it in gc.get_referents(each) if not isinstance(it, type)]
+
+
+def heap_of(planted):
+    """Weigh one object, because a walk through the heap of a whole test run takes seconds."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(census, "gc", types.SimpleNamespace(get_objects=lambda: [planted], get_referents=contents))
+        modules = {"planted": planted}
+        patch.setattr(census, "sys", types.SimpleNamespace(modules=modules, getsizeof=sys.getsizeof))
+        return census.weigh_heap(["Planted.ring"])
+
+
+@pytest.mark.parametrize(
+    ("operate", "leaks", "over_limit"),
+    [
+        (lambda it, number: it.ring.append(bytes(500)) if number % 2 else None, "", []),
+        (lambda it, number: it.ring.append(number), "", ["Planted.ring"]),
+        (lambda it, number: it.ring.append(bytes(5000)) if number % 2 else None, "", ["Planted.ring"]),
+        (lambda it, number: it.kept.setdefault(f"{number:030}"), "Planted.kept", []),
+        (lambda it, number: it.buffer.extend(bytes(100)), "Planted.buffer", []),
+    ],
+    ids=["a filling table", "too many entries", "too many bytes", "untracked keys", "one growing buffer"],
+)
+def test_a_filling_table_passes_and_a_leak_of_100_bytes_fails(operate, leaks, over_limit, monkeypatch):
+    monkeypatch.setattr(growth, "TABLES", {"Planted.ring": TableLimit(4000, 4_000_000)})
+    planted, weighings = Planted(), []
+    for number in range(1, 6001):
+        operate(planted, number)
+        if number % 1000 == 0:
+            weighings.append(Weighing(number, {"n1": heap_of(planted)}, {}))
+    heap = judge_growth(weighings)["heaps"]["n1"]
+    assert (heap["bytes_per_operation"] > LEAK_BYTES_MAX, heap["over_limit"]) == (bool(leaks), over_limit)
+    assert not leaks or next(iter(heap["grown_most"])) == leaks
+
+
+def test_a_bounded_file_may_fill_and_no_other_file_may_grow():
+    def disk(name, size):
+        return judge_growth([Weighing(it, {}, {name: it * size}) for it in range(1000, 7000, 1000)])["disk"]
+
+    assert [disk(name, 100)["bytes_per_operation"] for name in ("consensus/log.sqlite", "streams.db")] == [0, 100]
+    assert [disk("consensus/log.sqlite", size)["over_limit"] for size in (100, 100_000)] == [[], ["consensus/*"]]
+    assert judge_growth([Weighing(1, {}, {})] * 9)["disk"]["bytes_per_operation"] is None
+
+
+@pytest.mark.parametrize(("slow_s", "recovery_s"), [(0, 5), (20, 24), (40, 44), (None, None)])
+def test_a_rate_that_returns_late_fails(slow_s, recovery_s):
+    record = RateRecord()
+    rates = [100] * 200 + [30] * (slow_s or 0) + [30 if slow_s is None else 100] * 50
+    for second, total in enumerate(itertools.accumulate(rates)):
+        if second == 200:
+            record.on_fault_ended("cut")
+        record.on_second(total)
+    summary = record.summary()
+    assert summary["after"][0]["recovery_s"] == pytest.approx(recovery_s, abs=1)
+    assert ("rate.after.0.recovery_s" in busy_verdict({"rate": summary})) == (slow_s not in (0, 20))

@@ -35,7 +35,6 @@ async def _echo(number: int, node: fdn.Node) -> int:
 
 app = SoakHandlers(PREFIX, LEDGER, RATES, _KEEP).app(_echo)
 app.service("census")(census.take)
-app.service("malloc")(census.malloc_mb)
 app.stream(PREFIX, [f"{PREFIX}.>"], keep=_KEEP, dedup_window="2m")
 
 

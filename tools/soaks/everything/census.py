@@ -1,83 +1,122 @@
-"""Counts a node's Python objects by kind, and compares two counts."""
+"""Weighs a node's Python heap, and tells the tables with a stated limit from everything else.
+
+An object belongs to a table if only tables reach it. Every other object belongs to the nearest attribute of one of
+fdn's classes, or to the nearest variable of a module.
+"""
 
 import asyncio
 import collections
-import ctypes
+import contextlib
+import functools
 import gc
-import json
+import itertools
 import os
-from collections.abc import Iterator, Mapping
+import sys
+import traceback
+import types
+from collections.abc import Collection, Iterable, Iterator, Sized
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+
+import msgspec
 
 import fdn
+from tools.soaks.everything.tables import TABLES
 
-__all__ = ("app", "count_objects", "grown", "malloc_mb", "take")
+__all__ = ("Census", "TableSize", "app", "take", "weigh_heap")
 
-_SHARE_MAX: Final = 0.02
-_INSTANCES_MAX: Final = 1000
-_MALLOC_FIELDS: Final = "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost"
-_CONTAINERS: Final = (list, dict, set, collections.deque)
+_OWN_PACKAGES: Final = ("fdn.", "tools.")
+_NO_OWNER: Final = "C code and threads"
 
 app = fdn.App("census")
 
 
-class _MallocInfo(ctypes.Structure):
-    _fields_ = [(name, ctypes.c_size_t) for name in _MALLOC_FIELDS.split()]
+class TableSize(msgspec.Struct):
+    """One instance of a bounded table."""
+
+    name: str
+    entries: int
+    size: int
+
+
+class Census(msgspec.Struct):
+    """A heap in bytes: its bounded tables, and the other objects by their owner."""
+
+    tables: list[TableSize]
+    others: dict[str, int]
 
 
 @app.service("census")
-async def take(node: fdn.Node) -> dict[str, int]:
-    """Count in a forked process, because the count itself takes memory."""
+async def take(node: fdn.Node) -> Census:
+    """Weigh in a forked process, because the weighing itself takes time and memory."""
     file = Path(f"{node.name}.census")
+    file.unlink(missing_ok=True)  # noqa: ASYNC240
     gc.collect()
     if not (pid := os.fork()):
         try:
             gc.disable()
             gc.unfreeze()
-            file.write_text(json.dumps(count_objects()))  # noqa: ASYNC240
+            file.write_bytes(msgspec.json.encode(weigh_heap(TABLES)))  # noqa: ASYNC240
+        except Exception:
+            traceback.print_exc()
         finally:
             os._exit(0)
     await asyncio.to_thread(os.waitpid, pid, 0)
-    return dict(json.loads(await asyncio.to_thread(file.read_text)))
+    return msgspec.json.decode(await asyncio.to_thread(file.read_bytes), type=Census)
 
 
-@app.service("malloc")
-def malloc_mb() -> float:
-    """Return the memory that malloc has handed out, or 0 without glibc. It tells a leak from fragmentation."""
-    if (read := getattr(ctypes.CDLL(None), "mallinfo2", None)) is None:
-        return 0.0
-    read.restype = _MallocInfo
-    info = read()
-    return round(float(info.uordblks + info.hblkhd) / 1e6, 2)
+def weigh_heap(table_names: Collection[str]) -> Census:
+    """Return the census of this process. `table_names` are attributes, written as `Class.attribute`."""
+    tracked = gc.get_objects()
+    classes = {name.rpartition(".")[0] for name in table_names}
+    owners = (it for it in tracked if type(it).__qualname__ in classes)
+    tables = {id(value): (name, value) for it in owners for name, value in _attributes(it) if name in table_names}
+    seen = {id(tracked), *tables}
+    seen.add(id(seen))
+    others = _weigh([("sys.modules", sys.modules)], seen)
+    sizes = []
+    for name, table in tables.values():
+        entries = len(table) if isinstance(table, Sized) else 0
+        sizes.append(TableSize(name, entries, _weigh([(name, table)], seen).total()))
+    others[_NO_OWNER] = _weigh([(_NO_OWNER, it) for it in tracked if id(it) not in seen], seen).total()
+    return Census(sizes, dict(others))
 
 
-def count_objects() -> dict[str, int]:
-    """Return the number of objects of each class, and of the entries in each container attribute of fdn's classes."""
-    counts, seen, counted = collections.Counter[str](), set[int](), set[int]()
-    waiting = gc.get_objects()
+def _weigh(roots: Iterable[tuple[str, Any]], seen: set[int]) -> collections.Counter[str]:
+    """Return the bytes of `roots` and of the objects that they reach, by owner. The walk skips and extends `seen`."""
+    sizes = collections.Counter[str]()
+    waiting = collections.deque(roots)
+    seen.update(id(each) for _, each in waiting)
     while waiting:
-        if id(each := waiting.pop()) in seen or each is waiting or each is seen or each is counts:
-            continue
-        seen.add(id(each))
-        counts[kind := f"{type(each).__module__}.{type(each).__qualname__}"] += 1
-        for name, value in _attributes(each) if kind.startswith("fdn.") else ():
-            if isinstance(value, _CONTAINERS) and id(value) not in counted:
-                counted.add(id(value))
-                counts[f"entries of {kind}.{name}"] += len(value)
-        waiting += (it for it in gc.get_referents(each) if not gc.is_tracked(it))
-        if isinstance(each, dict):  # the collector skips keys that are strings
-            waiting += each
-    return dict(counts)
+        owner, each = waiting.popleft()
+        sizes[owner] += sys.getsizeof(each, 0)
+        keys = dict.keys(each) if issubclass(type(each), dict) else ()  # the collector skips keys that are strings
+        unnamed = zip(itertools.repeat(owner), itertools.chain(keys, gc.get_referents(each)))
+        for name, value in itertools.chain(_attributes(each), unnamed):
+            if id(value) not in seen:
+                seen.add(id(value))
+                waiting.append((name, value))
+    return sizes
 
 
-def _attributes(owner: object) -> Iterator[tuple[str, object]]:
-    yield from getattr(owner, "__dict__", {}).items()
-    for name in getattr(type(owner), "__slots__", ()):
-        yield name, getattr(owner, name, None)
+def _attributes(each: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the variables of a module, or the attributes of an instance of fdn's classes, with their full names."""
+    kind = type(each)
+    if kind is types.ModuleType:
+        yield from ((f"{each.__name__}.{name}", value) for name, value in vars(each).items())
+    elif (slots := _own_slots(kind)) is not None:
+        with contextlib.suppress(AttributeError):
+            for name, value in object.__getattribute__(each, "__dict__").items():
+                yield f"{kind.__qualname__}.{name}", value
+        for name, slot in slots:
+            with contextlib.suppress(AttributeError):
+                yield f"{kind.__qualname__}.{name}", slot.__get__(each)
 
 
-def grown(half: Mapping[str, int], end: Mapping[str, int]) -> dict[str, tuple[int, int]]:
-    """Return both counts of each kind that has grown by more than 2 % and 1,000 instances."""
-    pairs = {kind: (half.get(kind, 0), count) for kind, count in end.items()}
-    return {kind: it for kind, it in pairs.items() if it[1] - it[0] > max(_INSTANCES_MAX, _SHARE_MAX * it[0])}
+@functools.cache
+def _own_slots(kind: type) -> list[tuple[str, types.MemberDescriptorType]] | None:
+    """Return the slots of one of fdn's classes, which the collector may not visit. None for a foreign class."""
+    if not str(kind.__module__).startswith(_OWN_PACKAGES) or issubclass(kind, type):
+        return None
+    members = (it for base in kind.__mro__ for it in vars(base).items())
+    return [(name, it) for name, it in members if isinstance(it, types.MemberDescriptorType)]

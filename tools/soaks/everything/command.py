@@ -1,15 +1,16 @@
 """Runs calls, streams, tasks, workflows, actors, keys, configuration, alerts and healing at once, under faults.
 
-Each lap kills and freezes nodes, cuts one off, fills a disk, steps clocks, slows a disk and a worker, takes a backup,
-and restarts nodes in turn.
-The slopes come from one point for each lap after the warm-up, which is the first half.
-The run fails if anything is lost or doubled, if copies diverge, if fewer than 99.9 % of the client's first attempts
-succeed, or if a slope's 95 % interval lies wholly above zero.
-A run with fewer than three laps after the warm-up has no slopes, and fails too.
+The traffic has churn: short-lived clients, new subjects, new locks, and a large value that is rewritten. Each lap kills
+and freezes nodes, cuts one off, fills a disk, steps clocks, slows a disk and a worker, takes a backup, starts a worker
+with a new name, and restarts nodes in turn.
 
-With `--operations`, the traffic is up to 20 times as fast, and waits while 256 requests are unanswered. Two censuses
-replace the slopes and the availability. From the half to the end, no kind of object may grow by 2 % and 1,000
-instances, and no node's memory by 3 %.
+The run fails if anything is lost or doubled, if copies diverge, or if fewer than 99.9 % of the first attempts succeed.
+It fails if a bounded table passes its limit. The first half is the warm-up. In the second half, the rest of a heap or
+of a disk must grow by less than 40 bytes for each operation, and resident memory by less than 15 %. The 95 % interval
+of the slope of descriptors and of latency must not lie wholly above zero. That needs three laps in the second half.
+
+With `--operations`, the traffic is up to 20 times as fast, and waits while 256 requests are unanswered. Such a run
+judges correctness and the heaps. Within 30 s after each fault, its rate must be back at 0.7 of the median.
 """
 
 import contextlib
@@ -20,14 +21,16 @@ from pathlib import Path
 from typing import Final
 
 from tools.runs import NONE, SOME, RunParser, Targets, at_least, at_most, report
+from tools.soaks.everything.growth import LEAK_BYTES_MAX
 from tools.soaks.everything.real import run_real
+from tools.soaks.everything.recovery import RECOVERY_S_MAX
 from tools.soaks.everything.virtual import run_virtual
 
-__all__ = ("census_verdict", "run", "verdict")
+__all__ = ("busy_verdict", "run", "verdict")
 
 _VIRTUAL_SCALE: Final = 0.01
 _FULL_SCALE: Final = 20.0  # it fills two cores
-_MEMORY_GROWTH_MAX: Final = 0.03
+_RESIDENT_GROWTH_MAX: Final = 0.15  # the allocator keeps the memory of the highest load so far
 _CORRECT: Final = {
     "operations": SOME,
     "faults": SOME,
@@ -38,10 +41,17 @@ _CORRECT: Final = {
     "diverged": NONE,
 }
 
-verdict: Final = Targets(_CORRECT | {"availability": at_least(0.999), "slopes.*.low": at_most(0)})
-census_verdict: Final = Targets(
-    _CORRECT | {"census.nodes.*.grown": NONE, "census.nodes.*.memory_growth": at_most(_MEMORY_GROWTH_MAX)}
-)
+_HEAPS: Final = {"heaps.*.bytes_per_operation": at_most(LEAK_BYTES_MAX), "heaps.*.over_limit": NONE}
+_STEADY: Final = {
+    "availability": at_least(0.999),
+    "disk.bytes_per_operation": at_most(LEAK_BYTES_MAX),
+    "disk.over_limit": NONE,
+    "resident_growth.*": at_most(_RESIDENT_GROWTH_MAX),
+    "slopes.*.low": at_most(0),
+}
+
+verdict: Final = Targets(_CORRECT | _HEAPS | _STEADY)
+busy_verdict: Final = Targets(_CORRECT | _HEAPS | {"rate.after.*.recovery_s": at_most(RECOVERY_S_MAX)})
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -66,4 +76,4 @@ def run(arguments: Sequence[str]) -> int:
             minutes = 0 if options.operations else options.minutes
             result = run_real(minutes, options.operations, scale, options.seed, has_keys=not options.no_keys)
     result["seed"] = options.seed
-    return report(options.json, result, (census_verdict if options.operations else verdict)(result))
+    return report(options.json, result, (busy_verdict if options.operations else verdict)(result))

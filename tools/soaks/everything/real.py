@@ -3,7 +3,8 @@
 import asyncio
 import collections
 import contextlib
-import json
+import functools
+import itertools
 import math
 import os
 import random
@@ -13,8 +14,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
+import msgspec
 import psutil
 
 import fdn
@@ -27,7 +29,8 @@ from fdn.testing import NodeProcess, ProcessCluster, eventually
 from tools.soaks.everything import census
 from tools.soaks.everything.app import SLOW
 from tools.soaks.everything.hardware import Hardware
-from tools.soaks.everything.report import ENVIRONMENT, LapRecord, disk_mb, memory_mb, summarize
+from tools.soaks.everything.recovery import RateRecord
+from tools.soaks.everything.report import ENVIRONMENT, LapRecord, disk_mb, memory_mb, note_censuses, summarize
 from tools.soaks.everything.traffic import ClientTraffic
 
 __all__ = ("run_real",)
@@ -36,13 +39,13 @@ _HARM_S: Final = 12.0  # longer than the detection of a death
 _SLOW_S: Final = 45.0
 _CALM_S: Final = 10.0
 _MEND_S: Final = 180.0
-_REST_S: Final = 130.0  # longer than the stream's `dedup_window`
-_HANDOVERS_MAX: Final = 6
+_FAULTS_PER_CENSUS: Final = 2
 _WINDOW: Final = 256  # requests; it makes the rate follow the machine
 _YEAR_S: Final = 365 * 86_400
 _SYNC_S: Final = 1.0  # on a slow disk
 _STORES: Final = ("state1", "state2", "state3")
 _WORKERS: Final = ("worker1", "worker2", "worker3")
+_WORKERS_APP: Final = "tools.soaks.everything.app:app"
 _SMALL_DISK: Final = "size=256m"
 _BUSY: Final = {"FDN_PARTITIONS__LOG_BYTES": "2MiB"}  # a backup needs the changes of its own duration
 _SETTINGS: Final = """
@@ -50,14 +53,6 @@ cluster = "test"
 [alerts]
 notify = "always"
 """
-
-
-class _Census(NamedTuple):
-    operations: int
-    pids: dict[str, int]
-    memory_mb: dict[str, float]
-    malloc_mb: dict[str, float]
-    objects: dict[str, dict[str, int]]
 
 
 class _ClusterFaults:
@@ -69,7 +64,9 @@ class _ClusterFaults:
         self._cluster, self._rng, self._small_disk = cluster, rng, small_disk
         self._hardware = hardware
         self.stores = cluster.start(3, "--expect", "3", app=f"{census.__name__}:app", names=_STORES)
-        self.workers = cluster.start(3, "--config", "worker.toml", app="tools.soaks.everything.app:app", names=_WORKERS)
+        self.workers = self._start_workers(_WORKERS)
+        self._temporary: list[NodeProcess] = []
+        self._serials = itertools.count()
 
     def lap(self) -> Iterator[tuple[str, Callable[[], None]]]:
         """Yield the kind and the action of each fault."""
@@ -84,7 +81,14 @@ class _ClusterFaults:
             yield "slow_disk", self._slow_disk
         yield "slow_worker", self._slow
         yield "backup", self._back_up
-        yield "rolling_restart", self.roll
+        yield "new_worker", self._replace_worker
+        yield "rolling_restart", self._roll
+
+    def take_censuses(self) -> dict[str, census.Census]:
+        """Weigh the heaps of the nodes that never restart."""
+        with self.stores[0].client(_MEND_S) as client:
+            found = {name: client.call(f"census@{name}") for name in (_STORES[0], _WORKERS[0])}
+        return {name: msgspec.convert(it, census.Census) for name, it in found.items()}
 
     def mend(self) -> None:
         """Wait until all nodes see each other, and all copies have caught up."""
@@ -99,20 +103,24 @@ class _ClusterFaults:
             raise AssertionError(f"fdn {' '.join(words)} has failed: {done.stderr}")
         return done.stdout
 
-    def roll(self) -> None:
-        """Restart all nodes in turn, except the first of each kind.
+    def _replace_worker(self) -> None:
+        """Start a worker with a new name, and end its predecessor: by a kill and in order, in turns."""
+        former, number = self._temporary, next(self._serials)
+        name = f"temporary{number}"
+        if isinstance(self._cluster, KeyedCluster):
+            self.command("keys", "issue", name)
+        self._temporary = self._start_workers([name])
+        for node in former:
+            if number % 2:
+                node.kill()
+            else:
+                node.stop()
 
-        The workers come last, because the number of handovers varies. So each census meets them at the same age.
-        """
-        self._restart(self.stores[1:])
-        for _ in range(_HANDOVERS_MAX):  # a leader keeps the events' ids, so each census needs the same one
-            with self.stores[0].client() as client:
-                leaders = {stream.leader for stream in client.streams.list()}
-            self._restart([it for it in self.stores[1:] if it.name in leaders])
-        self._restart(self.workers[1:])
+    def _start_workers(self, names: Sequence[str]) -> list[NodeProcess]:
+        return self._cluster.start(len(names), "--config", "worker.toml", app=_WORKERS_APP, names=names)
 
-    def _restart(self, nodes: Sequence[NodeProcess]) -> None:
-        for node in nodes:
+    def _roll(self) -> None:
+        for node in (*self.stores[1:], *self.workers[1:]):
             node.restart()
             self.mend()
 
@@ -127,7 +135,7 @@ class _ClusterFaults:
         node.resume()
 
     def _cut(self) -> None:
-        node = self._rng.choice(self._cluster.nodes)
+        node = self._rng.choice([*self.stores, *self.workers])
         if isinstance(self._cluster, KeyedCluster):  # the proxy takes every sender for a client
             self._cluster.cut_clients(node)
         else:
@@ -183,7 +191,7 @@ def run_real(minutes: float, operations: int, scale: float, seed: int, *, has_ke
 
     The working directory gets logs, records and data.
     """
-    censuses: list[_Census] = []
+    rates = RateRecord()
     Path("fdn.toml").write_text(_SETTINGS)
     Path("worker.toml").write_text(f"stateless = true{_SETTINGS}")
     record, caused, errors = LapRecord(), collections.Counter[str](), list[str]()
@@ -196,72 +204,40 @@ def run_real(minutes: float, operations: int, scale: float, seed: int, *, has_ke
         if isinstance(cluster, KeyedCluster):
             cluster.issue_keys((*_STORES, *_WORKERS))
         faults = _ClusterFaults(cluster, random.Random(seed), small_disk, hardware)
-        with _sending(cluster, scale, _WINDOW if operations else math.inf) as traffic:
-            began, census_at = time.monotonic(), [operations / 2, operations] if operations else []
-            while time.monotonic() - began < 60 * minutes or census_at:
+        with _sending(cluster, scale, _WINDOW if operations else math.inf, rates) as traffic:
+            began = time.monotonic()
+            while time.monotonic() - began < 60 * minutes or traffic.figures.tried.total() < operations:
                 for kind, cause in faults.lap():
                     at = f"{time.monotonic() - began:.0f} s"
                     counts = f"{traffic.figures.tried.total()} operations, {traffic.figures.failed.total()} failed"
                     print(f"soak: {at}, {counts}; {kind}", file=sys.stderr)
                     try:
                         cause()
+                        rates.on_fault_ended(kind)
                         faults.mend()
+                        _await_calm(rates)
+                        if caused.total() % _FAULTS_PER_CENSUS == 0:
+                            note_censuses(traffic, faults.take_censuses(), Path(f"{_STORES[0]}.data"))
                     except (AssertionError, fdn.Error) as error:
                         errors.append(f"{at}, {kind}: {error}")
                         print(f"soak: {errors[-1]}", file=sys.stderr)
                     caused[kind] += 1
-                    time.sleep(_CALM_S)
                     _sample(record, faults.stores[0], faults.workers[0])
-                    if census_at and traffic.figures.tried.total() >= census_at[0]:
-                        del census_at[0]
-                        censuses.append(_take_census(faults, cluster.nodes, traffic))
-                        Path("censuses.json").write_text(json.dumps([it._asdict() for it in censuses]))
-                        if not census_at and record.laps:  # the first lap causes every kind of fault
-                            break
                 with faults.stores[0].client() as client:
                     record.note_actions(client.healing.history(limit=300))
                 record.end_lap((time.monotonic() - began) / 3600, traffic)
                 print(f"soak: {record.laps[-1]}", file=sys.stderr)
         time.sleep(_CALM_S)  # for the handlers of the last events
-    found = {
-        "faults": dict(caused),
-        "errors": errors,
-        "keys": has_keys,
-        "census": _compared(*censuses) if censuses else None,
-    }
+    found = {"faults": dict(caused), "errors": errors, "keys": has_keys, "rate": rates.summary()}
     return summarize(traffic, record, record.laps[-1]["hour"] / 2) | found
 
 
-def _take_census(faults: _ClusterFaults, nodes: Sequence[NodeProcess], traffic: ClientTraffic) -> _Census:
-    """Count at the usual rate. The highest rate varies, and so does the content of each window of time.
-
-    The lap's restarts are repeated at that rate. Otherwise a young process shows only the burst that met its start.
-    """
-    scale, traffic.scale = traffic.scale, 1.0
-    time.sleep(2 * TIMEOUT_S)  # for the operations under way
-    faults.roll()
-    time.sleep(_REST_S)
-    pids = {node.name: node.pid for node in nodes}
-    memory = {name: memory_mb(psutil.Process(pid)) for name, pid in pids.items()}
-    with faults.stores[0].client(_MEND_S) as client:
-        malloc = {name: client.call(f"malloc@{name}") for name in pids}
-        objects = {name: client.call(f"census@{name}") for name in pids}
-    traffic.scale = scale
-    return _Census(traffic.figures.tried.total(), pids, memory, malloc, objects)
-
-
-def _compared(half: _Census, end: _Census) -> dict[str, Any]:
-    nodes = {
-        name: {
-            "restarted": half.pids[name] != end.pids[name],
-            "memory_mb": (round(half.memory_mb[name], 1), round(memory, 1)),
-            "memory_growth": round(memory / half.memory_mb[name] - 1, 4),
-            "malloc_mb": (half.malloc_mb[name], end.malloc_mb[name]),
-            "grown": census.grown(half.objects[name], end.objects[name]),
-        }
-        for name, memory in end.memory_mb.items()
-    }
-    return {"operations": (half.operations, end.operations), "nodes": nodes}
+def _await_calm(rates: RateRecord) -> None:
+    """Wait for the usual rate, so that a slow recovery counts against its own fault."""
+    time.sleep(_CALM_S)
+    gives_up_at = time.monotonic() + _MEND_S
+    while not rates.has_recovered() and time.monotonic() < gives_up_at:
+        time.sleep(1)
 
 
 def _lacks_copies(client: fdn.sync.Client) -> bool:
@@ -298,17 +274,25 @@ def _small_disk(folder: Path) -> Iterator[Path | None]:
 
 
 @contextlib.contextmanager
-def _sending(cluster: ProcessCluster, scale: float, window: float) -> Iterator[ClientTraffic]:
+def _sending(cluster: ProcessCluster, scale: float, window: float, rates: RateRecord) -> Iterator[ClientTraffic]:
     """Run the client on a thread, because the main thread starts and ends the processes."""
     seeds = [node.endpoint for node in cluster.nodes if node.name in _WORKERS]
     key_file = OPERATOR_KEY if isinstance(cluster, KeyedCluster) else ""
-    roams = window == math.inf  # otherwise it dials the seeds in order, so each census finds it at the first worker
-    client = fdn.Client(*seeds, cluster=cluster.name, timeout=TIMEOUT_S, key_file=key_file, reconnect=roams)
-    loop, stop, traffic = asyncio.new_event_loop(), asyncio.Event(), ClientTraffic(client, scale, window)
+    new_client = functools.partial(fdn.Client, *seeds, cluster=cluster.name, timeout=TIMEOUT_S, key_file=key_file)
+    client = new_client()
+    loop, stop, traffic = asyncio.new_event_loop(), asyncio.Event(), ClientTraffic(client, new_client, scale, window)
+
+    async def count() -> None:
+        began = loop.time()
+        for second in itertools.count(1):
+            if stop.is_set():
+                return
+            await asyncio.sleep(began + second - loop.time())
+            rates.on_second(traffic.figures.tried.total())
 
     async def send() -> None:
         async with client:
-            await traffic.run(stop)
+            await asyncio.gather(traffic.run(stop), count())
 
     threading.Thread(target=loop.run_forever, name="traffic", daemon=True).start()
     sending = asyncio.run_coroutine_threadsafe(send(), loop)

@@ -12,12 +12,15 @@ import psutil
 from fdn.services.healing.requests import HealingHistory
 from fdn.soak.figures import percentile
 from tools.soaks.everything.app import LEDGER
+from tools.soaks.everything.census import Census
+from tools.soaks.everything.growth import Weighing, append_weighing, judge_growth, read_weighings
 from tools.soaks.everything.slopes import slope_of
 from tools.soaks.everything.traffic import ClientTraffic
 
-__all__ = ("ENVIRONMENT", "LapRecord", "disk_mb", "memory_mb", "summarize")
+__all__ = ("ENVIRONMENT", "LapRecord", "disk_mb", "memory_mb", "note_censuses", "summarize")
 
-# Rings and logs are smaller than by default, so that they fill during the warm-up and later growth is a leak.
+_WEIGHINGS: Final = Path("censuses.jsonl")  # in memory, they would be a leak of the virtual run
+# Rings and logs are smaller than by default, so that they reach their limits within a run.
 ENVIRONMENT: Final = {
     "FDN_CONSENSUS__LOG_ENTRIES": "250",
     "FDN_PARTITIONS__LOG_BYTES": "128KiB",
@@ -71,19 +74,33 @@ class LapRecord:
         self._samples.clear()
 
 
+def note_censuses(traffic: ClientTraffic, heaps: dict[str, Census], folder: Path) -> None:
+    """Record the heap of each process, and the files of a data directory."""
+    append_weighing(_WEIGHINGS, Weighing(traffic.figures.tried.total(), heaps, _file_sizes(folder)))
+
+
 def disk_mb(folder: Path) -> float:
     """Return the size of all files below a folder."""
-    total = 0
+    return sum(_file_sizes(folder).values()) / 1e6
+
+
+def _file_sizes(folder: Path) -> dict[str, int]:
+    sizes = {}
     for path in folder.rglob("*"):
         with contextlib.suppress(FileNotFoundError):
-            total += path.stat().st_size
-    return total / 1e6
+            sizes[str(path.relative_to(folder))] = path.stat().st_size
+    return sizes
 
 
 def memory_mb(process: psutil.Process) -> float:
     """Return the resident memory without the pages of libraries, which the kernel drops and reads again at will."""
     memory = process.memory_info()
     return float(memory.rss - memory.shared) / 1e6
+
+
+def _share(slope: dict[str, float] | None, hours: list[float]) -> float | None:
+    """Return the certain part of a figure's growth in these hours, as a share of its mean."""
+    return None if slope is None else round(slope["low"] * (hours[-1] - hours[0]) / slope["mean"], 3)
 
 
 def summarize(traffic: ClientTraffic, record: LapRecord, warm_up_h: float) -> dict[str, Any]:
@@ -105,7 +122,8 @@ def summarize(traffic: ClientTraffic, record: LapRecord, warm_up_h: float) -> di
         "alerts_resolved": logs.count("RESOLVED "),
         "healing": record.remedies,
         "warm_up_h": round(warm_up_h, 2),
-        "slopes": slopes,
-        "growing": [name for name, slope in slopes.items() if slope and slope["low"] > 0],
+        **judge_growth(read_weighings(_WEIGHINGS)),
+        "slopes": {name: it for name, it in slopes.items() if not name.endswith("_mb")},
+        "resident_growth": {name: _share(it, hours) for name, it in slopes.items() if name.endswith("memory_mb")},
         "laps": record.laps,
     }

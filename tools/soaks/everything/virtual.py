@@ -2,6 +2,7 @@
 
 import asyncio
 import collections
+import functools
 import logging
 import math
 import random
@@ -14,21 +15,23 @@ from typing import Any, Final, TypeVar, TypeVarTuple
 
 import psutil
 
+import fdn
 from fdn.config_file import load
 from fdn.hosting.own_process import settle_process
 from fdn.scopes.context import clock_var
 from fdn.soak.traffic import TIMEOUT_S
 from fdn.testing import Cluster
 from fdn.testing.clock import VirtualLoop
+from tools.soaks.everything import census
 from tools.soaks.everything.app import app
-from tools.soaks.everything.report import ENVIRONMENT, LapRecord, disk_mb, memory_mb, summarize
+from tools.soaks.everything.report import ENVIRONMENT, LapRecord, disk_mb, memory_mb, note_censuses, summarize
 from tools.soaks.everything.traffic import ClientTraffic
 
 __all__ = ("run_virtual",)
 
 _NAMES: Final = ("n1", "n2", "n3")  # the first node is never restarted, so that a leak in it shows
 _HARM_S: Final = 30.0
-_CALM_S: Final = 1170.0
+_CALM_S: Final = 870.0
 # Periodic work is most of a virtual hour. The nodes use the heartbeats of a wide-area network, and sample less often.
 _SLOW_TIMERS: Final = {
     "FDN_PRESET": "wan",
@@ -49,7 +52,8 @@ _SMALL_LOGS: Final = {
     "FDN_CONFIG__RELEASES_MAX": "10",
     "FDN_TRACES__KEPT_BYTES_MAX": "64KiB",
 }
-_KINDS: Final = ("kill", "cut", "rolling_restart")
+_KINDS: Final = ("kill", "cut", "rolling_restart", "new_worker")
+_HOURLY_FROM_H: Final = 12  # a longer run takes one census an hour, always after the same fault
 _T = TypeVar("_T")
 _Ts = TypeVarTuple("_Ts")
 
@@ -72,7 +76,7 @@ class _ThreadlessLoop(VirtualLoop):
 
 
 def run_virtual(hours: float, scale: float, warm_up_h: float, seed: int) -> dict[str, Any]:
-    """Cause three faults in each virtual hour. The working directory gets records and data.
+    """Cause four faults in each virtual hour. The working directory gets records and data.
 
     After SIGTERM, the run ends with the present hour, and judges the hours that it has played.
     """
@@ -87,6 +91,7 @@ def run_virtual(hours: float, scale: float, warm_up_h: float, seed: int) -> dict
 async def _play(hours: float, scale: float, warm_up_h: float, seed: int) -> dict[str, Any]:
     loop, rng = asyncio.get_running_loop(), random.Random(seed)
     record, caused, errors = LapRecord(), collections.Counter[str](), list[str]()
+    faults_per_census = len(_KINDS) if hours >= _HOURLY_FROM_H else 1
     clock_var.set(loop.time)
     loop.set_exception_handler(lambda _, fault: errors.append(f"{fault['message']}: {fault.get('exception')!r}"))
     environment = ENVIRONMENT | _SLOW_TIMERS | _SMALL_LOGS | {"FDN_ALERTS__NOTIFY": "always"}
@@ -95,7 +100,9 @@ async def _play(hours: float, scale: float, warm_up_h: float, seed: int) -> dict
         for name in _NAMES:
             await cluster.start(name, data_dir=f"{name}.data")
         await cluster.settle()
-        traffic, stop = ClientTraffic(cluster.client(timeout=TIMEOUT_S), scale), asyncio.Event()
+        seeds = [cluster[name].endpoint for name in _NAMES]
+        new_client = functools.partial(fdn.Client, *seeds, cluster=settings.cluster, key_file="", timeout=TIMEOUT_S)
+        traffic, stop = ClientTraffic(cluster.client(timeout=TIMEOUT_S), new_client, scale), asyncio.Event()
         sending, began = asyncio.create_task(traffic.run(stop)), loop.time()
         loop.add_signal_handler(signal.SIGTERM, (ended := asyncio.Event()).set)
         while loop.time() - began < 3600 * hours and not ended.is_set():
@@ -104,7 +111,9 @@ async def _play(hours: float, scale: float, warm_up_h: float, seed: int) -> dict
                 own = psutil.Process()
                 record.sample(memory_mb=memory_mb(own), descriptors=own.num_fds(), disk_mb=disk_mb(Path("n1.data")))
                 record.note_actions(await cluster[0].healing.history(limit=300))
-                await _cause(kind, cluster, rng)
+                if caused.total() % faults_per_census == 0:
+                    note_censuses(traffic, {"all": await census.take(cluster[0])}, Path("n1.data"))
+                await _cause(kind, cluster, rng, caused[kind])
                 caused[kind] += 1
             record.end_lap((loop.time() - began) / 3600, traffic)
             print(f"soak: {traffic.figures.failed.total()} failed; {record.laps[-1]}", file=sys.stderr)
@@ -115,7 +124,7 @@ async def _play(hours: float, scale: float, warm_up_h: float, seed: int) -> dict
     return summarize(traffic, record, min(warm_up_h, record.laps[-1]["hour"] / 2)) | found
 
 
-async def _cause(kind: str, cluster: Cluster, rng: random.Random) -> None:
+async def _cause(kind: str, cluster: Cluster, rng: random.Random, lap: int) -> None:
     if kind == "kill":
         cluster.kill(name := rng.choice(_NAMES[1:]))
         await asyncio.sleep(_HARM_S)
@@ -124,8 +133,23 @@ async def _cause(kind: str, cluster: Cluster, rng: random.Random) -> None:
         cluster.partition([rng.choice(_NAMES)])
         await asyncio.sleep(_HARM_S)
         cluster.heal()
+    elif kind == "new_worker":
+        await _host_worker(cluster, f"worker{lap}", is_killed=lap % 2 == 0)
     else:
         for name in _NAMES[1:]:
             await cluster[name].stop()
             await cluster.start(name)
             await asyncio.sleep(_HARM_S / 2)
+
+
+async def _host_worker(cluster: Cluster, name: str, *, is_killed: bool) -> None:
+    """Let a worker with a new name serve for a while. Then remove it from the test cluster, which keeps dead nodes."""
+    worker = await cluster.start(name, stateless=True, data_dir="")
+    await asyncio.sleep(_HARM_S)
+    if is_killed:
+        cluster.kill(worker)
+        await cluster._killed.pop(worker)
+    else:
+        await cluster.stop(worker)
+    cluster.nodes.remove(worker)
+    del cluster._plugs[worker], cluster._homes[worker], cluster._machines[name]
