@@ -16,6 +16,7 @@ from fdn.testing import Cluster
 from fdn.testing.clock import VirtualLoop
 from tools.sim.cost.dimensions import DIMENSIONS, Dimension
 from tools.sim.cost.meter import Work, WorkMeter
+from tools.sim.cost.values import VALUE_SIZE, compare_value_sizes
 
 __all__ = ("SUMMARY", "compare", "main", "mark_regressions")
 
@@ -32,20 +33,21 @@ _CALM_S: Final = 45.0  # in which the work of the filling ends
 _FAILOVER_S: Final = 30.0
 _BUSY_S_MAX: Final = 600.0
 _CULPRITS: Final = 5
-PHASES: Final = ("idle", "operation", "failover")
+_NAMES: Final = (*DIMENSIONS, VALUE_SIZE)
+PHASES: Final = ("idle", "operation", "failover", "memory")
 
 
 def main(arguments: Sequence[str]) -> int:
     """Measure, and return 1 if some work grows faster than it may, or has grown since an earlier run."""
     parser = argparse.ArgumentParser(prog="python3 -m tools sim cost", description=f"Counts {SUMMARY}.")
-    parser.add_argument("names", nargs="*", metavar="DIMENSION", help=f"only these, of {', '.join(DIMENSIONS)}")
+    parser.add_argument("names", nargs="*", metavar="DIMENSION", help=f"only these, of {', '.join(_NAMES)}")
     parser.add_argument("--phases", nargs="+", choices=PHASES, default=PHASES, help="only these measurements")
     parser.add_argument("--json", action="store_true", help="a summary for programs instead of the table")
     parser.add_argument("--against", type=Path, metavar="FILE", help="an earlier --json; 10 %% more work fails")
     options = parser.parse_args(arguments)
-    if unknown := [name for name in options.names if name not in DIMENSIONS]:
+    if unknown := [name for name in options.names if name not in _NAMES]:
         parser.error(f"no dimension is named {unknown[0]!r}")
-    names, rows = options.names or list(DIMENSIONS), []
+    names, rows = options.names or list(_NAMES), []
     try:
         earlier = json.loads(options.against.read_text(encoding="utf-8"))["rows"] if options.against else []
     except (OSError, ValueError, KeyError, TypeError) as error:
@@ -54,19 +56,28 @@ def main(arguments: Sequence[str]) -> int:
         for found in pool.map(compare, names, [options.phases] * len(names)):
             mark_regressions(found, earlier)
             rows += found
-            print("\n".join(map(_line, found)), file=sys.stderr if options.json else sys.stdout, flush=True)
-    kinds = ("superlinear", "idle_growing", "regressed")
+            for row in found:
+                print(_line(row), file=sys.stderr if options.json else sys.stdout, flush=True)
+    kinds = ("superlinear", "idle_growing", "unbounded", "regressed")
     totals = {kind: sum(row["verdict"] == kind for row in rows) for kind in kinds}
     if options.json:
         print(json.dumps({"scenario": "cost", "simulated": True, **totals, "rows": rows}, indent=2))
     else:
-        print("cost, simulated, in executed lines:", ", ".join(f"{kind} {count}" for kind, count in totals.items()))
+        print(
+            "cost, simulated, in executed lines, and memory in bytes:",
+            ", ".join(f"{kind} {count}" for kind, count in totals.items()),
+        )
     return 1 if any(totals.values()) else 0
 
 
 def compare(name: str, phases: Sequence[str] = PHASES, size: int = 0) -> list[dict[str, Any]]:
     """Return one row for each phase of a dimension. `size` replaces the dimension's N."""
+    if name == VALUE_SIZE:
+        return compare_value_sizes(size) if "memory" in phases else []
     dimension = DIMENSIONS[name]
+    phases = [it for it in phases if it != "memory"]
+    if not phases:
+        return []
     size = size or dimension.size
     small, large = (_measure(dimension, count, phases) for count in (size, _TIMES * size))
     rows = []

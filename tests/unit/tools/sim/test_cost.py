@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from fdn.consensus.machine.history import CLASS_BYTES_MAX, History
 from fdn.services.streams.consumers import tail
 from tools.sim.cost.command import compare, mark_regressions
 
@@ -46,3 +47,12 @@ def test_an_event_that_wakes_every_group_is_found(monkeypatch):
     [row] = compare("groups", ["operation"], 8)
     assert row["verdict"] == "superlinear"
     assert any("consumers" in function for function in row["grown"])
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("class_bytes_max", "verdict"), [(CLASS_BYTES_MAX, ""), (1 << 40, "unbounded")])
+def test_a_table_that_keeps_every_value_is_found(class_bytes_max, verdict, monkeypatch):
+    monkeypatch.setattr(History.__init__, "__defaults__", (0, class_bytes_max))
+    [row] = compare("value-size")
+    assert (row["verdict"], "KeyValue.value" in row["grown"]) == (verdict, bool(verdict))
