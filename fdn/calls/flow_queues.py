@@ -24,7 +24,7 @@ from fdn.errors import Error
 from fdn.handlers.handler_tasks import loop_pass
 from fdn.messages.latest import series_of
 from fdn.messages.meters import Recorder
-from fdn.runtime.data.data_plane import NoTicket, Ticket
+from fdn.runtime.data.data_plane import OVERTAKEN, NoTicket, Ticket
 from fdn.runtime.links.sessions import Session
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.runs import members
@@ -35,7 +35,6 @@ _DEPARTED_BYTES_MAX: Final = 256 * 1024 * 1024  # that wait for all clients whos
 _MESSAGE_BYTES: Final = 512  # of memory for a waiting message, beside its body
 _SENDS_PER_PASS_MAX: Final = 1024
 _STOPPED: Final = "the node has stopped"
-_MOVED: Final = "the client has moved to another node, where its newer messages would overtake"
 _DEPARTED: Final = "the receiver had no room, and too much of departed clients waited (links.sessions_max)"
 
 
@@ -151,7 +150,8 @@ class FlowQueues:
         self._context = contextvars.copy_context()
         self._departed: dict[Session, None] = {}  # oldest first
         self.backlogs: dict[Session, _Backlog] = {}
-        fence.on_thawed = self._drop_abandoned
+        fence.count_held = lambda: self.count
+        fence.on_abandoned = self._drop_abandoned
 
     @property
     def count(self) -> int:
@@ -205,7 +205,7 @@ class FlowQueues:
         if session not in self.backlogs:
             return
         if session.has_moved:
-            self._drop(session, _MOVED)
+            self._drop(session, OVERTAKEN)
             return
         self._departed[session] = None
         size = sum(self.backlogs[each].size for each in self._departed)
@@ -304,10 +304,9 @@ class FlowQueues:
             backlog.on_empty()
         message.ticket.release()
 
-    def _drop_abandoned(self, is_abandoned: Callable[[Session], bool]) -> None:
-        for session in list(self.backlogs):
-            if is_abandoned(session) and session in self.backlogs:
-                self._drop(session, _MOVED)
+    def _drop_abandoned(self, session: Session) -> None:
+        if session in self.backlogs:
+            self._drop(session, OVERTAKEN)
 
     def _drop(self, session: Session, reason: str) -> None:
         backlog = self.backlogs.pop(session)

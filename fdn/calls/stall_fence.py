@@ -2,7 +2,7 @@
 
 A client leaves a node that misses its heartbeats, and sends its newer messages through another node. The older messages
 wait in the frozen node's sockets. So after such a stall, the node holds all clients' messages for a moment. It then
-drops those of each client whose connection has ended without a goodbye.
+marks each session whose connection has ended without a goodbye, and the messages of a marked session are dropped.
 """
 
 import asyncio
@@ -19,6 +19,7 @@ __all__ = ("StallFence",)
 _TICK_S: Final = 2.0
 _STALL_S: Final = 4.5  # since the last tick; a client's heartbeats time out after 5 s
 _HOLD_S: Final = 0.25  # for libzmq to read each connection up to its end
+_HOLDS_MAX: Final = 8  # in a row, while messages still arrive or the loop is late
 
 
 class StallFence:
@@ -29,18 +30,20 @@ class StallFence:
 
     Attributes:
         open_until: The loop time from which `is_shut` is true.
-        on_thawed: Called at the end of a hold, with a function that tells whether a session is abandoned.
+        count_held: Returns the number of messages that wait.
+        on_abandoned: Called with each session that its client has left during the stall.
     """
 
     def __init__(self, has_peers: Callable[[], bool], loop: asyncio.AbstractEventLoop) -> None:
         self._has_peers = has_peers
         self._loop = loop
-        self._sessions: set[Session] = set()
-        self._ended: set[Session] = set()  # during the stall, or the hold
+        self._sessions: dict[Session, None] = {}
+        self._ended: list[Session] = []  # without a goodbye, during the stall or the hold
         self._timer: asyncio.TimerHandle | None = None
         self._opened: asyncio.Future[None] | None = None
         self.open_until = math.inf
-        self.on_thawed: Callable[[Callable[[Session], bool]], None] = lambda is_abandoned: None
+        self.count_held: Callable[[], int] = int
+        self.on_abandoned: Callable[[Session], None] = lambda session: None
 
     def is_shut(self) -> bool:
         """Return whether the node has stalled, and does not know yet which clients have left it."""
@@ -53,15 +56,15 @@ class StallFence:
 
     def session_opened(self, session: Session) -> None:
         """Watch for stalls while a client has a session."""
-        self._sessions.add(session)
+        self._sessions[session] = None
         if self._timer is None:
             self._open()
 
     def session_closed(self, session: Session) -> None:
         """Note the end of a client's session."""
-        self._sessions.discard(session)
-        if self.is_shut():
-            self._ended.add(session)
+        self._sessions.pop(session, None)
+        if self.is_shut() and not session.has_said_bye:
+            self._ended.append(session)
 
     def close(self) -> None:
         """Stop the timer."""
@@ -71,25 +74,26 @@ class StallFence:
 
     def _tick(self) -> None:
         if self.is_shut() and self._has_peers():
-            self._hold()
+            self._hold(_HOLDS_MAX)
         else:
             self._open()
 
-    def _hold(self) -> None:
-        self._timer = self._loop.call_later(_HOLD_S, self._judge)
+    def _hold(self, holds_left: int) -> None:
+        self._timer = self._loop.call_later(_HOLD_S, self._judge, holds_left - 1, self.count_held())
 
-    def _judge(self) -> None:
+    def _judge(self, holds_left: int, held_before: int) -> None:
         assert self._timer is not None
-        if self._loop.time() >= self._timer.when() + _STALL_S:
-            self._hold()  # the node has stalled again
-            return
-        self.on_thawed(self._is_abandoned)
-        self._open()
-
-    def _is_abandoned(self, session: Session) -> bool:
-        if session in self._sessions:
-            return not session.listener.send(session.source, PROBE) and session.listener.gone
-        return session in self._ended and not session.has_said_bye
+        gone = [it for it in self._sessions if not it.listener.send(it.source, PROBE) and it.listener.gone]
+        late_s = self._loop.time() - self._timer.when()
+        if late_s >= _STALL_S:
+            self._hold(_HOLDS_MAX)  # the node has stalled again
+        elif holds_left and (late_s >= _HOLD_S / 2 or self.count_held() != held_before):
+            self._hold(holds_left)  # a goodbye, or the end of a connection, may still be unread
+        else:
+            for session in (*gone, *self._ended):
+                session.has_moved = True
+                self.on_abandoned(session)
+            self._open()
 
     def _open(self) -> None:
         self._ended.clear()

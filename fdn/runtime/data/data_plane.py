@@ -50,8 +50,9 @@ from fdn.transports.transport import (
 )
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Bye, Hello, Refused
+from fdn.transports.wire.runs import members
 
-__all__ = ("DATA_FEATURES", "DataPlane", "DataPlaneStats", "Handler", "NoTicket", "Origin", "Ticket")
+__all__ = ("DATA_FEATURES", "OVERTAKEN", "DataPlane", "DataPlaneStats", "Handler", "NoTicket", "Origin", "Ticket")
 
 _log = logging.getLogger("fdn.runtime.data_plane")
 _LAST_WORDS_S = 1.0  # for answers that the news of their sender's leaving may have overtaken
@@ -63,6 +64,7 @@ _TRANSIT_SHARE = 1 / 32  # of a message's transit, as a margin: a long wait is m
 _OVERLOAD_SHARE = 1 / 8  # the same margin after a late message: the answers of a busy node are slow too
 _OVERLOAD_S = 1.0
 DATA_FEATURES = (ATTACHMENTS, CHUNKS, ZLIB, SENT, RUNS, DRAINS, DETOURS, WIDE_STRIPES, FLOWS)  # optional parts
+OVERTAKEN = "the client has moved to another node, where its newer messages would overtake"
 _MOVED = "moved"  # the code in the BYE of a client that goes on at another node
 _bye_decoder = msgspec.msgpack.Decoder(Bye)
 _credit_decoder = msgspec.msgpack.Decoder(tuple[int, int, int])
@@ -372,6 +374,9 @@ class DataPlane:
         handlers = self._exempt
         target = envelopes[0].to
         if envelopes[0].kind not in EXEMPT_KINDS:  # the first decides for all: a batch never mixes the two
+            if session.has_moved:
+                self._drop_overtaken(session, envelopes)
+                return
             handlers = self.handlers
             messages = len(envelopes) + batch.in_runs
             if session.grant.on_received(messages, batch.size):
@@ -412,6 +417,14 @@ class DataPlane:
             self.flows.on_dispatched(ticket)
         else:
             ticket.release()
+
+    def _drop_overtaken(self, session: Session, envelopes: list[Envelope]) -> None:
+        """Count the casts and events that arrive from a client which has left this node."""
+        kind = "cast" if session.channel is Channel.DATA else "event"
+        for envelope in envelopes:
+            if not envelope.id and envelope.kind in (Kind.CAST, Kind.EVENT, Kind.RUN):
+                count = members(envelope) if envelope.kind == Kind.RUN else 1
+                self.links.on_dropped(kind, envelope.to, OVERTAKEN, count)
 
     def _overdrew(self, session: Session, messages: int) -> None:
         """Report a peer that sends without credit, with at most one fact a second for each connection."""

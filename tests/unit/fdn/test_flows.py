@@ -312,6 +312,20 @@ async def test_a_thawed_node_drops_the_messages_of_a_client_that_has_moved(verb,
 
 
 @virtual
+async def test_a_message_that_is_read_after_the_fences_verdict_is_dropped_and_counted():
+    async with Cluster(2) as cluster, cluster.client(0) as client:
+        receiver = Receiver()
+        await receiver.attach(cluster[0], "publish", "ticks")
+        await client.flush()
+        for session in cluster[0]._data._sessions.open_sessions():
+            session.has_moved = session.is_client
+        for number in range(3):
+            await client.publish("ticks", [number, b""])
+        await until(lambda: cluster[0]._recorder.drops.count == 3)
+        assert not receiver.numbers
+
+
+@virtual
 async def test_a_client_leaves_a_draining_node_only_behind_its_waiting_events(monkeypatch):
     async with Cluster(3) as cluster:
         receiver = Receiver(hangs=True)
