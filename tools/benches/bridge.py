@@ -3,6 +3,7 @@
 A body has 64 bytes, and one node handles it. An event counts when the node's subscriber has it.
 `*_us` is the processor time of the bridge or the client for one message. `ratio` is the median of the rounds' ratios.
 Then events of 1 KiB go to a PULL that reads nothing. `growth_mb` is the bridge's growth after its queues have filled.
+In `tunnel`, two pyzmq programs talk directly, through `zmq.proxy`, and through two bridges and the node, in turns.
 """
 
 import asyncio
@@ -21,6 +22,7 @@ import zmq
 import fdn
 from fdn.testing import ProcessCluster
 from fdn.testing.node_process import first_line
+from tools.benches.bridge_tunnel import measure_tunnel
 from tools.runs import RunParser, Targets, at_least, at_most, report
 from tools.testing import components
 
@@ -36,6 +38,7 @@ _STALL_S: Final = 120.0
 verdict: Final = Targets(
     {
         "rates.*.ratio": at_least(0.5),
+        "tunnel.one_way_100_b.ratio": at_least(0.5),
         "dropped": at_least(_STEP * _STEPS / 2),
         "growth_mb": at_most(10),
     }
@@ -82,6 +85,7 @@ def run(arguments: Sequence[str]) -> int:
         result = asyncio.run(_measure(cluster, bridge.pid, addresses, options))
         bridge.terminate()
         result["dropped"] = json.loads(first_line(bridge))["sockets"][-1]["dropped"]
+        result["tunnel"] = measure_tunnel(cluster, options.calls, options.rounds)
     return report(options.json, result, verdict(result))
 
 
