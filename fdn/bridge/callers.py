@@ -20,6 +20,7 @@ from fdn.bridge.sockets import BridgeSocket
 from fdn.bridge.state import ProgramConnection, StateRequests
 from fdn.client.client import Client
 from fdn.errors import Cancelled, Error, NotFound, Overloaded
+from fdn.repetition import repeat
 from fdn.values.backoff import Backoff
 
 __all__ = ("answer_callers",)
@@ -173,20 +174,18 @@ class _Callers:
     async def _call_when_served(self, target: str, payload: Any) -> Any:
         """Call with retries, and wait for a name that no instance serves yet."""
         socket = self._socket
+        client = self._client
         begun_at = socket.loop.time()
-        pause_s = 0.0
-        while True:
-            waited_s = socket.loop.time() - begun_at
-            left_s = self._client.timeout - waited_s
-            try:
-                return await self._client.call(target, payload, retry=socket.options.retries, timeout=left_s)
-            except NotFound as error:
-                pause_s = _BACKOFF.after(pause_s)
-                if not _is_unserved(error) or socket.loop.time() + 2 * pause_s >= begun_at + self._client.timeout:
-                    raise
-                if waited_s >= UNSERVED_S:
-                    socket.warn("requests wait: %s", error)
-            await asyncio.sleep(pause_s)
+
+        async def attempt() -> Any:
+            left_s = begun_at + client.timeout - socket.loop.time()
+            return await client.call(target, payload, retry=socket.options.retries, timeout=left_s)
+
+        def report(error: Error) -> None:
+            if socket.loop.time() - begun_at >= UNSERVED_S:
+                socket.warn("requests wait: %s", error)
+
+        return await repeat(attempt, _BACKOFF, when=_is_unserved, limit_s=client.timeout, on_retry=report)
 
     def _refuse(self, request: _Request, error: Error) -> None:
         """Answer a request that has not started."""

@@ -6,9 +6,12 @@ after a protocol error, which shows as a disconnection that no retry follows.
 
 import asyncio
 import contextlib
+import fcntl
 import os
 import select
 import socket
+import sys
+import termios
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -34,15 +37,21 @@ _CAUSES: Final[dict[int, str]] = {
 class ProgramConnections(dict[int, float]):
     """The opening time of each connection, by descriptor. The handshake may be unfinished.
 
+    Args:
+        refresh: Follows each operation on `watched`, which may consume the edge of its descriptor.
+
     Attributes:
         on_disconnect: Each function gets the descriptor and the opening time of a connection that has ended.
     """
 
-    def __init__(self, end: BridgeEnd, watched: "zmq.Socket[bytes]", reactor: Reactor) -> None:
+    def __init__(
+        self, end: BridgeEnd, watched: "zmq.Socket[bytes]", reactor: Reactor, refresh: Callable[[], None]
+    ) -> None:
         super().__init__()
         self.on_disconnect: list[Callable[[int, float], None]] = []
         self._end = end
         self._watched = watched
+        self._refresh = refresh
         self._admitted = 0  # connections that have finished their handshake
         self._suspected = 0  # ended connections that seem to have failed their handshake
         self._cause = ""
@@ -60,6 +69,14 @@ class ProgramConnections(dict[int, float]):
         for descriptor in self:
             poll.register(descriptor, select.POLLOUT)
         return self.keys() - {descriptor for descriptor, events in poll.poll(0) if events == select.POLLOUT}
+
+    def unread_bytes(self) -> int:
+        """Return how much the kernel holds for the programs."""
+        total = 0
+        for descriptor in self:
+            with contextlib.suppress(OSError):
+                total += int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+        return total
 
     def hang_up(self) -> None:
         """End all connections. ZeroMQ connects again, but a frozen program finishes no handshake."""
@@ -142,7 +159,7 @@ class ProgramConnections(dict[int, float]):
             with contextlib.suppress(zmq.ZMQError):
                 self._watched.disconnect(address)
             self._watched.connect(address)
-        self._end.changed.set()
+        self._refresh()
 
 
 @contextlib.contextmanager

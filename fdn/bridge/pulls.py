@@ -1,21 +1,23 @@
-"""PULL programs receive events as a member of a queue group, or of a durable group.
+"""PULL programs receive events as a member of a queue group. `durable_pulls` has the durable groups.
 
 A PULL that falls behind tells the PUSHes through its full group (`fdn.bridge.receivers`). It leaves its group while
 another member has room, as ZeroMQ skips a full peer. It leaves by draining, so no event in flight is lost.
 """
 
 import asyncio
-import collections
 import logging
-import weakref
-from typing import Any, Final
+from collections.abc import Awaitable
+from typing import Final
 
-from fdn.background import cancel_all, done_within, settle, start_task
-from fdn.bridge.bodies import MessageParts
+from fdn.background import cancel_all, done_within, start_task
+from fdn.bridge.durable_pulls import DurableMember
 from fdn.bridge.receivers import ReceiverCounts, full_group
 from fdn.bridge.sockets import BridgeSocket
 from fdn.bridge.subs import SLOW, take_event
-from fdn.client.client import Client, ClientSubscription
+from fdn.client.client import Client
+from fdn.client.streams import ClientSubscription
+from fdn.errors import Error
+from fdn.repetition import repeat
 
 __all__ = ("feed_pulls",)
 
@@ -23,16 +25,11 @@ _log = logging.getLogger("fdn.bridge.one_way")
 _BACKLOG_MAX: Final = 1024  # events; a subscription holds several times as many, for the PUSHes' open windows
 _LINGER_S: Final = 0.3  # for which the last member stays after its PULL has left, so that the PUSHes notice in time
 _POLL_S: Final = 0.05
-_UNACKNOWLEDGED_MAX: Final = 128
-# ZeroMQ releases a small message when it has copied the message into a batch of 8 KiB, which may wait for the kernel.
-# A small kernel buffer can grow at the stop, and takes that last batch.
-_BUFFER_BYTES: Final = 32 * 1024
-_LAST_BUFFER_BYTES: Final = 1024 * 1024
 
 
 async def feed_pulls(socket: BridgeSocket, client: Client) -> None:
     """Be a member of the group while a PULL is connected, until the bridge stops."""
-    member = _DurableMember(socket, client) if socket.options.durable else _Member(socket, client)
+    member = DurableMember(socket, client) if socket.options.durable else _Member(socket, client)
 
     async def feed_while_connected() -> None:
         await socket.until(lambda: socket.is_writable and socket.connections)
@@ -139,93 +136,12 @@ class _Member:
                     self._socket.warn("the group %s misses events, because its only PULL is full", self._group)
 
     async def _join_full_group(self) -> ClientSubscription:
-        return await self._client.subscribe(self._socket.options.name, lambda _: None, queue=full_group(self._group))
+        """Subscribe in the full group. A failure must not end the membership, whose events would be lost."""
 
+        def attempt() -> Awaitable[ClientSubscription]:
+            return self._client.subscribe(self._socket.options.name, lambda _: None, queue=full_group(self._group))
 
-class _DurableMember:
-    """Acknowledges an event only when it has left ZeroMQ's queue. The stream repeats every other event."""
+        def report(error: Error) -> None:
+            self._socket.warn("the full PULL cannot hold back the PUSHes: %s", error)
 
-    def __init__(self, socket: BridgeSocket, client: Client) -> None:
-        self._socket = socket
-        self._client = client
-        self._handlers: set[asyncio.Task[Any]] = set()
-        self._in_turn = asyncio.Lock()
-        self._narrowed: dict[int, float] = {}  # the connections that have a small buffer
-        self._disconnects = 0
-        self._released: collections.deque[asyncio.Future[None]] = collections.deque()
-        self._is_woken = False
-        socket.connections.on_disconnect.append(self._on_disconnect)
-
-    async def feed(self) -> None:
-        """Join the group, and return when the last PULL has left, or the bridge has stopped."""
-        socket = self._socket
-        options = socket.options
-        concurrency = min(options.limit, _UNACKNOWLEDGED_MAX)
-        events = await self._client.subscribe(options.name, self._send, durable=options.queue, concurrency=concurrency)
-        _log.info("%s has joined the group %s", socket, options.queue)
-        closing = None
-        try:
-            await socket.during(events.wait_closed(), lambda: socket.connections)
-            closing = start_task(events.close())  # it lets the handlers finish
-            closing.add_done_callback(lambda _: socket.changed.set())
-            await socket.until(lambda: closing.done() or not socket.connections, outlasts_stop=True)
-        finally:
-            closing = closing or start_task(events.close())
-            await asyncio.sleep(0)  # no further event begins
-            await cancel_all(*self._handlers)
-            if socket.is_stopping:
-                socket.connections.set_send_buffers(_LAST_BUFFER_BYTES)
-            await closing
-            _log.info("%s has left the group %s", socket, options.queue)
-
-    async def _send(self, event: Any) -> None:
-        socket = self._socket
-        if not (frames := take_event(socket, event, socket.options.topic or "none")):
-            return
-        task = asyncio.current_task()
-        assert task is not None
-        self._handlers.add(task)
-        try:
-            while not await self._write(frames):
-                pass
-            socket.sent += 1
-        except asyncio.CancelledError:
-            socket.refused += 1
-            raise
-        finally:
-            self._handlers.remove(task)
-
-    async def _write(self, frames: MessageParts) -> bool:
-        """Wait until ZeroMQ has released a message. Return False if a disconnection may have discarded it."""
-        socket = self._socket
-        released = socket.loop.create_future()
-        last = memoryview(frames[-1])
-        watch = weakref.ref(last, lambda _: self._on_released(released))
-        async with self._in_turn:
-            if self._narrowed != socket.connections:
-                socket.connections.set_send_buffers(_BUFFER_BYTES)
-                self._narrowed = dict(socket.connections)
-            while socket.send_lent(frames[:-1], last):
-                await socket.until(lambda: socket.is_writable, outlasts_stop=True)
-        del last
-        disconnects = self._disconnects
-        await released
-        del watch
-        return disconnects == self._disconnects
-
-    def _on_released(self, released: "asyncio.Future[None]") -> None:
-        """Wake the loop once for many messages. pyzmq's thread calls this method."""
-        self._released.append(released)
-        if not self._is_woken and not self._socket.loop.is_closed():
-            self._is_woken = True
-            self._socket.loop.call_soon_threadsafe(self._wake_handlers)
-
-    def _wake_handlers(self) -> None:
-        self._is_woken = False
-        released = [self._released.popleft() for _ in range(len(self._released))]
-        self._socket.connections.catch_up()  # libzmq reports a disconnection before it discards the queue
-        for each in released:
-            settle(each)
-
-    def _on_disconnect(self, descriptor: int, opened_at: float) -> None:
-        self._disconnects += 1
+        return await repeat(attempt, when=lambda _: not self._must_leave(), on_retry=report)

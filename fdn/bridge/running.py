@@ -46,7 +46,7 @@ async def run_bridge(
     async with contextlib.AsyncExitStack() as stack:
         # The clients connect first, so that a bridge without a cluster takes no message from a program.
         clients = [await stack.enter_async_context(new_client()) for _ in described]
-        sockets = [(Tunnel if it.kind == "tunnel" else BridgeSocket)(it, stack) for it in described]
+        sockets: list[BridgeEnd] = [(Tunnel if it.kind == "tunnel" else BridgeSocket)(it, stack) for it in described]
         roles = []
         for socket, client in zip(sockets, clients, strict=True):
             if socket.options.timeout and socket.options.use not in ("serve", "work"):

@@ -31,7 +31,7 @@ _BATCH_MAX: Final = 256  # messages before other sockets get a turn
 _SETTLE_S: Final = 0.05  # in which ZeroMQ's thread writes its queue to a connection that has room
 _ENVELOPE_BYTES_MAX: Final = 1024  # of each frame that an oversized message keeps
 _FRAME_BYTES: Final = 64  # that an empty frame costs
-_DURABLE_HWM: Final = 16  # so that one stalled PULL holds only a part of the unacknowledged events
+_DURABLE_HWM: Final = 64  # so that one stalled PULL holds only a part of the unacknowledged events
 # Plain numbers, because operations on pyzmq's enums cost more than a send.
 _NOW: Final = int(zmq.DONTWAIT)
 _MORE: Final = int(zmq.DONTWAIT | zmq.SNDMORE)
@@ -97,7 +97,7 @@ class BridgeSocket(BridgeEnd):
         self._socket = stack.enter_context(self.new_socket())
         self._send = self._socket.send  # bound once, because pyzmq looks up attributes slowly
         self._recv = self._socket.recv
-        self.connections = ProgramConnections(self, self._socket, reactor)
+        self.connections = ProgramConnections(self, self._socket, reactor, self._refresh)
         self.connections.on_disconnect.append(self._on_disconnect)
         stack.callback(self.connections.close)
         self.addresses = [*map(self._open, options.endpoints)]

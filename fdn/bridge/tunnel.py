@@ -30,6 +30,7 @@ __all__ = ("Tunnel",)
 _log = logging.getLogger(__name__)
 _MARK: Final = b""
 _CHUNK_BYTES: Final = 256 * 1024
+_IN_FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024  # more than the windows of all hops
 _DIAL_S: Final = 1.0  # for one address of the program
 _OPEN_S: Final = 5.0  # for one instance of the service, with its addresses
 _PAUSE_S: Final = 0.1
@@ -48,7 +49,7 @@ class Tunnel(BridgeEnd):
     def __init__(self, options: BridgeOptions, stack: contextlib.AsyncExitStack) -> None:
         super().__init__(options)
         self._listeners: list[socket.socket] = []
-        self._open: set[socket.socket] = set()
+        self._open: dict[socket.socket, int] = {}  # the bytes that each connection has sent into the cluster
         self._turn = 0
         self._is_reachable = True
         stack.callback(self.drops.flush)
@@ -161,10 +162,8 @@ class Tunnel(BridgeEnd):
 
     async def _offer(self, client: Client) -> None:
         """Offer the name until the program refuses a connection. Other instances then get the next connections."""
-        while not self._is_reachable and not self.is_stopping:
-            await asyncio.sleep(_PAUSE_S)
-            with contextlib.suppress(Unreachable), await self._dial():
-                self._is_reachable = True
+        if not self._is_reachable:
+            await self.during(repeat(self._probe, _PAUSE_S), lambda: True)
         if self.is_stopping:
             return
         async with await client.serve(self.options.name, self._serve, concurrency=self.options.limit) as service:
@@ -195,6 +194,10 @@ class Tunnel(BridgeEnd):
             finally:
                 await cancel_all(writing)
 
+    async def _probe(self) -> None:
+        with await self._dial():
+            self._is_reachable = True
+
     async def _dial(self) -> socket.socket:
         """Connect to the next address of the program that accepts."""
         endpoints = self.options.endpoints
@@ -205,7 +208,7 @@ class Tunnel(BridgeEnd):
                 async with asyncio.timeout(_DIAL_S):
                     return await self._connect(endpoint)
             except OSError as error:
-                cause = os.strerror(error.errno) if (error.errno or 0) > 0 else str(error) or "no answer"
+                cause = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error) or "no answer"
         raise Unreachable(f"no program accepts connections at {self.address}: {cause}", hint="start the program")
 
     async def _connect(self, endpoint: Endpoint) -> socket.socket:
@@ -225,7 +228,7 @@ class Tunnel(BridgeEnd):
     @contextlib.contextmanager
     def _carrying(self, connection: socket.socket) -> Iterator[None]:
         """Own a connection. A break resets it, so that the program does not take a break for an end."""
-        self._open.add(connection)
+        self._open[connection] = 0
         try:
             if connection.family != socket.AF_UNIX:
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -233,6 +236,9 @@ class Tunnel(BridgeEnd):
                     connection.setsockopt(socket.IPPROTO_TCP, option, value)
             yield
         except BaseException:
+            in_flight = min(self._open[connection], _IN_FLIGHT_BYTES_MAX)
+            self.sent -= in_flight
+            self.unknown += in_flight
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
             raise
         finally:
@@ -240,7 +246,7 @@ class Tunnel(BridgeEnd):
             self.loop.remove_reader(connection)
             self.loop.remove_writer(connection)
             connection.close()
-            self._open.remove(connection)
+            del self._open[connection]
             self.changed.set()
 
     async def _read(self, connection: socket.socket) -> AsyncIterator[bytes]:
@@ -252,6 +258,7 @@ class Tunnel(BridgeEnd):
                 yield chunk
                 self.unknown -= len(chunk)
                 self.sent += len(chunk)
+                self._open[connection] += len(chunk)
         yield _MARK
 
     async def _write(self, connection: socket.socket, chunks: AsyncIterator[bytes]) -> None:
@@ -269,6 +276,8 @@ class Tunnel(BridgeEnd):
                 self.sent += len(chunk)
             except OSError:
                 self.drops.count += len(chunk)
+                if chunk:
+                    self.warn("a program has left before it got all bytes of its peer")
             self.unknown -= len(chunk)
 
 

@@ -198,18 +198,23 @@ def _show(invocation: Invocation, report: dict[str, Any]) -> None:
     if invocation.is_json:
         invocation.emit(report)
         return
-    for table in ("kinds", "faults", "outages", "examples"):
-        if report[table]:
+    kinds = [row | {"availability": _percent(row["availability"])} for row in report["kinds"]]
+    for table, rows in {"kinds": kinds, **{it: report[it] for it in ("faults", "outages", "examples")}}.items():
+        if rows:
             click.echo(f"{table}:")
-            invocation.emit(report[table])
+            invocation.emit(rows)
             click.echo()
     invocation.emit(
         report,
         *(Column(key, key) for key in ("operations", "lost", "doubled", "unfinished")),
-        Column("availability", "availability", show=lambda share: f"{100 * share:g} %"),
+        Column("availability", "availability", show=_percent),
         Column("outages", "outages", show=lambda outages: str(len(outages))),
         Column("passed", "passed"),
     )
+
+
+def _percent(share: float) -> str:
+    return f"{100 * share:g} %"
 
 
 class _SoakDisplay:

@@ -19,9 +19,13 @@ class SeedAddresses:
     Args:
         seeds: Those that the user gave.
         chance: A random number from 0 to 1; it spreads the clients of a dead node over the other nodes.
+
+    Attributes:
+        avoided_tag: The client remembers no member with this tag.
     """
 
     def __init__(self, seeds: Sequence[str], chance: Callable[[], float]) -> None:
+        self.avoided_tag = ""
         self._seeds = tuple(dict.fromkeys(seeds))
         self._chance = chance
         self._remembered: tuple[str, ...] = ()
@@ -56,7 +60,7 @@ class SeedAddresses:
 
     def on_members(self, rows: Any) -> None:
         """The answer to `fdn.node.members`: remember those that can be talked to."""
-        found = [usable_endpoint(row) for row in rows] if isinstance(rows, list) else []
+        found = [usable_endpoint(row) for row in rows if not self._avoids(row)] if isinstance(rows, list) else []
         usable = sorted((endpoint for endpoint in found if endpoint), key=lambda _: self._chance())
         if usable:
             self._remembered = tuple(usable[:_REMEMBERED_MAX])
@@ -82,6 +86,9 @@ class SeedAddresses:
         """Seconds to wait after a round without an answer; doubles with each, with full jitter."""
         self._failed_rounds += 1
         return _BACKOFF.pause_s(self._failed_rounds, self._chance())
+
+    def _avoids(self, row: Any) -> bool:
+        return bool(self.avoided_tag) and self.avoided_tag in row.get("tags", ())
 
     def _shuffled(self) -> list[str]:
         return sorted(self._remembered, key=lambda _: self._chance())

@@ -77,7 +77,9 @@ class SoakFigures:
     def _row(self, kind: str) -> dict[str, Any]:
         errors = {error: count for (of, error), count in self.failed.items() if of == kind}
         times = {name: percentile(self.latencies[kind], share) for name, share in _PERCENTILES.items()}
-        return {"kind": kind, "operations": self.tried[kind], "failed": sum(errors.values()), **times, "errors": errors}
+        counts = {"operations": self.tried[kind], "failed": sum(errors.values())}
+        availability = round(1 - counts["failed"] / counts["operations"], 5)
+        return {"kind": kind, **counts, **times, "availability": availability, "errors": errors}
 
 
 def percentile(counts: collections.Counter[float], share: float) -> float:

@@ -46,7 +46,10 @@ class RunningCluster(SoakTarget):
 
     def client(self) -> Client:
         settings = self._loaded.settings
-        return Client(*self._seeds, cluster=settings.cluster, key_file=settings.key_file, timeout=TIMEOUT_S)
+        client = Client(*self._seeds, cluster=settings.cluster, key_file=settings.key_file, timeout=TIMEOUT_S)
+        # At the soak's own worker, calls would succeed without any of the user's members.
+        client._core.connection.addresses.avoided_tag = _TAG
+        return client
 
     @contextlib.asynccontextmanager
     async def serving(self, plan: RunPlan) -> AsyncIterator[dict[str, str]]:

@@ -34,6 +34,7 @@ STAYING: Final = {
         "workers/pool:_start_for_calls",
     ),
     "These wait for the operating system, whose errors are no `fdn.Error`.": (
+        "bridge/tunnel:_accept",
         "coordination/founding/service:_resolve_join",
         "hosting/restarts:feed",
         "runtime/parts/part_host:_imported",
@@ -52,7 +53,7 @@ STAYING: Final = {
         "services/upgrade/commands/rolling/driver:_until",
     ),
     "Reconcilers derive each step from the present state, and go on after a success too.": (
-        "bridge/sockets:persist",
+        "bridge/ends:persist",
         "coordination/key_value/desired:follow",
         "coordination/leaderless/registers:_hand_over",
         "coordination/leaderless/rollback:_catch_up",

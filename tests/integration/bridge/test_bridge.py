@@ -1,12 +1,7 @@
 """Plain sockets talk through a bridge and a node, all in this process. `tools soak bridge` kills real processes."""
 
-import asyncio
-import concurrent.futures
 import contextlib
-import logging
 import os
-import queue
-from typing import Any
 
 import msgspec
 import pytest
@@ -15,98 +10,8 @@ import zmq.auth
 
 import fdn
 import fdn.sync
-from fdn.bridge.options import parse_socket
-from fdn.bridge.running import run_bridge
 from fdn.testing import eventually
-
-PATIENCE_S = 20
-app = fdn.App("bridged")
-app.stream("stored", ["stored.>"])
-casts = queue.SimpleQueue()
-
-
-@app.service("py")
-class Python:
-    def add(self, a: int, b: int) -> int:
-        return a + b
-
-    def note(self, value: Any) -> None:
-        casts.put(value)
-
-
-@pytest.fixture(scope="module")
-def client(tmp_path_factory):
-    folder = str(tmp_path_factory.mktemp("bridged"))
-    with (
-        fdn.sync.Node(app, name="n1", bind="tcp://127.0.0.1:0", data_dir=folder, expect=1) as node,
-        fdn.sync.Client(node.endpoint, timeout=PATIENCE_S) as client,
-    ):
-        yield client
-
-
-class Link:
-    """A bridge with one socket, on a thread."""
-
-    def __init__(self, line, endpoint, context):
-        self._context = context
-        self._programs = []
-        self._stopped = concurrent.futures.Future()
-        options = parse_socket(line if "connect=" in line or "bind=" in line else f"{line} bind=0", line)
-        ready = concurrent.futures.Future()
-
-        async def main():
-            stopped = asyncio.wrap_future(self._stopped)
-            await run_bridge([options], lambda: fdn.Client(endpoint, timeout=PATIENCE_S), ready.set_result, stopped, 1)
-
-        self._pool = concurrent.futures.ThreadPoolExecutor(1)
-        self._running = self._pool.submit(asyncio.run, main())
-        [self.socket] = next(concurrent.futures.as_completed([ready, self._running])).result()
-
-    def program(self, kind="", **options):
-        program = self._context.socket(getattr(zmq, kind or self.socket.options.kind.upper()))
-        self._programs.append(program)
-        for name, value in options.items():
-            setattr(program, name, value)
-        program.connect(self.socket.address)
-        if kind == "XPUB":  # a PUB that can wait for the bridge's subscription
-            program.recv()
-        return program
-
-    def begin_stop(self):
-        if not self._stopped.done():
-            self._stopped.set_result(None)
-
-    def close(self):
-        self.begin_stop()
-        self._pool.shutdown()
-        self._running.result()
-
-
-@pytest.fixture
-def context():
-    context = zmq.Context()
-    context.rcvtimeo = context.sndtimeo = PATIENCE_S * 1000
-    yield context
-    context.destroy(0)
-
-
-@pytest.fixture
-def link(client, context, caplog):
-    caplog.set_level(logging.INFO, "fdn.bridge")
-    with contextlib.ExitStack() as stack:
-        yield lambda line: stack.enter_context(contextlib.closing(Link(line, client.endpoint, context)))
-        context.destroy(0)
-    assert [it.message for it in caplog.get_records("call") if it.levelno >= logging.ERROR] == []
-
-
-@pytest.fixture
-def logged(caplog):
-    return lambda text, count=1: eventually(text, lambda: caplog.text.count(text) >= count, PATIENCE_S)
-
-
-def ask(program, text):
-    program.send_string(text)
-    return program.recv_string()
+from tests.integration.bridge.linking import PATIENCE_S, ask, casts
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 import pytest
 
 from tools.soaks.bridge.records import Exchange, hung, two_holders, wrong_answers
+from tools.soaks.bridge.stage import difference
 
 
 def record(row, sent, received, at=0, tag="t"):
@@ -36,3 +37,11 @@ def test_two_holders(token, at, count):
 @pytest.mark.parametrize(("kills", "count"), [({"c": [(4, 7)]}, 0), ({"c": [(1, 2)]}, 1), ({"java": [(4, 7)]}, 1)])
 def test_only_the_death_of_its_own_bridge_excuses_a_missing_reply(kills, count):
     assert len(hung([record("call", "a", "", 5)], kills)) == count
+
+
+@pytest.mark.parametrize(
+    ("bridged", "found"),
+    [({"x": "ab"}, (0, 0, 0)), ({"x": "ba"}, (0, 0, 1)), ({"x": "abb"}, (0, 1, 0)), ({"x": "a", "y": "b"}, (1, 1, 0))],
+)
+def test_a_bridged_run_must_equal_the_direct_run(bridged, found):
+    assert difference({"x": "ab"}, bridged) == found

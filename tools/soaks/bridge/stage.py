@@ -136,7 +136,7 @@ async def play(
         return stage.arrivals, True
     finally:
         running.cancel()
-        await asyncio.wait([running, *faults])
+        await asyncio.gather(*faults, asyncio.wait([running]))
         await stage.close()
 
 

@@ -60,8 +60,17 @@ def test_a_mistake_is_named_with_its_line(tmp_path, line, cause):
 
 
 @pytest.mark.parametrize("host", ["*", "0.0.0.0", "[::]", "eth0"])
-def test_an_open_address_needs_curve(host, capsys, tmp_path):
-    arguments = ["bridge", "--req", f"bind=tcp://{host}:0", "--join", f"ipc://{tmp_path}/none", "--timeout", "10ms"]
+@pytest.mark.parametrize("kind", ["--req", "--tunnel"])
+def test_an_open_address_needs_curve(kind, host, capsys, tmp_path):
+    arguments = [
+        "bridge",
+        kind,
+        f"call=a bind=0,tcp://{host}:0",
+        "--join",
+        f"ipc://{tmp_path}/none",
+        "--timeout",
+        "10ms",
+    ]
     assert run(arguments) == ConfigError.code
     assert "--insecure" in capsys.readouterr().err
 

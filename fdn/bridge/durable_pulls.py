@@ -1,0 +1,151 @@
+"""A PULL with `durable=true`. The bridge acknowledges an event only when a stop can no longer lose it.
+
+- An event is safe when ZeroMQ has released it. ZeroMQ may then still hold it in a batch of 8 KiB.
+- Watching that release is costly. So a small event counts as safe at once while each connection has room.
+- Both remainders are small, and so are the kernel buffers. The stop enlarges the buffers, which then take the rest.
+- libzmq discards the unread bytes of a closed ipc connection. There, an event is safe when the program's libzmq has it.
+"""
+
+import asyncio
+import collections
+import logging
+import weakref
+from typing import Any, Final
+
+from fdn.background import cancel_all, settle, start_task
+from fdn.bridge.bodies import MessageParts
+from fdn.bridge.sockets import BridgeSocket
+from fdn.bridge.subs import take_event
+from fdn.client.client import Client
+from fdn.values.backoff import Backoff
+
+__all__ = ("DurableMember",)
+
+_log = logging.getLogger("fdn.bridge.one_way")
+_UNACKNOWLEDGED_MAX: Final = 256
+_SMALL_BYTES: Final = 2048  # times the socket's high-water mark, it must fit the enlarged buffer
+_UNCHECKED_BYTES_MAX: Final = 8192  # of small events between two looks at the connections
+_BUFFER_BYTES: Final = 48 * 1024
+_LAST_BUFFER_BYTES: Final = 1024 * 1024  # Linux grants about 400 KB by default
+_BACKOFF: Final = Backoff(0.001, 0.1)
+
+
+class DurableMember:
+    """One socket's member of a durable group. The stream repeats each event that it has not acknowledged."""
+
+    def __init__(self, socket: BridgeSocket, client: Client) -> None:
+        self._socket = socket
+        self._client = client
+        self._handlers: set[asyncio.Task[Any]] = set()
+        self._in_turn = asyncio.Lock()
+        self._narrowed: dict[int, float] = {}  # the connections that have a small buffer
+        self._disconnects = 0
+        self._unchecked_bytes = _UNCHECKED_BYTES_MAX
+        self._has_ipc = any(it.scheme == "ipc" for it in socket.options.endpoints)
+        self._released: collections.deque[asyncio.Future[None]] = collections.deque()
+        self._is_woken = False
+        socket.connections.on_disconnect.append(self._on_disconnect)
+
+    async def feed(self) -> None:
+        """Join the group, and return when the last PULL has left, or the bridge has stopped."""
+        socket = self._socket
+        options = socket.options
+        concurrency = min(options.limit, _UNACKNOWLEDGED_MAX)
+        events = await self._client.subscribe(options.name, self._send, durable=options.queue, concurrency=concurrency)
+        _log.info("%s has joined the group %s", socket, options.queue)
+        try:
+            await socket.during(events.wait_closed(), lambda: socket.connections)
+        finally:
+            await self._leave(start_task(events.close()))
+
+    async def _leave(self, closing: "asyncio.Task[None]") -> None:
+        """Let the handlers finish while a PULL is connected. A cancelled handler gives its event back to the stream."""
+        socket = self._socket
+        closing.add_done_callback(lambda _: socket.changed.set())
+        try:
+            await asyncio.sleep(0)  # no further event begins
+            await socket.until(lambda: closing.done() or not socket.connections, outlasts_stop=True)
+        finally:
+            await cancel_all(*self._handlers)
+            if socket.is_stopping:
+                socket.connections.set_send_buffers(_LAST_BUFFER_BYTES)
+            await closing
+            _log.info("%s has left the group %s", socket, socket.options.queue)
+
+    async def _send(self, event: Any) -> None:
+        socket = self._socket
+        if not (frames := take_event(socket, event, socket.options.topic or "none")):
+            return
+        if self._is_safe_at_once(frames) and not socket.send(frames):
+            socket.sent += 1
+            return
+        task = asyncio.current_task()
+        assert task is not None
+        self._handlers.add(task)
+        try:
+            while not await self._write(frames):
+                pass
+            socket.sent += 1
+        except asyncio.CancelledError:
+            socket.refused += 1
+            raise
+        finally:
+            self._handlers.remove(task)
+
+    def _is_safe_at_once(self, frames: MessageParts) -> bool:
+        size = sum(map(len, frames)) + 2 * len(frames)
+        if self._handlers or self._has_ipc or size > _SMALL_BYTES:
+            return False
+        if self._unchecked_bytes >= _UNCHECKED_BYTES_MAX:
+            self._narrow_buffers()
+            if self._socket.connections.congested():
+                return False
+            self._unchecked_bytes = 0
+        self._unchecked_bytes += size
+        return True
+
+    def _narrow_buffers(self) -> None:
+        connections = self._socket.connections
+        if self._narrowed != connections:
+            connections.set_send_buffers(_BUFFER_BYTES)
+            self._narrowed = dict(connections)
+
+    async def _write(self, frames: MessageParts) -> bool:
+        """Wait until ZeroMQ has released a message. Return False if a disconnection may have discarded it."""
+        socket = self._socket
+        released = socket.loop.create_future()
+        last = memoryview(frames[-1])
+        watch = weakref.ref(last, lambda _: self._on_released(released))
+        async with self._in_turn:
+            self._narrow_buffers()
+            self._unchecked_bytes = _UNCHECKED_BYTES_MAX
+            while socket.send_lent(frames[:-1], last):
+                await socket.until(lambda: socket.is_writable, outlasts_stop=True)
+        del last
+        disconnects = self._disconnects
+        await released
+        del watch
+        pause_s = 0.0
+        # Among several connections, that of the event is unknown, and a stalled one must not stop the others.
+        while self._has_ipc and len(socket.connections) == 1 and socket.connections.unread_bytes():
+            pause_s = _BACKOFF.after(pause_s)
+            await asyncio.sleep(pause_s)
+            socket.connections.catch_up()
+        return disconnects == self._disconnects
+
+    def _on_released(self, released: "asyncio.Future[None]") -> None:
+        """Wake the loop once for many messages. pyzmq's thread calls this method."""
+        self._released.append(released)
+        if not self._is_woken and not self._socket.loop.is_closed():
+            self._is_woken = True
+            self._socket.loop.call_soon_threadsafe(self._wake_handlers)
+
+    def _wake_handlers(self) -> None:
+        self._is_woken = False
+        released = [self._released.popleft() for _ in range(len(self._released))]
+        self._socket.connections.catch_up()  # libzmq reports a disconnection before it discards the queue
+        for each in released:
+            settle(each)
+
+    def _on_disconnect(self, descriptor: int, opened_at: float) -> None:
+        self._disconnects += 1

@@ -1,0 +1,45 @@
+"""A node, bridges and a ZeroMQ context, all in this process."""
+
+import contextlib
+import logging
+
+import pytest
+import zmq
+import zmq.auth
+
+import fdn
+import fdn.sync
+from fdn.testing import eventually
+from tests.integration.bridge.linking import PATIENCE_S, Link, app
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory):
+    folder = str(tmp_path_factory.mktemp("bridged"))
+    with (
+        fdn.sync.Node(app, name="n1", bind="tcp://127.0.0.1:0", data_dir=folder, expect=1) as node,
+        fdn.sync.Client(node.endpoint, timeout=PATIENCE_S) as client,
+    ):
+        yield client
+
+
+@pytest.fixture
+def context():
+    context = zmq.Context()
+    context.rcvtimeo = context.sndtimeo = PATIENCE_S * 1000
+    yield context
+    context.destroy(0)
+
+
+@pytest.fixture
+def link(client, context, caplog):
+    caplog.set_level(logging.INFO, "fdn.bridge")
+    with contextlib.ExitStack() as stack:
+        yield lambda line: stack.enter_context(contextlib.closing(Link(line, client.endpoint, context)))
+        context.destroy(0)
+    assert [it.message for it in caplog.get_records("call") if it.levelno >= logging.ERROR] == []
+
+
+@pytest.fixture
+def logged(caplog):
+    return lambda text, count=1: eventually(text, lambda: caplog.text.count(text) >= count, PATIENCE_S)

@@ -1,0 +1,78 @@
+"""The app of the tests' node, and a bridge in this process."""
+
+import asyncio
+import concurrent.futures
+import queue
+from typing import Any
+
+import zmq
+import zmq.auth
+
+import fdn
+import fdn.sync
+from fdn.bridge.options import parse_socket
+from fdn.bridge.running import run_bridge
+
+PATIENCE_S = 20
+app = fdn.App("bridged")
+app.stream("stored", ["stored.>"])
+casts = queue.SimpleQueue()
+
+
+@app.service("py")
+class Python:
+    def add(self, a: int, b: int) -> int:
+        return a + b
+
+    def note(self, value: Any) -> None:
+        casts.put(value)
+
+
+class Link:
+    """A bridge with one socket, on a thread."""
+
+    def __init__(self, line, endpoint, context):
+        self._context = context
+        self._programs = []
+        self._stopped = concurrent.futures.Future()
+        options = parse_socket(line if "connect=" in line or "bind=" in line else f"{line} bind=0", line)
+        ready = concurrent.futures.Future()
+
+        async def main():
+            stopped = asyncio.wrap_future(self._stopped)
+            await run_bridge([options], lambda: fdn.Client(endpoint, timeout=PATIENCE_S), ready.set_result, stopped, 1)
+
+        self._pool = concurrent.futures.ThreadPoolExecutor(1)
+        self._running = self._pool.submit(asyncio.run, main())
+        [self.socket] = next(concurrent.futures.as_completed([ready, self._running])).result()
+
+    def program(self, kind="", **options):
+        program = self._context.socket(getattr(zmq, kind or self.socket.options.kind.upper()))
+        self._programs.append(program)
+        for name, value in options.items():
+            setattr(program, name, value)
+        program.connect(self.socket.addresses[0])
+        if kind == "XPUB":  # a PUB that can wait for the bridge's subscription
+            program.recv()
+        return program
+
+    def counts(self):
+        """Stop the bridge, and return its counters above 0, which must add up."""
+        self.close()
+        counts = self.socket.counts()
+        assert 2 * counts["received"] == sum(counts.values()), counts
+        return {name: count for name, count in counts.items() if count}
+
+    def begin_stop(self):
+        if not self._stopped.done():
+            self._stopped.set_result(None)
+
+    def close(self):
+        self.begin_stop()
+        self._pool.shutdown()
+        self._running.result()
+
+
+def ask(program, text):
+    program.send_string(text)
+    return program.recv_string()
