@@ -208,8 +208,9 @@ RUNS = {
         {"released": {}},
     ),
     "benches.bridge": (
-        {"rates": {"pub": {"ratio": 0.5}}, "dropped": 100_000, "growth_mb": 0},
-        {"rates.pub.ratio": 0.4, "dropped": 0, "growth_mb": 11},
+        {"rates": {"pub": {"ratio": 0.5}}, "dropped": 100_000, "growth_mb": 0}
+        | {"tunnel": {"one_way_100_b": {"ratio": 0.5}}},
+        {"rates.pub.ratio": 0.4, "tunnel.one_way_100_b.ratio": 0.4, "dropped": 0, "growth_mb": 11},
     ),
     "benches.isolation": (ones("alone_per_s waiting_ticks ratio"), {"waiting_ticks": 0, "ratio": 0.79}),
     "benches.polyglot": (
