@@ -3,6 +3,8 @@
 Each has two sessions, as a node has: one asks, lasts, and makes sure that nothing is done twice; the other is the lease
 on which its claims stand, and ends when the client is stopped for too long. While it holds a lock a client counts up a
 number that is not its own: it reads, waits, and writes one more, guarded by its token or not.
+
+A wait whose request stays unanswered may fail. The client then closes its lease's session, and waits again.
 """
 
 import dataclasses
@@ -12,6 +14,7 @@ from typing import Any, Final
 from fdn.consensus.claims import Claim, ClaimKind, Enter, Leave, Push
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import (
+    CloseSession,
     Command,
     Do,
     Failure,
@@ -39,8 +42,10 @@ VERBS: Final = {ClaimKind.QUEUE: ("take", "done"), ClaimKind.BARRIER: ("meet", "
 _LONG_S: Final = 10_000.0
 _REPEAT_S: Final = 0.3  # without an answer another member is asked
 _LOOK_S: Final = 0.05  # between two looks at a claim that waits
+_PATIENCE_S: Final = (0.5, 2.0, _LONG_S)  # for which the requests of one wait may stay unanswered
+_UNANSWERED: Final = object()
 
-Script = Generator["Request | float", Any, Any]
+Script = Generator["Request | tuple[Request, float] | float", Any, Any]
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,6 +80,8 @@ class LineClient:
 
     Attributes:
         counted: Writes to the counter that it was told were done.
+        failed_waits: Waits that failed in an outage, and were repeated.
+        leftovers: The claims of failed waits that still existed after their session was closed.
         answered_at: When it was last answered, by the world's clock.
     """
 
@@ -96,7 +103,10 @@ class LineClient:
         self._expiries: dict[int, Noted] = {}  # of the claims it has, by their number in the history
         self._claims = 0
         self._lives_true = 0.0  # no lease may end before this true time
+        self._abandons: Request | None = None  # at `_wakes_at`
         self.counted = 0
+        self.failed_waits = 0
+        self.leftovers: list[str] = []
         self.answered_at = 0.0
 
     # -- the program
@@ -126,8 +136,9 @@ class LineClient:
         if self._renews_at is not None and self._renews_at <= now:
             self._renew()
         if self._wakes_at is not None and self._wakes_at <= now:
-            self._wakes_at = None
-            self._go_on(None)
+            if self._abandons is not None:
+                del self._asked[self._abandons.serial]
+            self._go_on(None if self._abandons is None else _UNANSWERED)
 
     def next_deadline(self) -> float | None:
         times = [again_at for _, again_at, _ in self._asked.values()]
@@ -142,7 +153,8 @@ class LineClient:
     # -- asking
 
     def _go_on(self, answer: Any) -> None:
-        """Run the script up to its next question, or its next pause."""
+        """Run the script up to its next question, or its next pause. A question may come with a time limit."""
+        self._wakes_at = self._abandons = None
         try:
             wanted = self._script.send(answer)
         except StopIteration:
@@ -150,6 +162,10 @@ class LineClient:
             return
         if isinstance(wanted, Request):
             self._ask(wanted, self._go_on)
+        elif isinstance(wanted, tuple):
+            self._abandons, patience_s = wanted
+            self._wakes_at = self._process.now + patience_s
+            self._ask(self._abandons, self._go_on)
         else:
             self._wakes_at = self._process.now + wanted
 
@@ -203,6 +219,7 @@ class LineClient:
     def _live(self) -> Script:
         settings, rng = self._settings, self._process.rng
         self._session = yield self._command(OpenSession(self._process.name, _LONG_S))
+        failed: ClaimKind | None = None
         while self._process.world.elapsed_s < settings.ends_at_s:
             if not self._is_safe:
                 self._expiries.clear()
@@ -211,10 +228,11 @@ class LineClient:
                 self._lease = Lease(settings.ttl_s, sent_at)
                 self._lives_until(true_at + settings.ttl_s)
                 self._renews_at = self._process.now
-            yield from self._use(rng.choice(settings.kinds))
+            failed = yield from self._use(failed or rng.choice(settings.kinds))
             yield 0.1 * rng.random()
 
     def _use(self, kind: ClaimKind) -> Script:
+        """Wait for a turn, and use it. Return `kind` if the wait has failed."""
         rng, name = self._process.rng, f"{kind}"
         for _ in range(rng.randint(0, 2) if kind is ClaimKind.QUEUE else 0):
             item = f"{self._process.name}-{self._process.life}-{self._serial}"
@@ -228,21 +246,37 @@ class LineClient:
         taken = self._history.invoke(self._number, verb, name, [me, permits] if kind not in VERBS else me)
         self._expiries[self._claims] = self._history.invoke(self._number, "expire", name, me)
         self._lives_until(self._lives_true)
-        claim = yield self._do(
-            Enter(kind, name, size, permits, value=me.encode(), session=self._lease_session)
-        )  # fmt: skip
+        patience_s = rng.choice(_PATIENCE_S)
+        enter = Enter(kind, name, size, permits, value=me.encode(), session=self._lease_session)
+        claim = yield self._do(enter), patience_s
+        if claim is _UNANSWERED:
+            return (yield from self._clean_up(kind, name, me, 0))
         if isinstance(claim, Failure):
             self._history.fail(taken)
             self._lease = self._lease.ended()
-            return
+            return None
         number, gives_up_at = claim.number, self._process.now + 3.0 * rng.random()
         while claim is not None and not claim.token and self._is_safe and self._process.now < gives_up_at:
             yield _LOOK_S
-            claim = yield self._request("claim", input=[kind, name, number])
+            claim = yield self._request("claim", input=[kind, name, number]), patience_s
+            if claim is _UNANSWERED:
+                return (yield from self._clean_up(kind, name, me, number))
         if claim is not None and claim.token:
             self._history.ok(taken, claim.item.value.decode() if claim.item else claim.token)
             yield from self._hold(kind, name, me, claim)
         yield from self._let_go(kind, name, me, number, taken)
+        return None
+
+    def _clean_up(self, kind: ClaimKind, name: str, me: str, number: int) -> Script:
+        """End a failed wait, whose request may still be under way. Return `kind`, for the retry."""
+        self.failed_waits += 1
+        self._lease = self._lease.ended()
+        self._expiries.clear()
+        self._history.invoke(self._number, "expire", name, me)
+        yield self._command(CloseSession(self._lease_session))
+        if number and (yield self._request("claim", input=[kind, name, number])) is not None:
+            self.leftovers.append(me)
+        return kind
 
     def _hold(self, kind: ClaimKind, name: str, me: str, claim: Claim) -> Script:
         rng = self._process.rng

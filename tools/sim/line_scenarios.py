@@ -78,6 +78,8 @@ def _play(guarded: bool, clocks_hold: bool, simulation: Simulation, count: int, 
     if simulation.run(_SERVES_AGAIN_S, lambda: all(_served(it) > calm for it in clients)) is None:
         raise Violation(f"not all clients were served within {_SERVES_AGAIN_S:g} s after the last fault")
     simulation.run(2 * _SERVES_AGAIN_S)
+    if leftovers := [claim for it in lives for claim in it.leftovers]:
+        raise Violation(f"failed waits have left claims behind: {leftovers}")
     steps = 0
     for kind, model in MODELS.items():
         verdict = linearizability.check((it for it in history.operations if it.key == kind), model)
@@ -94,6 +96,7 @@ def _play(guarded: bool, clocks_hold: bool, simulation: Simulation, count: int, 
         "ok": sum(it.outcome is Outcome.OK for it in operations),
         "fenced": sum(it.op == "write" and it.output is False for it in operations),
         "meetings": meetings,
+        "failed_waits": sum(it.failed_waits for it in lives),
         "counted": counted,
         "lost": max(0, counted - counter),
         "faults": len(schedule),
