@@ -164,3 +164,36 @@ def test_a_client_learns_its_nodes_limit_for_a_body(project):
     with ProcessCluster(environment={"FDN_DATA__FRAME_BYTES_MAX": str(32 * 2**20)}) as cluster:
         [node] = cluster.start(1)
         assert run("node", "oversized.mjs", cwd=project, env=environment(node)) == "not_found\nbad_request\n"
+
+
+RETRY = """
+import { once } from "node:events";
+import { connect } from "fdn-client";
+const client = await connect({ timeout: "2s" });
+const lock = await client.lock("till", { ttl: "1h" });
+console.log("held");
+await once(process.stdin, "data");
+await lock.release();
+console.log("released");
+await client.lock("till", { timeout: "60s" });
+console.log("held again");
+process.exit(0);
+"""
+
+
+@pytest.mark.long
+def test_a_retry_does_not_wait_behind_a_release_that_failed_in_an_outage(project):
+    (project / "retry.mjs").write_text(RETRY)
+    with ProcessCluster(environment=PATIENT) as cluster:
+        node = cluster.start(1)[0]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        with subprocess.Popen(["node", "retry.mjs"], cwd=project, env=environment(node), **pipes) as program:
+            try:
+                assert program.stdout.readline() == "held\n"
+                node.kill()
+                print(file=program.stdin, flush=True)
+                assert program.stdout.readline() == "released\n"
+                node.start()
+                assert program.stdout.readline() == "held again\n"
+            finally:
+                program.kill()
