@@ -133,16 +133,6 @@ class ClientJobs(Workers):
         """The number of jobs that wait for a client."""
         return len(self._unsent) + self.queued
 
-    def put(self, job: Any) -> bool:
-        """See `Workers.put`. The credit of their senders bounds large casts, so they may pass the mailbox's limit."""
-        if super().put(job):
-            return True
-        is_large_cast = not job.is_call and len(job.envelope.body) > KEPT_BYTES_MAX
-        if not is_large_cast or self._closing or len(self._jobs) >= self._large_casts_max:
-            return False
-        self._jobs.append(job)
-        return True
-
     def take_local(
         self, call: SwitchedCall, here: Origin, envelope: Envelope, began: float, deadline_at: float
     ) -> Callable[[], object] | None:
@@ -234,8 +224,11 @@ class ClientJobs(Workers):
         """Begin the jobs that `concurrency` allows, and send those for which a client has room."""
         jobs, running, unsent = self._jobs, self._running, self._unsent
         while True:
-            has_place = jobs and (len(running) < self._concurrency or self._may_keep(jobs[0]))
-            if has_place and not (unsent and _waits_in_mailbox(jobs[0])):
+            if (
+                jobs
+                and (len(running) < self._concurrency or self._may_keep(jobs[0]))
+                and not (unsent and _waits_in_mailbox(jobs[0]))
+            ):
                 job: Any = jobs.popleft()
                 if self._dispatcher.begin_switched(job):
                     passage = running[job] = _Passage(
@@ -255,6 +248,11 @@ class ClientJobs(Workers):
                     self._hold()  # until the task has had its first step, which no later job may overtake
             else:
                 return
+
+    def _may_pass_limit(self, job: Any) -> bool:
+        """The credit of their senders bounds large casts."""
+        is_large_cast = not job.is_call and len(job.envelope.body) > KEPT_BYTES_MAX
+        return is_large_cast and not self._closing and len(self._jobs) < self._large_casts_max
 
     def _hold(self) -> None:
         """Send nothing before the next pass of the loop."""

@@ -78,7 +78,10 @@ class JobTasks:
                 await serve_job(client, job)
             finally:
                 self._on_done(job)
-            if _differ(before, contextvars.copy_context()):
+            try:  # `_differ`, without the call
+                if before != contextvars.copy_context():
+                    return
+            except Exception:
                 return
             now = client._clock()
             if now < ends_at and (now >= sends_at if queued else client._core.has_effects):

@@ -84,7 +84,10 @@ class ClientJob:
     def end(self) -> None:
         """No answer is needed any more."""
         self.over = True
-        self.abort_items()
+        if self.request is None:
+            self.signal.fire()
+        else:
+            self.abort_items()
 
     def abort_items(self) -> None:
         """Let an incomplete request stream raise, so that the handler cannot take it for the whole."""

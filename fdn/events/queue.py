@@ -172,15 +172,16 @@ class EventQueue:
     def put(self, delivery: Delivery, ticket: Ticket) -> None:
         """Take one event. Never waits."""
         meta = delivery.envelope.meta
-        series = delivery.series if meta is not None and LATEST in meta else None
-        if series is not None and self.replaces(series, len(delivery.envelope.body)):
-            self._replace(self.places[series], delivery)
-            return
-        if self.full and not self._take_full(ticket):
+        if meta is not None and LATEST in meta and (series := delivery.series) is not None:
+            if self.replaces(series, len(delivery.envelope.body)):
+                self._replace(self.places[series], delivery)
+                return
+            if self.full and not self._take_full(ticket):
+                return
+            delivery = self.places[series] = msgspec.structs.replace(delivery)  # other subscriptions have the original
+        elif self.full and not self._take_full(ticket):
             delivery.handled()  # the policy has decided
             return
-        if series is not None:  # a copy, because other subscriptions have the same object
-            delivery = self.places[series] = msgspec.structs.replace(delivery)
         body = delivery.envelope.body
         size = len(body)
         if size <= _COPIED_BYTES_MAX:

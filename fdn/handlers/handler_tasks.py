@@ -208,7 +208,7 @@ class Workers:
         Returns:
             False when `queue_max` jobs wait already, or after `refuse`: the job was not taken.
         """
-        if len(self._jobs) + self._more >= self._queue_max and self.full:
+        if len(self._jobs) + self._more >= self._queue_max and self.full and not self._may_pass_limit(job):
             return False
         self._jobs.append(job)
         if not self._awake:
@@ -302,6 +302,10 @@ class Workers:
         self._deadlines.close()
         if tasks:
             await asyncio.wait(tasks)  # not `gather`, which cannot be left while a handler will not be cancelled
+
+    def _may_pass_limit(self, job: Any) -> bool:
+        """Return whether a job is queued although the queue is full."""
+        return False
 
     def _wake_group(self) -> None:
         """Wake workers for the jobs behind a job that waits.
