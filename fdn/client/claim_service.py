@@ -52,7 +52,7 @@ class ClientClaimService(ClaimService):
         from fdn.consensus.claims import Push
 
         if isinstance(operation, Push):
-            sessions = self.port.kept(Push, lambda port: WriteSessions(port, _PUSH_TTL_S, ends_with_client=True))
+            sessions = self.port.kept(Push, lambda port: WriteSessions(port, _PUSH_TTL_S))
             item = {"kind": "queue", "name": operation.name, "value": operation.value}
             timeout_s = self.port.timeout_s if timeout is None else timeout
             return await self.port.client._finish(sessions.write("fdn.line.push", item, timeout_s))

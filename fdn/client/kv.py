@@ -17,7 +17,7 @@ from fdn.values.tables import AttributeDict
 
 __all__ = ("ClientChange", "ClientKv", "ClientRow", "ClientTxnResult")
 
-_SESSION_TTL_S: Final = 600.0  # it is not renewed: an idle client begins another one
+_SESSION_TTL_S: Final = 60.0  # short, because many scripts write one key and exit
 _EPHEMERAL_TTL_S: Final = 15.0
 _ANSWER_SHARE: Final = 0.25  # of a poll's wait, for its answer to arrive
 _POLL_S_MIN: Final = 0.01

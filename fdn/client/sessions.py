@@ -22,6 +22,8 @@ __all__ = ("EphemeralSessions", "WriteSessions", "asking")
 _TRIES: Final = 16  # through other nodes, within the timeout
 _OWN_SHARE: Final = 0.6  # of its timeout: with less left, a write waits for no other write's opening
 _WRITES_MAX: Final = 1024  # at once, which is half of what a node answers for one caller
+_TIMEOUTS_PER_TTL: Final = 3
+_TTL_S_MAX: Final = 600.0
 _RENEWALS: Final = 3  # within a session's time
 _GOODBYE_S: Final = 1.0  # to close a session; otherwise it expires
 
@@ -37,15 +39,18 @@ def asking(
 
 
 class WriteSessions:
-    """Opens a session at the first write, and another one when half of `ttl_s` has passed or its window is full."""
+    """Opens a session at the first write, and another one when its window is full or a write could outlast it.
 
-    def __init__(self, port: ClientPort, ttl_s: float, *, ends_with_client: bool = False) -> None:
+    A session ends with its client's `close`. It is never renewed, so a dead client's session expires after `ttl_s`.
+    A write with a long timeout gets a longer session.
+    """
+
+    def __init__(self, port: ClientPort, ttl_s: float) -> None:
         self._port = port
         self._verbs = port.client._verbs
         self._ttl_s = ttl_s
-        self._ends_with_client = ends_with_client
         self._session: SessionRequests | None = None
-        self._replaced_at = 0.0
+        self._expires_at = 0.0
         self._openers = 0
         self._changed = Signal()
         self._line = RequestLine(self._verbs, port.steady, _WRITES_MAX)
@@ -60,10 +65,11 @@ class WriteSessions:
 
     def _write(self, request: str, payload: dict[str, Any], timeout_s: float) -> Steps[Any]:
         ends_at = self._port.steady() + timeout_s
-        while (session := self._session) is None or session.full or self._port.steady() > self._replaced_at:
+        ttl_s = self._ttl_for(timeout_s)
+        while (session := self._session) is None or session.full or self._port.steady() + ttl_s / 2 > self._expires_at:
             left_s = ends_at - self._port.steady()
             if not self._openers or left_s < timeout_s * _OWN_SHARE:
-                session = yield from self._open(max(left_s, timeout_s / 2))
+                session = yield from self._open(ttl_s, max(left_s, timeout_s / 2))
                 break
             yield from self._verbs.sleep(left_s - timeout_s / 2, self._changed)  # a burst shares one opening
             self._verbs._check_open()
@@ -78,22 +84,25 @@ class WriteSessions:
         finally:
             session.end(sequence)
 
-    def _open(self, timeout_s: float) -> Steps[SessionRequests]:
+    def _ttl_for(self, timeout_s: float) -> float:
+        """Return the time to live of a new session. A write needs half of it to be left."""
+        return min(max(self._ttl_s, _TIMEOUTS_PER_TTL * timeout_s), _TTL_S_MAX)
+
+    def _open(self, ttl_s: float, timeout_s: float) -> Steps[SessionRequests]:
         self._openers += 1
         try:
-            wanted = {"owner": "client", "ttl_s": self._ttl_s}
+            wanted = {"owner": "client", "ttl_s": ttl_s}
             session = SessionRequests((yield from asking(self._port, "fdn.session.open", wanted, timeout_s)))
         finally:
             self._openers -= 1
             self._changed.fire()
         self._session = session
-        self._on_opened(session)
+        self._on_opened(session, ttl_s)
         return session
 
-    def _on_opened(self, session: SessionRequests) -> None:
-        self._replaced_at = self._port.steady() + self._ttl_s / 2
-        if self._ends_with_client:
-            self._verbs.farewells[self] = functools.partial(self._close, session)
+    def _on_opened(self, session: SessionRequests, ttl_s: float) -> None:
+        self._expires_at = self._port.steady() + ttl_s
+        self._verbs.farewells[self] = functools.partial(self._close, session)
 
     def _close(self, session: SessionRequests) -> Steps[None]:
         self._forget(session)
@@ -108,8 +117,11 @@ class WriteSessions:
 class EphemeralSessions(WriteSessions):
     """The sessions that own a client's ephemeral keys. Each is renewed through any node, until the client is closed."""
 
-    def _on_opened(self, session: SessionRequests) -> None:
-        self._replaced_at = math.inf
+    def _ttl_for(self, timeout_s: float) -> float:
+        return self._ttl_s
+
+    def _on_opened(self, session: SessionRequests, ttl_s: float) -> None:
+        self._expires_at = math.inf
         self._verbs.farewells[session] = functools.partial(self._close, session)
         contextvars.Context().run(self._port.spawn, lambda: self._keep(session))
 
