@@ -9,6 +9,15 @@ import pytest
 # By the first eight digits of a release's commit: each reason, and its tests.
 # A name without `[CASE]` stands for all cases.
 DIFFERENCES = {
+    "ae4fae5b": {
+        "The test lists all arguments that one class lacks. So each addition fails it.": [
+            "test_verbs.py::test_signatures_and_defaults_differ_exactly_as_listed",
+        ],
+        "The test searches the source of its folder for a case that uses inner names, and is therefore left out.": [
+            "test_verbs.py::test_each_listed_behaviour_differs_and_has_a_case",
+            "test_verbs.py::test_each_shared_verb_has_a_case",
+        ],
+    },
     "ac953b2b": {
         "The test lists all commands, or all that one class lacks. So each addition fails it.": [
             "test_every_command.py::test_every_command_has_a_plan",
