@@ -184,7 +184,7 @@ process.exit(0);
 @pytest.mark.long
 def test_a_retry_does_not_wait_behind_a_release_that_failed_in_an_outage(project):
     (project / "retry.mjs").write_text(RETRY)
-    with ProcessCluster(environment=PATIENT) as cluster:
+    with ProcessCluster(environment=PATIENT, faults=True) as cluster:  # the proxy keeps the node's address
         node = cluster.start(1)[0]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         with subprocess.Popen(["node", "retry.mjs"], cwd=project, env=environment(node), **pipes) as program:
