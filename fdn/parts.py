@@ -209,6 +209,7 @@ PARTS: Final = [
         exports=(
             "fdn.coordination.backup",
             "fdn.coordination.key_value.counter",
+            "fdn.coordination.key_value.results.PLAIN_TYPES",
             "fdn.coordination.locks.claim_ages",
             "fdn.coordination.locks.claims",
             "fdn.coordination.locks.ticket",

@@ -9,7 +9,7 @@ import functools
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.client.lease import ClientLease
-from fdn.client.leftovers import Leftover
+from fdn.client.leftovers import LeftoverClaim
 from fdn.client.verbs import Steps
 from fdn.coordination.job_queue.failed_items import CONFIRMS_ITEMS
 from fdn.coordination.locks.lease import Lease, LeaseState
@@ -55,7 +55,7 @@ class ClientTicket(ClaimTicket):
 
     async def join(self, ends_at: float) -> bool:
         wanted = self.wanted
-        limit_s = await Leftover.outwait(self._service.port, wanted, self._limit_s)
+        limit_s = await LeftoverClaim.outwait(self._service.port, wanted, self._limit_s)
         if wanted.kind == "queue":  # no item may go to the claim of a closed client
             self._client._verbs.farewells[self] = self._abandoning
             if not wanted.party and not wanted.value:
@@ -153,8 +153,8 @@ class ClientTicket(ClaimTicket):
         with contextlib.suppress(Error):
             await self._client._finish(self.lease.ending("fdn.session.close", timeout_s))
 
-    def _leftover(self) -> Leftover:
-        return Leftover(self._service.port, self.wanted, self._ending)
+    def _leftover(self) -> LeftoverClaim:
+        return LeftoverClaim(self._service.port, self.wanted, self._ending)
 
     def _clean_up_later(self) -> None:
         leftover = self._leftover()

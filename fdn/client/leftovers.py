@@ -21,14 +21,14 @@ from fdn.errors import DeadlineExceeded, Error
 from fdn.repetition import repeat
 from fdn.values.backoff import Backoff
 
-__all__ = ("Leftover",)
+__all__ = ("LeftoverClaim",)
 
 _BACKOFF: Final = Backoff(0.05, 0.25)
 _GOODBYE_S: Final = 1.0  # for the last attempt of a client that closes
-_Lines = dict[tuple[str, str], dict["Leftover", None]]
+_Lines = dict[tuple[str, str], dict["LeftoverClaim", None]]
 
 
-class Leftover:
+class LeftoverClaim:
     """The clean-up of one claim. The steps run under a blocking client's lock.
 
     Args:
@@ -125,4 +125,4 @@ class Leftover:
 
 
 def _lines_of(port: ClientPort) -> _Lines:
-    return port.kept(Leftover, lambda _: {})
+    return port.kept(LeftoverClaim, lambda _: {})

@@ -71,6 +71,7 @@ STAYING: Final = {
     ),
     "Periodic rounds and heartbeats skip a failed round.": (
         "calls/client_workers:_probe",
+        "services/streams/consumers/holdups:watch",
         "coordination/key_value/keys_copy:_keep",
         "coordination/key_value/resting:_poll",
         "discovery/finder:_follow",

@@ -101,7 +101,7 @@ def _weigh(roots: Iterable[tuple[str, Any]], seen: set[int]) -> collections.Coun
 
 def _attributes(each: Any) -> Iterator[tuple[str, Any]]:
     """Yield the variables of a module, or the attributes of an instance of fdn's classes, with their full names."""
-    kind = type(each)
+    kind: Any = type(each)
     if kind is types.ModuleType:
         yield from ((f"{each.__name__}.{name}", value) for name, value in vars(each).items())
     elif (slots := _own_slots(kind)) is not None:

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Any, Final
 
 from fdn.errors import Error
@@ -38,7 +38,8 @@ class ConsumerHoldups:
     @property
     def current(self) -> Holdup | None:
         """The lasting holdup of the last look, unless its run has ended."""
-        return self._found if self._found is not None and self._found.run in self.began.items() else None
+        runs: Container[object] = self.began.items()
+        return self._found if self._found is not None and self._found.run in runs else None
 
     async def watch(self) -> None:
         """Look now and then, until no handler runs. Set `is_watching` before the call."""
