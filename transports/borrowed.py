@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Final, cast
 
+from fdn.transports.copies import CopyBuffer, copy_of
 from fdn.transports.parcel import Buffer, Parcel
 from fdn.transports.shm.segment import segment_of
 
@@ -66,7 +67,7 @@ def owned_parcel(parcel: Parcel) -> Parcel:
 def snapshot(parcel: Parcel) -> None:
     """Copy the borrowed attachments of a parcel in place, so that all its receivers share one copy."""
     attachments = cast("list[Buffer]", parcel.attachments)  # its transfers hold the same list
-    attachments[:] = owned(attachments, is_borrowed)
+    attachments[:] = [copy_of(part) if is_borrowed(part) else part for part in attachments]
 
 
 def lent_parcel(parcel: Parcel) -> Parcel:
@@ -81,7 +82,9 @@ def piece_of(part: Buffer, start: int, end: int) -> memoryview:
 
 
 def give_to_socket(part: Buffer) -> Buffer:
-    """Return the object that a socket must hold for as long as it reads from an attachment that is not borrowed."""
+    """Return the object that a socket must hold for as long as it reads an attachment: a copy of a borrowed one."""
+    if is_borrowed(part):
+        return copy_of(part)
     return _noted(part, _in_sockets) if id(part) in _lent else part
 
 
@@ -104,7 +107,7 @@ def _is_constant(memory: object) -> bool:
             if not memory.readonly:
                 return False
             memory = memory.obj
-        elif type(memory) is bytes or type(memory) in RECEIVED_MEMORY:
+        elif type(memory) in (bytes, CopyBuffer) or type(memory) in RECEIVED_MEMORY:
             return True
         elif (flags := getattr(memory, "flags", None)) is not None and hasattr(flags, "writeable"):  # numpy
             if flags.writeable or (memory := getattr(memory, "base", None)) is None:

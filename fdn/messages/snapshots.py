@@ -16,7 +16,7 @@ from fdn.transports.parcel import Parcel
 __all__ = ("send_borrowed", "send_with_options")
 
 T = TypeVar("T")
-_SLOW_BYTES_PER_S: Final = 200e6  # behind a slower link or receiver, a copy costs no throughput
+_SLOW_BYTES_PER_S: Final = 100e6  # behind a slower link or receiver, a copy costs no throughput
 
 
 def send_borrowed(

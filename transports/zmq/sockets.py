@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import zmq
 
-from fdn.transports.borrowed import RECEIVED_MEMORY, give_to_socket, is_borrowed
+from fdn.transports.borrowed import RECEIVED_MEMORY, give_to_socket
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.limits import Limits
@@ -101,7 +101,7 @@ def send_message(socket: "zmq.Socket[bytes]", frame: bytes, attachments: Sequenc
 
 
 def _send_part(socket: "zmq.Socket[bytes]", part: Buffer, flags: int) -> None:
-    if len(part) <= _COPY_SENT_BYTES_MAX or is_borrowed(part):
+    if len(part) <= _COPY_SENT_BYTES_MAX:
         socket.send(part, flags)
     else:
         socket.send(give_to_socket(part), flags, copy=False)

@@ -1,0 +1,14 @@
+from fdn.transports.borrowed import can_change
+from fdn.transports.copies import copy_of
+
+SIZE = 300_001
+
+
+def test_a_copy_is_constant_and_its_memory_is_reused_only_after_its_last_view():
+    first = memoryview(copy_of(memoryview(bytearray(b"a" * SIZE))))
+    memory, tail = id(first.obj), first[-1:]
+    del first
+    second = copy_of(b"b" * SIZE)
+    assert (bytes(tail), bytes(second), can_change(second)) == (b"a", b"b" * SIZE, False)
+    del tail
+    assert id(memoryview(copy_of(bytes(SIZE))).obj) == memory
