@@ -9,7 +9,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -28,7 +27,8 @@ _ANSWER_S: Final = 130.0  # for a start or a command; above the peers' own time 
 _STALL_S: Final = 20.0  # without any progress, after which a flow counts as held up
 _FULL_S: Final = 1.5  # without any progress, after which a flood has filled every queue
 _LATE_S: Final = 3.0  # for a message that a probe has overtaken
-_PROBLEM_S: Final = 75.0  # a minute, and the time for collecting the list
+_PROBLEM_S: Final = 60.0  # for a problem to name a hung handler
+_ASK_S: Final = 2.0  # between two requests for the list of problems
 
 Programs = Mapping[str, Sequence[str]]  # the command of `python`, `typescript` and `c`
 
@@ -153,13 +153,12 @@ class _Stage:
         await self._send([flood])
         await self._until("the flood begins", lambda: bool(seen.sent or seen.failed))
         await self._watch([flood], lambda: seen.is_done or len(seen.got) > 25, _FULL_S)
-        full_at = time.monotonic()
         await self._pass_steady_flows()
-        while self._plan.fault == "hung_for_long" and time.monotonic() < full_at + _PROBLEM_S:
+        for _ in range(int(_PROBLEM_S / _ASK_S)) if self._plan.fault == "hung_for_long" else ():
             await self._ask([SECOND_HUB], "problems")
             if is_named(flood, self.record.problems):
                 break
-            await asyncio.sleep(2)
+            await asyncio.sleep(_ASK_S)
         self._signal(signal.SIGCONT, TROUBLED)
 
     async def _break_a_node(self) -> None:
