@@ -4,12 +4,14 @@ import os
 import re
 import signal
 import subprocess
+import threading
 from pathlib import Path
 from typing import Final
 
 import pytest
 
 import fdn
+import fdn.sync
 from fdn.hosting.processes.launcher import launch
 from fdn.testing import NodeProcess, ProcessCluster, eventually
 from tests.docs.snippets import blocks
@@ -123,3 +125,52 @@ def test_a_body_above_the_nodes_limit_is_refused_and_costs_no_connection(home: P
         said = shell(f"./a.out {node.endpoint} 2>errors", tmp_path, home)
     assert said == "1 0 1"
     assert (tmp_path / "errors").read_text().endswith("are dropped: the body exceeds the node's data.frame_bytes_max\n")
+
+
+PAST_A_HUNG_RECEIVER = """
+#include <stdio.h>
+#include "fdn.h"
+
+static bool call(fdn *client, const char *to, mp_span *answer)
+{
+    return fdn_wait(fdn_begin(client, &(fdn_request){.to = to, .timeout_ms = 60000}), answer) == FDN_ITEM;
+}
+
+int main(int count, char **arguments)
+{
+    static uint8_t octets[200000];
+    const char *nodes[] = {arguments[count - 1], NULL};
+    fdn *client = fdn_open("test", "flood", nodes, &(fdn_handlers){0}, NULL);
+    mp_span answer;
+    for (unsigned number = 0; number < 500; number++) {
+        mp_writer body = {0};
+        mp_array(&body, 2);
+        mp_uint(&body, number);
+        mp_bin(&body, (mp_span){.at = octets, .size = sizeof octets});
+        fdn_cast(client, "hung", mp_written(&body), (mp_span){0});
+        mp_free(&body);
+    }
+    printf("%d ", fdn_flush(client, 100));
+    printf("%d ", call(client, "free", &answer));
+    printf("%d", fdn_flush(client, 60000));
+    fdn_close(client);
+}
+"""
+
+
+def test_a_call_passes_the_casts_for_a_hung_receiver(home: Path, tmp_path: Path) -> None:
+    (tmp_path / "flood.c").write_text(PAST_A_HUNG_RECEIVER)
+    shell(f"cp -r '{HERE}/c' copy && rm copy/{{peer,handlers,say}}.c", tmp_path, home)
+    shell("cc $CFLAGS -Icopy copy/*.c flood.c -lzmq", tmp_path, home)
+    is_free = threading.Event()
+    begun: list[int] = []
+
+    def hung(number: int, padding: bytes) -> None:
+        begun.append(number)
+        is_free.wait(PATIENCE_S)
+
+    with fdn.sync.Node(cluster="test", bind="tcp://127.0.0.1:0") as node:
+        node.serve("hung", hung, concurrency=1, threads=1)
+        node.serve("free", lambda: is_free.set())
+        assert shell(f"./a.out {node.endpoint}", tmp_path, home) == "0 1 1"
+        eventually("every cast begins in order", lambda: begun == [*range(500)])

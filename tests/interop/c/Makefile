@@ -3,7 +3,7 @@ CC ?= cc
 BUILD ?= build
 CFLAGS ?= -O2 -g
 override CFLAGS += -std=c11 -D_GNU_SOURCE -Wall -Wextra -Wpedantic -Wconversion -Werror
-CLIENT := fdn.o calls.o posts.o registrations.o connection.o attached.o values.o wire.o msgpack.o
+CLIENT := fdn.o calls.o posts.o flows.o registrations.o connection.o attached.o values.o wire.o msgpack.o
 OBJECTS := $(addprefix $(BUILD)/,$(CLIENT) say.o handlers.o peer.o)
 
 $(BUILD)/peer: $(OBJECTS)

@@ -8,15 +8,13 @@
 static void disown(call_state *call, bool drop)
 {
     connection *through = &call->call.client->connections[call->channel];
-    for (queue *line = &through->exempt;; line = &through->waiting) {
-        for (outgoing *entry = line->first; entry; entry = entry->next)
+    queue *lines[] = {&through->exempt, &through->waiting, &through->held};
+    for (size_t i = 0; i < sizeof lines / sizeof *lines; i++)
+        for (outgoing *entry = lines[i]->first; entry; entry = entry->next)
             if (entry->call == &call->call) {
                 entry->call = NULL;
                 entry->dropped = drop;
             }
-        if (line == &through->waiting)
-            return;
-    }
 }
 
 static void send_for(call_state *call, int64_t kind, const char *to, mp_span body)

@@ -28,12 +28,12 @@ static size_t bytes_of(const outgoing *entry)
     return sizeof *entry + entry->envelope.to.size + entry->envelope.meta.size + entry->envelope.body.size;
 }
 
-static bool is_post(const outgoing *entry)
+bool is_post(const outgoing *entry)
 {
     return entry->envelope.kind == CAST || entry->envelope.kind == EVENT;
 }
 
-static void push(queue *behind, outgoing *entry)
+void push(queue *behind, outgoing *entry)
 {
     entry->next = NULL;
     if (behind->first == NULL)
@@ -93,6 +93,7 @@ bool transmit(connection *to, const outgoing *entry)
         to->sent[1] += frame.size + beside.size;
         to->progress_at = now;
         to->transmitted += is_post(entry);
+        spend_allowance(to, entry);
         if (sent.kind == CALL && entry->call)
             entry->call->state->is_sent = true;
     }
@@ -129,24 +130,41 @@ static void refuse(connection *to, outgoing *entry)
     }
 }
 
+static bool is_void(const outgoing *entry)
+{
+    return entry->dropped || entry->deadline_at <= now_ms() || (entry->call && entry->call->state->is_too_large);
+}
+
+/* Returns the queue whose first envelope is next, and holds those that lack an allowance. */
+static queue *next_queue(connection *to)
+{
+    if (to->exempt.first)
+        return &to->exempt;
+    if (to->held.first && !to->is_held_mixed && !must_be_held(to, to->held.first))
+        return &to->held;
+    while (to->waiting.first && must_be_held(to, to->waiting.first) && !is_void(to->waiting.first))
+        hold(to, shift(&to->waiting));
+    return &to->waiting;
+}
+
 void pump(connection *to)
 {
     /* The node may have gone while the program was busy. Unsent envelopes then go to the next node. */
-    if (to->waiting.first && (has_ended(to) || has_ended(&to->client->connections[COORDINATION])))
+    bool has_unsent = to->waiting.first || to->held.first;
+    if (has_unsent && (has_ended(to) || has_ended(&to->client->connections[COORDINATION])))
         return;
     while (to->state != CLOSED) {
-        queue *from = to->exempt.first ? &to->exempt : &to->waiting;
+        queue *from = next_queue(to);
         if (from->first == NULL)
             return;
         /* Before WELCOME nothing goes out but HELLO, which is always the first. */
         if (to->state == GREETING && from->first->envelope.kind != HELLO)
             return;
-        if (from == &to->waiting && !within(to->sent, to->granted))
+        if (from != &to->exempt && !within(to->sent, to->granted))
             return;
         if (to->state == OPEN && from->first->envelope.body.size > to->body_bytes_max && !from->first->dropped)
             refuse(to, from->first);
-        bool late = from->first->deadline_at <= now_ms() || (from->first->call && from->first->call->state->is_too_large);
-        if (!late && !from->first->dropped && !transmit(to, from->first))
+        if (!is_void(from->first) && !transmit(to, from->first))
             return;
         forget(shift(from));
     }
@@ -174,8 +192,10 @@ static void greet(connection *to)
     mp_str(&body, "epoch");
     mp_uint(&body, to->epoch);
     mp_str(&body, "features");
-    mp_array(&body, 1);
+    mp_array(&body, 3);
     mp_str(&body, "attachments");
+    mp_str(&body, "flows");
+    mp_str(&body, "marks");
     mp_str(&body, "role");
     mp_str(&body, "client");
     enqueue(to, (envelope){.kind = HELLO, .body = mp_written(&body)}, NULL, NEVER);
@@ -236,6 +256,7 @@ void dial(connection *to, const char *endpoint, size_t size)
 void shut(connection *gone)
 {
     clear_queue(&gone->exempt);
+    lift_limits(gone);
     for (size_t left = gone->waiting.size; left > 0; left--) {
         outgoing *entry = shift(&gone->waiting);
         if (is_post(entry) || (entry->call && !entry->call->served && !entry->call->state->is_sent))

@@ -142,6 +142,9 @@ void on_envelope(connection *from, const envelope *heard)
     case EVENT:
         on_event(client, heard);
         break;
+    case CORE:
+        on_flow_notice(from, heard);
+        break;
     }
 }
 
@@ -328,6 +331,9 @@ static long until_next(const fdn *client, long timeout_ms)
     for (int i = 0; i < CHANNELS; i++)
         if (client->connections[i].state == GREETING && client->connections[i].greeting_until < next)
             next = client->connections[i].greeting_until;
+    for (int i = 0; i < CHANNELS; i++)
+        if (client->connections[i].held.first && client->connections[i].allowances_void_at < next)
+            next = client->connections[i].allowances_void_at;
     for (const registration *made = client->registrations; made && client->up; made = made->next)
         if (made->due_at < next)
             next = made->due_at;
@@ -396,6 +402,8 @@ static bool poll_once(fdn *client, int fd, long timeout_ms)
         /* After the reading, because WELCOME may have waited for a program that was busy. */
         if (polled[i]->state == GREETING && now_ms() >= polled[i]->greeting_until)
             lose(polled[i], "did not answer HELLO");
+        if (polled[i]->allowance_count > 0 && now_ms() >= polled[i]->allowances_void_at)
+            lift_limits(polled[i]);
     }
     settle(client);
     return items[0].revents != 0; /* the end of a pipe is readable too */

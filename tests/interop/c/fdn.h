@@ -92,7 +92,8 @@ void fdn_end(fdn_call *call);
 void fdn_fail(fdn_call *call, const char *code, const char *message, const char *hint);
 void fdn_reply(fdn_call *call, mp_span body);
 
-/* Casts and events are sent at most once. They wait in a queue for credit, and through a failover.
+/* Casts and events are sent at most once. They wait in a queue for credit, and through a failover. The messages for a
+ * full receiver wait apart, and delay no others.
  *
  * Without an open call, a service or a subscription, both functions poll until the message has left, or until the
  * connection has stalled for 1 s. Otherwise they poll only while the queue exceeds FDN_QUEUE_BYTES_MAX. A full queue

@@ -32,6 +32,12 @@ typedef struct {
     size_t size, bytes;
 } queue;
 
+/* The further messages that a full receiver takes. On `events`, the receiver is a pattern. */
+typedef struct {
+    mp_span receiver;
+    uint64_t left;
+} allowance;
+
 /* One connection: a DEALER for one attempt. */
 typedef struct {
     fdn *client;
@@ -47,6 +53,12 @@ typedef struct {
     bool deaf, takes_attachments;
     queue exempt, waiting; /* what does not need credit goes ahead */
     uint64_t posted, transmitted, settled; /* totals of casts and events, over all nodes: see posts.c */
+    queue held;                            /* for an allowance: see flows.c */
+    bool is_held_mixed;                    /* `held` has more than the posts for one target */
+    allowance *allowances;
+    size_t allowance_count;
+    int64_t allowances_void_at;
+    int64_t limited_progress_at; /* the first limit, or the last use of an allowance */
 } connection;
 
 typedef struct item {
@@ -133,11 +145,21 @@ bool within(const uint64_t used[2], const uint64_t allowed[2]);
 void dial(connection *to, const char *endpoint, size_t size);
 void shut(connection *gone); /* keeps the unsent calls, casts and events for the next node */
 void clear_queue(queue *line);
+void push(queue *behind, outgoing *entry);
+bool is_post(const outgoing *entry);
 void enqueue(connection *to, envelope sent, fdn_call *call, int64_t deadline_at);
 bool transmit(connection *to, const outgoing *entry); /* false when ZeroMQ does not take it now */
 void pump(connection *to);
 void receive(connection *from);
 void watch(connection *watched);
+
+/* flows.c: flow control for each receiver */
+bool is_limited(const connection *of, mp_span target);
+bool must_be_held(const connection *of, const outgoing *entry);
+void hold(connection *of, outgoing *entry);
+void spend_allowance(connection *of, const outgoing *entry);
+void lift_limits(connection *of); /* the held messages wait for credit again */
+void on_flow_notice(connection *from, const envelope *heard);
 
 /* attached.c: large payloads beside the batch */
 typedef struct {

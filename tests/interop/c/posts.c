@@ -8,7 +8,7 @@
 #include <stdio.h>
 
 #ifndef FDN_QUEUE_BYTES_MAX
-#define FDN_QUEUE_BYTES_MAX ((size_t)256 << 20) /* of the envelopes that wait for one channel's credit */
+#define FDN_QUEUE_BYTES_MAX ((size_t)256 << 20) /* of the envelopes that wait for one channel's credit, or for allowances */
 #endif
 #define PROGRESS_MS 1000 /* a post waits for a connection that has made progress within this time */
 #define STALL_MS 30000   /* the longest wait for a node that gives no credit */
@@ -35,40 +35,49 @@ static bool awaits_input(const fdn *client)
     return client->registrations != NULL;
 }
 
-static bool makes_progress(const connection *to, int64_t within_ms)
+/* Returns the bytes behind which a post waits. Only a post for a full receiver waits behind the held messages. */
+static size_t backlog_of(const connection *to, mp_span target)
 {
-    const connection *active = to->client->up ? to : &to->client->connections[COORDINATION];
-    return active->state != CLOSED && now_ms() < active->progress_at + within_ms;
+    bool is_behind_held = is_limited(to, target) || (to->held.first && !must_be_held(to, to->held.first));
+    return to->waiting.bytes + (is_behind_held ? to->held.bytes : 0);
 }
 
-/* Polls until at most `bytes` wait, or until the connection has stalled for `within_ms`. */
-static void send_down_to(connection *to, size_t bytes, int64_t within_ms)
+static bool makes_progress(const connection *to, mp_span target, int64_t within_ms)
+{
+    const connection *active = to->client->up ? to : &to->client->connections[COORDINATION];
+    int64_t progress_at = is_limited(to, target) ? to->limited_progress_at : active->progress_at;
+    return active->state != CLOSED && now_ms() < progress_at + within_ms;
+}
+
+/* Polls until at most `bytes` wait, or until the way to the target has stalled for `within_ms`. */
+static void send_down_to(connection *to, mp_span target, size_t bytes, int64_t within_ms)
 {
     fdn_poll(to->client, -1, 0);
-    while (to->waiting.bytes > bytes && makes_progress(to, within_ms))
+    while (backlog_of(to, target) > bytes && makes_progress(to, target, within_ms))
         fdn_poll(to->client, -1, SLICE_MS);
 }
 
 static void post(connection *to, int64_t kind, const char *name, mp_span body, mp_span headers)
 {
     fdn *client = to->client;
+    mp_span target = text_span(name);
     bool is_in_handler = client->poll_depth > 0;
-    if (to->waiting.bytes > FDN_QUEUE_BYTES_MAX && !is_in_handler)
-        send_down_to(to, FDN_QUEUE_BYTES_MAX, STALL_MS);
-    if (to->waiting.bytes > FDN_QUEUE_BYTES_MAX) {
+    if (backlog_of(to, target) > FDN_QUEUE_BYTES_MAX && !is_in_handler)
+        send_down_to(to, target, FDN_QUEUE_BYTES_MAX, STALL_MS);
+    if (backlog_of(to, target) > FDN_QUEUE_BYTES_MAX) {
         report(client, "casts or events are dropped", text_span("their queue exceeds FDN_QUEUE_BYTES_MAX"));
         client->has_losses = true;
         return;
     }
     mp_writer writer = {0};
     mp_span meta = request_meta(headers, NULL, false, &writer);
-    enqueue(to, (envelope){.kind = kind, .to = text_span(name), .meta = meta, .body = body}, NULL, NEVER);
+    enqueue(to, (envelope){.kind = kind, .to = target, .meta = meta, .body = body}, NULL, NEVER);
     mp_free(&writer);
     to->posted++;
     if (is_in_handler || awaits_input(client))
         pump(to);
     else
-        send_down_to(to, 0, PROGRESS_MS);
+        send_down_to(to, target, 0, PROGRESS_MS);
 }
 
 void fdn_cast(fdn *client, const char *to, mp_span body, mp_span headers)

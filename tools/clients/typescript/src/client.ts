@@ -7,6 +7,7 @@ import { FdnError, isTransient } from "./errors.js";
 import { type ConsumeOptions, type DurableEvent, Inbox, type SubscribeOptions, type Subscription } from "./events.js";
 import { type Keys, readKeys } from "./keys.js";
 import { Kv } from "./kv.js";
+import type { Link, Queued } from "./link.js";
 import { acquire, type Lock, type LockOptions } from "./locks.js";
 import {
   checkedTarget,
@@ -19,9 +20,9 @@ import {
   type SendOptions,
 } from "./options.js";
 import { type Context, type Handle, Served, Starter } from "./serving.js";
-import { BACKLOG_MAX, encodeBody } from "./streams.js";
+import { encodeBody } from "./streams.js";
 import { newTaskId, type SubmitOptions, TaskRun, Tasks } from "./tasks.js";
-import { type Duration, deadlineOf, type Limits, milliseconds, within } from "./time.js";
+import { type Duration, deadlineOf, type Limits, milliseconds, sleep, within } from "./time.js";
 import { type Channel, Kind, Meta } from "./wire.js";
 import { consumer, type TaskContext, type WorkOptions, worker } from "./workers.js";
 
@@ -180,7 +181,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     }
   }
 
-  /** Sends a one-way message, at most once. It waits only while the connection is full. */
+  /** Sends a one-way message, at most once. It waits only while the connection or the receiver is full. */
   async cast<Name extends keyof A["services"] & string>(
     name: Name,
     ...[input, options = {}]: Arguments<A["services"][Name]["input"], SendOptions>
@@ -356,18 +357,31 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
   async #post(kind: number, channel: Channel, name: string, input: unknown, options: SendOptions): Promise<void> {
     const { to, body, meta, deadline, signal } = this.#request(channel, name, input, options);
     while (true) {
-      const session = this.#connection.session ?? (await this.#connection.ready(deadline, signal));
+      const session = this.#connection.readySession ?? (await this.#connection.ready(deadline, signal));
       const link = session.link(channel);
-      if (!link.isClosed && link.backlog < BACKLOG_MAX) {
-        this.#connection.posts.count(session, channel);
-        return link.send({ kind, to, meta, body });
+      const envelope: Queued = { kind, to, meta, body };
+      const hadRoom = link.hasRoom;
+      link.send(envelope); // at once, so that the order holds without `await` too
+      if (!hadRoom || envelope.isHeld) await this.#untilAccepted(link, envelope, deadline, options);
+      if (envelope.isSent || !link.isClosed) return this.#connection.posts.count(session, channel);
+      await sleep(0, signal); // the session ends, and the next one takes the message
+    }
+  }
+
+  /** Waits until a post is within the limits. The default time limit counts from the last progress of its queue. */
+  async #untilAccepted(link: Link, envelope: Queued, deadline: number, { timeout, signal }: Limits): Promise<void> {
+    const isAccepted = () => envelope.isSent || link.isClosed || (!envelope.isHeld && link.hasRoom);
+    const accepted = link.changes.until(() => isAccepted() || envelope.isDropped);
+    for (let endsAt = deadline; !isAccepted(); ) {
+      try {
+        await within(`waiting for room for ${envelope.to}`, accepted, endsAt, signal);
+        return;
+      } catch (error) {
+        endsAt = link.progressAt(envelope) + this.#connection.timeoutMs;
+        if (envelope.isSent || (timeout === undefined && !signal?.aborted && endsAt > performance.now())) continue;
+        envelope.isDropped = true;
+        throw error;
       }
-      await within(
-        to,
-        link.changes.until(() => link.backlog < BACKLOG_MAX),
-        deadline,
-        signal,
-      );
     }
   }
 }

@@ -14,6 +14,7 @@ import { BODY_BYTES_ASSUMED, NIL } from "./wire.js";
 const PAUSE_MS = 50;
 const PAUSE_MS_MAX = 2000;
 const DISCOVERY_MS = 15_000;
+const HANDOVER_MS = 1000; // for which new requests wait before a move
 const OUTAGE_MS = 30_000; // for which an idempotent request is repeated by default
 
 export interface ConnectionSettings {
@@ -46,6 +47,7 @@ export class Connection {
   readonly #changes = new Changes();
   readonly #closing = new AbortController();
   readonly #retiring = new Set<Session>();
+  #isHandingOver = false;
   #members: string[] = [];
   #lastFailure: FdnError | undefined;
   #discovery: NodeJS.Timeout | undefined;
@@ -93,14 +95,19 @@ export class Connection {
     await Promise.all(sessions.map((it) => it?.leave(error)));
   }
 
+  /** The session for new requests, unless they must wait for a move. */
+  get readySession(): Session | undefined {
+    return this.#isHandingOver ? undefined : this.session;
+  }
+
   /** Resolves when a node is connected. */
   async ready(deadline: number, signal?: AbortSignal): Promise<Session> {
-    while (!this.session) {
+    while (!this.readySession) {
       if (this.isClosed) throw this.#closing.signal.reason;
       try {
         await within(
           "connecting",
-          this.#changes.until(() => this.session || this.isClosed),
+          this.#changes.until(() => this.readySession || this.isClosed),
           deadline,
           signal,
         );
@@ -110,12 +117,12 @@ export class Connection {
         throw new FdnError("unreachable", message, { retryable: true, cause: this.#lastFailure });
       }
     }
-    return this.session;
+    return this.readySession;
   }
 
   async open(request: Request): Promise<Call> {
-    while (!this.session) await this.ready(request.deadline, request.signal);
-    return this.session.open(request);
+    while (!this.readySession) await this.ready(request.deadline, request.signal);
+    return this.readySession.open(request);
   }
 
   /** Sends a request once, and resolves to its answer. */
@@ -247,7 +254,30 @@ export class Connection {
     const own = draining.identity.endpoints.coordination;
     const others = candidates.filter((it) => it !== draining.endpoint && it !== own);
     const next = await this.#dialAny(others).catch(() => undefined);
-    if (next) await this.#replace(draining, next);
+    if (!next) return;
+    if (await this.#handOver(draining)) return this.#replace(draining, next);
+    await next.leave(new FdnError("cancelled", "it is not needed"));
+    await sleep(HANDOVER_MS, this.#closing.signal).catch(() => {});
+    if (this.session === draining) await this.#moveFrom(draining, candidates);
+  }
+
+  /** Holds new requests until the node has passed on the earlier posts. Resolves to false if a receiver is behind. */
+  async #handOver(former: Session): Promise<boolean> {
+    if (this.session !== former) return true;
+    if (this.#isHandingOver) return false;
+    this.#isHandingOver = true;
+    try {
+      await this.posts.handOver(former, deadlineOf(HANDOVER_MS));
+      return true;
+    } catch {
+      return false;
+    } finally {
+      // The held requests go on only after `#replace` has adopted the next session.
+      setImmediate(() => {
+        this.#isHandingOver = false;
+        this.#changes.notify();
+      });
+    }
   }
 
   async #replace(former: Session | undefined, next: Session): Promise<void> {

@@ -92,7 +92,11 @@ export class Inbox<T> extends Offer implements Subscription<T> {
     this.#missed.set(event, this.#hasGap ? -1 : Number(event.meta.get(Meta.MISSED) ?? 0));
     this.#hasGap = false;
     this.#events.push(event);
-    if (this.#events.length > this.#queueMax) this.#drop(this.#events.shift() as Incoming);
+    this.backlog.onQueued();
+    if (this.#events.length > this.#queueMax) {
+      this.#drop(this.#events.shift() as Incoming);
+      this.backlog.onTaken(true);
+    }
     this.#changes.notify();
   }
 
@@ -102,6 +106,7 @@ export class Inbox<T> extends Offer implements Subscription<T> {
         await this.#changes.until(() => this.#events.length || this.#isEnded);
         const next = this.#events.shift();
         if (!next && this.#isEnded) return await this.closed;
+        if (next) this.backlog.onTaken();
         const event = next && this.#open(next);
         if (event) yield event;
       }

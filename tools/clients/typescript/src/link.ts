@@ -2,6 +2,7 @@
 
 import { Dealer } from "zeromq";
 import { FdnError } from "./errors.js";
+import { Allowances } from "./flows.js";
 import type { Curve } from "./keys.js";
 import { Changes } from "./time.js";
 import { encode } from "./values.js";
@@ -23,6 +24,9 @@ const LINGER_MS = 1000;
 const LAST_WORDS_MS = 20; // for the messages that came before the end of a connection
 const BATCH_MAX = 512;
 const BATCH_BYTES = 64 * 1024; // a larger body travels as an attachment
+const BACKLOG_MAX = 4096; // envelopes that wait for credit, from which senders wait
+const BACKLOG_BYTES_MAX = 8 * 2 ** 20;
+const FEATURES = ["attachments", "begun", "flows", "marks"];
 const ATTACHED_BODY = Uint8Array.of(0xd5, 3, 0, 0);
 // libzmq may abort its process if a socket with heartbeats has a limit on its receive queue.
 const HEARTBEATS = { heartbeatInterval: 1000, heartbeatTimeout: 5000, receiveHighWaterMark: 0 };
@@ -61,6 +65,8 @@ export interface Queued extends Outgoing {
   deadline?: number;
   /** Set it to drop the envelope. */
   isDropped?: boolean;
+  /** Whether it waits for the allowance of a full receiver. */
+  isHeld?: boolean;
   isSent?: boolean;
 }
 
@@ -82,17 +88,23 @@ export class Link {
   readonly #epoch = ++lastEpoch;
   readonly #free: Queued[] = [];
   readonly #waiting: Queued[] = []; // for credit
+  readonly #allowances: Allowances<Queued>;
+  readonly #channel: Channel;
   readonly #timer = setTimeout(() => this.#lose("has not answered HELLO"), HANDSHAKE_MS);
   #settle!: { resolve(identity: NodeIdentity): void; reject(error: FdnError): void };
   #welcome: Welcome | undefined;
   #granted = { messages: 0, bytes: 0 };
   #sent = { messages: 0, bytes: 0 };
+  #waitingBytes = 0;
+  #sentAt = 0;
   #isSending = false;
   #isClosed = false;
 
   constructor(endpoint: string, channel: Channel, { cluster, id, curve }: Greeting, events: LinkEvents) {
     this.#endpoint = endpoint;
     this.#events = events;
+    this.#channel = channel;
+    this.#allowances = new Allowances(channel === "events", (envelope) => this.#queue(envelope));
     this.welcomed = new Promise((resolve, reject) => {
       this.#settle = { resolve, reject };
     });
@@ -117,13 +129,15 @@ export class Link {
     }
     const identity = { node: id };
     const hello = { versions: [1, 1], cluster, identity, channel, epoch: this.#epoch, role: "client" };
-    void this.#run(
-      encodeEnvelope({ kind: Kind.HELLO, body: encode({ ...hello, features: ["attachments", "begun"] }) }, 0),
-    );
+    void this.#run(encodeEnvelope({ kind: Kind.HELLO, body: encode({ ...hello, features: FEATURES }) }, 0));
   }
 
-  /** The number of envelopes that have not left. */
-  get backlog(): number {
+  /** Whether senders may go on. The envelopes for full receivers do not count. */
+  get hasRoom(): boolean {
+    return this.#backlog < BACKLOG_MAX && this.#waitingBytes < BACKLOG_BYTES_MAX;
+  }
+
+  get #backlog(): number {
     return this.#free.length + this.#waiting.length;
   }
 
@@ -132,14 +146,25 @@ export class Link {
     return this.#welcome?.frame_bytes_max || BODY_BYTES_ASSUMED;
   }
 
+  has(feature: string): boolean {
+    return this.#welcome?.features?.includes(feature) === true;
+  }
+
+  /** Returns the last time at which the queue of an unsent envelope has moved. */
+  progressAt(envelope: Queued): number {
+    return envelope.isHeld ? this.#allowances.progressAt(envelope) : this.#sentAt;
+  }
+
   get isClosed(): boolean {
     return this.#isClosed;
   }
 
   send(envelope: Queued): void {
     if (this.#isClosed) return;
-    (needsCredit(envelope.kind) ? this.#waiting : this.#free).push(envelope);
-    this.#wake();
+    const { kind } = envelope;
+    const hasReceiver = kind === Kind.EVENT || kind === Kind.CAST || (kind === Kind.CALL && this.#channel === "data");
+    if (hasReceiver) this.#allowances.admit(envelope);
+    else this.#queue(envelope);
   }
 
   /** Sends an envelope ahead of those that wait for credit, and resolves when the socket has it. */
@@ -148,12 +173,12 @@ export class Link {
     await this.changes.until(() => this.#isClosed || (envelope.isSent && !this.#isSending));
   }
 
-  /** Says BYE behind the queued envelopes, and closes. */
-  async leave(): Promise<void> {
+  /** Says BYE behind the queued envelopes, and closes. With `hasMoved`, the node drops what it has not passed on. */
+  async leave(hasMoved: boolean): Promise<void> {
     const timer = setTimeout(() => this.close(), LINGER_MS);
-    const isIdle = () => this.#isClosed || (!this.backlog && !this.#isSending);
+    const isIdle = () => this.#isClosed || (!this.#backlog && !this.#isSending);
     await this.changes.until(isIdle);
-    this.send({ kind: Kind.BYE, body: encode({ reason: "the client closes" }) });
+    this.send({ kind: Kind.BYE, body: encode({ reason: "the client closes", code: hasMoved ? "moved" : undefined }) });
     await this.changes.until(isIdle);
     clearTimeout(timer);
     if (!this.#isClosed) this.#socket.linger = LINGER_MS;
@@ -167,7 +192,19 @@ export class Link {
     this.#socket.close();
     this.#free.length = 0;
     this.#waiting.length = 0;
+    this.#waitingBytes = 0;
+    this.#allowances.close();
     this.changes.notify();
+  }
+
+  #queue(envelope: Queued): void {
+    if (needsCredit(envelope.kind)) {
+      this.#waiting.push(envelope);
+      this.#waitingBytes += envelope.body?.length ?? 0;
+    } else {
+      this.#free.push(envelope);
+    }
+    this.#wake();
   }
 
   #lose(reason: string, code = "unreachable"): void {
@@ -212,6 +249,8 @@ export class Link {
     } else if (kind === Kind.CREDIT && envelope.to === "") {
       const [epoch, messages, bytes] = envelope.value() as [number, number, number];
       if (epoch === this.#epoch) this.#grant(messages, bytes);
+    } else if (kind === Kind.CORE && envelope.to === "fdn.flows") {
+      this.#allowances.onNotice(envelope.value());
     } else {
       this.#events.onEnvelope(this, envelope);
     }
@@ -268,6 +307,7 @@ export class Link {
     for (; taken < queue.length && count < BATCH_MAX && bytes < BATCH_BYTES; taken++) {
       const envelope = queue[taken] as Queued;
       const { body, deadline } = envelope;
+      if (queue === this.#waiting) this.#waitingBytes -= body?.length ?? 0;
       const leftMs = deadline === undefined ? undefined : Math.ceil(deadline - performance.now());
       if (envelope.isDropped || (leftMs !== undefined && leftMs <= 0)) continue;
       let written: Outgoing = envelope;
@@ -284,6 +324,7 @@ export class Link {
     if (!count) return undefined;
     const frames = [encodeBatch(count, parts), ...attachments];
     if (queue === this.#waiting) {
+      this.#sentAt = performance.now();
       this.#sent.messages += count;
       this.#sent.bytes += frames.reduce((sum, frame) => sum + frame.length, 0);
     }
@@ -292,6 +333,6 @@ export class Link {
 
   #attaches(kind: number, body: Uint8Array): boolean {
     const isPayload = kind === Kind.CALL || kind === Kind.REPLY || kind === Kind.CAST || kind === Kind.EVENT;
-    return isPayload && body.length >= BATCH_BYTES && this.#welcome?.features?.includes("attachments") === true;
+    return isPayload && body.length >= BATCH_BYTES && this.has("attachments");
   }
 }

@@ -2,6 +2,7 @@
 
 import type { Connection } from "./connection.js";
 import { FdnError } from "./errors.js";
+import { Backlog } from "./flows.js";
 import type { Job } from "./serving.js";
 import { newId, type Session } from "./session.js";
 import { deadlineOf, type Limits, within } from "./time.js";
@@ -19,6 +20,7 @@ export class Offer {
   readonly body: Uint8Array;
   /** Resolves when the offer has stopped, and rejects when a node has ended it. */
   readonly closed: Promise<void>;
+  readonly backlog = new Backlog();
   protected readonly connection: Connection;
   #end!: (error?: FdnError) => void;
   #confirm: ((answer: unknown) => void) | undefined;

@@ -4,6 +4,7 @@
 import { FdnError } from "./errors.js";
 import type { Link } from "./link.js";
 import type { Session } from "./session.js";
+import { encode } from "./values.js";
 import { type Channel, NIL } from "./wire.js";
 
 interface Account {
@@ -45,6 +46,16 @@ export class Posts {
       } finally {
         close();
       }
+    });
+    await Promise.all(pings);
+  }
+
+  /** Resolves when a node has passed on all posts of a session, so that none sent to another node can overtake them. */
+  async handOver(from: Session, deadline: number): Promise<void> {
+    const pings = [...this.#accounts].map(async ([link, { session, channel }]) => {
+      if (session !== from || !link.has("flows")) return;
+      const { answer, close } = session.open({ to: "fdn.node.ping", channel, body: encode(true), deadline });
+      await answer.next().finally(close);
     });
     await Promise.all(pings);
   }

@@ -5,7 +5,7 @@ import type { Connection } from "./connection.js";
 import { FdnError, toWire } from "./errors.js";
 import type { Link } from "./link.js";
 import { Offer } from "./offer.js";
-import { BACKLOG_MAX, encodeBody, Inflow, Outflow, WHOLE_BYTES_MAX } from "./streams.js";
+import { encodeBody, Inflow, Outflow, WHOLE_BYTES_MAX } from "./streams.js";
 import { Changes } from "./time.js";
 import { encode } from "./values.js";
 import { type Incoming, Kind, Meta, NIL } from "./wire.js";
@@ -126,7 +126,7 @@ export class Job {
     const body = this.#progress;
     this.#progress = undefined;
     this.#progressTimer = undefined;
-    if (!body || this.#isAnswered || this.#link.backlog >= BACKLOG_MAX) return;
+    if (!body || this.#isAnswered || !this.#link.hasRoom) return;
     this.#link.send({ kind: Kind.ITEM, to: "progress", id: this.envelope.id, body });
     this.#progressTimer = setTimeout(() => this.#sendProgress(), PROGRESS_MS);
   }
@@ -170,6 +170,7 @@ export class Served extends Offer implements Handle {
     await new Promise<void>((resolve) => {
       // A resource for each job keeps its `enterWith` from the other jobs.
       const begin = () => new AsyncResource("FdnJob").runInAsyncScope(() => resolve(this.#runJob(job)));
+      this.backlog.onQueued();
       this.#waiting.push(() => this.#inOwnContext(begin));
       void this.#beginJobs();
     });
@@ -179,6 +180,7 @@ export class Served extends Offer implements Handle {
     if (this.#isBeginning) return;
     this.#isBeginning = true;
     while (this.#running < this.#limit && this.#waiting.length) {
+      this.backlog.onTaken();
       this.#waiting.shift()?.();
       await undefined; // a result that is ready is encoded before the next handler can change it
     }

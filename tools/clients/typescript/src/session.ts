@@ -6,6 +6,7 @@ import type { Offer } from "./offer.js";
 import { Job } from "./serving.js";
 import { Inflow, Outflow, WINDOW } from "./streams.js";
 import { Changes, watch } from "./time.js";
+import { encode } from "./values.js";
 import { type Channel, type Id, type Incoming, Kind, Meta, type MetaMap } from "./wire.js";
 
 const YEAR_MS = 365 * 86_400_000;
@@ -132,18 +133,18 @@ export class Session {
       if (!offer.failsOnUnsubscribe) this.unsubscribe(offer);
     }
     await this.#changes.until(() => !this.#jobs.size && [...this.#calls.values()].every((it) => it.isPoll));
-    await this.leave(new FdnError("unreachable", `${this.endpoint} drains`));
+    await this.leave(new FdnError("unreachable", `${this.endpoint} drains`), true);
   }
 
   /** Says BYE, and fails what is still open. */
-  async leave(error: FdnError): Promise<void> {
+  async leave(error: FdnError, hasMoved = false): Promise<void> {
     if (this.#isOver) return;
     this.#isOver = true;
     this.#failAll(error);
     // `coordination` goes last, because its end tells the node that a worker is lost.
     const [coordination, ...others] = this.#links.values();
-    await Promise.all(others.map((link) => link.leave()));
-    await coordination?.leave();
+    await Promise.all(others.map((link) => link.leave(hasMoved)));
+    await coordination?.leave(hasMoved);
   }
 
   #lose(error: FdnError): void {
@@ -178,8 +179,19 @@ export class Session {
     else if (kind === Kind.CREDIT)
       (to === "request" ? this.#calls.get(id)?.pieces : this.#jobs.get(id)?.reply)?.grant(envelope.value());
     else if (kind === Kind.CORE && to === "fdn.draining") this.#events.onDraining(this);
+    else if (kind === Kind.CORE) this.#answerQuestion(link, envelope);
     else if (kind === Kind.ITEM || kind === Kind.END) this.#takeItem(envelope);
     else if (kind === Kind.REPLY || kind === Kind.ERROR || kind === Kind.ACK) this.#takeAnswer(envelope);
+  }
+
+  /** Answers a mark, or the question for a holdup. */
+  #answerQuestion(link: Link, envelope: Incoming): void {
+    const { to, id } = envelope;
+    const backlog = this.#offers.get(id)?.backlog;
+    const value = envelope.value();
+    const answer = (body: unknown) => link.send({ kind: Kind.CORE, to, id, body: encode(body) });
+    if (to === "fdn.mark") backlog?.addMark(() => answer(value));
+    else if (to === "fdn.holdup" && backlog) answer(backlog.holdup(Number(value)));
   }
 
   #takeItem(envelope: Incoming): void {

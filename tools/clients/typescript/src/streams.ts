@@ -8,7 +8,6 @@ import { type Id, type Incoming, Kind } from "./wire.js";
 
 export const WINDOW = [256, 4 * 2 ** 20] as const;
 export const WHOLE_BYTES_MAX = 4 * 2 ** 20; // a larger value of a task leaves in pieces
-export const BACKLOG_MAX = 4096; // envelopes of one link, from which senders wait
 const PIECE_BYTES = 500_000;
 
 type Direction = "request" | "reply";
@@ -135,7 +134,7 @@ export class Outflow {
   async send(body: Uint8Array): Promise<boolean> {
     const hasRoom = () => this.#sent.items < this.#limit.items && this.#sent.bytes < this.#limit.bytes;
     await this.#changes.until(() => this.#isStopped || hasRoom());
-    await this.#link.changes.until(() => this.#link.backlog < BACKLOG_MAX);
+    await this.#link.changes.until(() => this.#link.hasRoom);
     if (this.#isStopped) return false;
     this.#sent.items += 1;
     this.#sent.bytes += body.length;

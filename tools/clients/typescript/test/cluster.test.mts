@@ -91,6 +91,32 @@ describe("with a cluster", { skip: !process.env.FDN_JOIN && "FDN_JOIN names no n
     }
   });
 
+  test("a hung service makes only its own senders wait, and loses nothing", async () => {
+    const [free, done, begun] = [deferred(), deferred(), [] as number[]];
+    await using other = await connect({ timeout: "60s" });
+    await other.serve("ts.well", () => "well");
+    const hang = async ([number]: [number]) => {
+      if (number < 0) done.resolve();
+      else begun.push(number);
+      await free.promise;
+    };
+    await other.serve("ts.hung", hang, { concurrency: 1 });
+    const padding = new Uint8Array(500_000);
+    let sent = 0;
+    await assert.rejects(
+      async () => {
+        for (; sent < 1000; sent++) await client.cast("ts.hung", [sent, padding], { timeout: "2s" });
+      },
+      { code: "deadline_exceeded" },
+    );
+    await client.cast("ts.well");
+    assert.equal(await client.call("ts.well"), "well");
+    free.resolve();
+    await client.cast("ts.hung", [-1]);
+    await done.promise;
+    assert.deepEqual(begun, [...Array(sent).keys()]);
+  });
+
   test("one bad submission fails no other of its batch", async () => {
     await client.submit("count_words", { text: "a" }, { id: "taken" });
     const results = ["taken", "b", "c"].map(async (id) =>
