@@ -135,10 +135,15 @@ def fitting(frames: MessageParts) -> MessageParts:
 def frames_of(event: Any, body: BodyFormat, shape: str) -> MessageParts:
     """Return the message of an event, or raise `BadRequest`. `shape` is the option `topic`."""
     frames = body.write(event.payload)
-    if shape == "none" or (not shape and event.headers.get(WHOLE) == event.subject):
+    if not shape and (headers := event.headers):
+        if headers.get(WHOLE) == event.subject:
+            shape = "none"
+        elif headers.get(ONE_FRAME) == event.subject:
+            shape = "word"
+    if shape == "none":
         return frames
     topic = topic_of(event.subject)
-    if shape == "word" or (not shape and event.headers.get(ONE_FRAME) == event.subject):
+    if shape == "word":
         return [topic] if event.payload is None else [b"%b %b" % (topic, frames[0]), *frames[1:]]
     return [topic, *frames]
 

@@ -1,7 +1,7 @@
 """A PULL with `durable=true`. The bridge acknowledges an event only when a stop can no longer lose it.
 
 - An event is safe when ZeroMQ has released it. ZeroMQ may then still hold it in a batch of 8 KiB.
-- Watching that release is costly. So a small event counts as safe at once while each connection has room.
+- Watching that release is costly. So a small event counts as safe in ZeroMQ's queue, which is short.
 - Both remainders are small, and so are the kernel buffers. The stop enlarges the buffers, which then take the rest.
 - libzmq discards the unread bytes of a closed ipc connection. There, an event is safe when the program's libzmq has it.
 """
@@ -10,6 +10,7 @@ import asyncio
 import collections
 import logging
 import weakref
+from collections.abc import Sequence
 from typing import Any, Final
 
 from fdn.background import cancel_all, settle, start_task
@@ -24,7 +25,6 @@ __all__ = ("DurableMember",)
 _log = logging.getLogger("fdn.bridge.one_way")
 _UNACKNOWLEDGED_MAX: Final = 256
 _SMALL_BYTES: Final = 2048  # times the socket's high-water mark, it must fit the enlarged buffer
-_UNCHECKED_BYTES_MAX: Final = 8192  # of small events between two looks at the connections
 _BUFFER_BYTES: Final = 48 * 1024
 _LAST_BUFFER_BYTES: Final = 1024 * 1024  # Linux grants about 400 KB by default
 _BACKOFF: Final = Backoff(0.001, 0.1)
@@ -37,10 +37,10 @@ class DurableMember:
         self._socket = socket
         self._client = client
         self._handlers: set[asyncio.Task[Any]] = set()
-        self._in_turn = asyncio.Lock()
+        self._blocked: collections.deque[tuple[Sequence[Any], asyncio.Future[None]]] = collections.deque()
+        self._watched = 0  # events
         self._narrowed: dict[int, float] = {}  # the connections that have a small buffer
         self._disconnects = 0
-        self._unchecked_bytes = _UNCHECKED_BYTES_MAX
         self._has_ipc = any(it.scheme == "ipc" for it in socket.options.endpoints)
         self._released: collections.deque[asyncio.Future[None]] = collections.deque()
         self._is_woken = False
@@ -67,6 +67,7 @@ class DurableMember:
             await socket.until(lambda: closing.done() or not socket.connections, outlasts_stop=True)
         finally:
             await cancel_all(*self._handlers)
+            socket.changed.set()
             if socket.is_stopping:
                 socket.connections.set_send_buffers(_LAST_BUFFER_BYTES)
             await closing
@@ -76,53 +77,64 @@ class DurableMember:
         socket = self._socket
         if not (frames := take_event(socket, event, socket.options.topic or "none")):
             return
-        if self._is_safe_at_once(frames) and not socket.send(frames):
-            socket.sent += 1
+        if self._narrowed != socket.connections:
+            socket.connections.set_send_buffers(_BUFFER_BYTES)
+            self._narrowed = dict(socket.connections)
+        needs_watch = self._watched or self._has_ipc or sum(map(len, frames)) + 2 * len(frames) > _SMALL_BYTES
+        if not (needs_watch or self._blocked or socket.send(frames)):
+            socket.queued += 1
             return
         task = asyncio.current_task()
         assert task is not None
         self._handlers.add(task)
         try:
-            while not await self._write(frames):
-                pass
-            socket.sent += 1
+            await (self._send_watched(frames) if needs_watch else self._send_in_turn(frames))
         except asyncio.CancelledError:
             socket.refused += 1
             raise
         finally:
             self._handlers.remove(task)
+        if needs_watch:
+            socket.sent += 1
+        else:
+            socket.queued += 1
 
-    def _is_safe_at_once(self, frames: MessageParts) -> bool:
-        size = sum(map(len, frames)) + 2 * len(frames)
-        if self._handlers or self._has_ipc or size > _SMALL_BYTES:
-            return False
-        if self._unchecked_bytes >= _UNCHECKED_BYTES_MAX:
-            self._narrow_buffers()
-            if self._socket.connections.congested():
-                return False
-            self._unchecked_bytes = 0
-        self._unchecked_bytes += size
-        return True
+    async def _send_in_turn(self, frames: Sequence[Any]) -> None:
+        """Queue a message in ZeroMQ, behind the messages that wait for room."""
+        if self._blocked or self._socket.send(frames):
+            queued = self._socket.loop.create_future()
+            self._blocked.append((frames, queued))
+            if len(self._blocked) == 1:
+                self._socket.spawn(self._unblock())
+            await queued
 
-    def _narrow_buffers(self) -> None:
-        connections = self._socket.connections
-        if self._narrowed != connections:
-            connections.set_send_buffers(_BUFFER_BYTES)
-            self._narrowed = dict(connections)
+    async def _unblock(self) -> None:
+        socket = self._socket
+        blocked = self._blocked
+        while blocked:
+            if blocked[0][1].cancelled() or not socket.send(blocked[0][0]):
+                settle(blocked.popleft()[1])
+            else:
+                await socket.until(lambda: socket.is_writable or blocked[0][1].cancelled(), outlasts_stop=True)
 
-    async def _write(self, frames: MessageParts) -> bool:
-        """Wait until ZeroMQ has released a message. Return False if a disconnection may have discarded it."""
+    async def _send_watched(self, frames: MessageParts) -> None:
+        """Send a message until it is safe. A disconnection in between may have discarded it."""
+        self._watched += 1
+        try:
+            disconnects = None
+            while disconnects != self._disconnects:
+                disconnects = self._disconnects
+                await self._write(frames)
+        finally:
+            self._watched -= 1
+
+    async def _write(self, frames: MessageParts) -> None:
         socket = self._socket
         released = socket.loop.create_future()
         last = memoryview(frames[-1])
         watch = weakref.ref(last, lambda _: self._on_released(released))
-        async with self._in_turn:
-            self._narrow_buffers()
-            self._unchecked_bytes = _UNCHECKED_BYTES_MAX
-            while socket.send_lent(frames[:-1], last):
-                await socket.until(lambda: socket.is_writable, outlasts_stop=True)
+        await self._send_in_turn([*frames[:-1], socket.lend(last)])
         del last
-        disconnects = self._disconnects
         await released
         del watch
         pause_s = 0.0
@@ -131,7 +143,6 @@ class DurableMember:
             pause_s = _BACKOFF.after(pause_s)
             await asyncio.sleep(pause_s)
             socket.connections.catch_up()
-        return disconnects == self._disconnects
 
     def _on_released(self, released: "asyncio.Future[None]") -> None:
         """Wake the loop once for many messages. pyzmq's thread calls this method."""

@@ -10,7 +10,7 @@ import uuid
 from typing import Any, Final
 
 from fdn.background import cancel_all, start_task
-from fdn.bridge.bodies import ONE_FRAME, WHOLE, MessageParts, cut_subject, fitting, split_head
+from fdn.bridge.bodies import ONE_FRAME, WHOLE, MessageParts, cut_subject, fitting, split_head, subject_of
 from fdn.bridge.ends import STOPPING, UNSERVED_S
 from fdn.bridge.receivers import ReceiverCounts, has_room
 from fdn.bridge.sockets import BridgeSocket
@@ -25,8 +25,9 @@ _STORE_S: Final = 60.0
 _SUBMISSIONS: Final = 64  # at once; events are stored one at a time by default, which keeps their order
 # What a PUSH may send after one look at its receivers. A client's whole credit would overflow even a quick subscriber.
 _WINDOW_BYTES: Final = 2 * 1024 * 1024
-_MESSAGE_BYTES_MIN: Final = _WINDOW_BYTES // 512
+_MESSAGE_BYTES: Final = _WINDOW_BYTES // 512  # that each message costs beside its frames
 _WINDOW_S: Final = 0.1  # well below the time for which a leaving PULL stays subscribed
+_SHORT_TOPIC_BYTES: Final = 64  # its subject is complete, even if each byte is percent-encoded
 _CONFIRM_S: Final = 1.0
 _FULL_S: Final = 10.0  # that a PUSH waits for room before the bridge logs the wait
 _BACKOFF: Final = Backoff(0.002, 0.1)
@@ -42,9 +43,11 @@ async def forward(socket: BridgeSocket, client: Client) -> None:
 
 def _read(socket: BridgeSocket, frames: MessageParts) -> tuple[str, Any, dict[str, str] | None]:
     """Return a message's name in the cluster, its payload, and the headers that keep its shape."""
-    fitting(frames)
     if name := socket.options.name:
-        return name, socket.body.read(frames), {WHOLE: name} if socket.options.kind == "pub" else None
+        return name, socket.body.read(fitting(frames)), {WHOLE: name} if socket.options.kind == "pub" else None
+    match fitting(frames):
+        case [topic, payload] if len(topic) <= _SHORT_TOPIC_BYTES and socket.options.body == "raw":  # the usual message
+            return subject_of(topic), payload, None
     topic, body = split_head(frames)
     subject, is_complete = cut_subject(topic)
     if not is_complete:
@@ -71,6 +74,7 @@ class _Sender:
         socket = self._socket
         client = self._client
         is_push = socket.options.kind == "push"
+        now = socket.loop.time
         confirming = start_task(self._confirm_regularly())
         try:
             async for frames in socket.messages():
@@ -78,9 +82,9 @@ class _Sender:
                 try:
                     name, payload, headers = _read(socket, frames)
                     if is_push:
-                        if self._window_bytes <= 0 or socket.loop.time() > self._window_ends_at:
+                        if self._window_bytes <= 0 or now() > self._window_ends_at:
                             await self._open_window()
-                        self._window_bytes -= max(socket.last_bytes, _MESSAGE_BYTES_MIN)
+                        self._window_bytes -= socket.last_bytes + _MESSAGE_BYTES
                     if self._is_cast:
                         await client.cast(name, payload)
                     else:

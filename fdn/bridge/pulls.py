@@ -5,6 +5,7 @@ another member has room, as ZeroMQ skips a full peer. It leaves by draining, so 
 """
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Awaitable
 from typing import Final
@@ -23,6 +24,7 @@ __all__ = ("feed_pulls",)
 
 _log = logging.getLogger("fdn.bridge.one_way")
 _BACKLOG_MAX: Final = 1024  # events; a subscription holds several times as many, for the PUSHes' open windows
+_STEP: Final = 128  # events between two looks at the backlog
 _LINGER_S: Final = 0.3  # for which the last member stays after its PULL has left, so that the PUSHes notice in time
 _POLL_S: Final = 0.05
 
@@ -64,6 +66,7 @@ class _Member:
     async def _send_all(self, events: ClientSubscription) -> None:
         socket = self._socket
         shape = socket.options.topic or "none"
+        steps = itertools.cycle(range(_STEP))
         frames = None
         counted = 0  # of `events.dropped`: each event's `missed` reports all overflows before it
         try:
@@ -75,11 +78,10 @@ class _Member:
                         await socket.until(lambda: socket.is_writable, outlasts_stop=True)
                     socket.queued += 1
                     frames = None
-                if (pending := events.pending) >= _BACKLOG_MAX:
+                if not next(steps) and events.pending >= _BACKLOG_MAX:
                     self._set_full(True)
-                    if not pending % _BACKLOG_MAX:
-                        await asyncio.sleep(0)
-                elif not pending:
+                    await asyncio.sleep(0)
+                if self._is_full and not events.pending:
                     self._set_full(False)
         finally:
             socket.received += events.dropped - counted + events.pending

@@ -9,10 +9,12 @@ A queued message counts as sent only when no connection is congested, because a 
 import asyncio
 import contextlib
 import errno
+import functools
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Final, cast
 
 import zmq
+import zmq.backend
 from zmq.utils import z85
 
 from fdn.bridge.bodies import BODIES, MESSAGE_BYTES_MAX, MessageParts, Oversized
@@ -95,7 +97,8 @@ class BridgeSocket(BridgeEnd):
         if self._keys and options.keys:  # it outlasts the socket, because libzmq admits every key without the handler
             stack.callback(ZapHandler(self._context, reactor, self._keys).close)
         self._socket = stack.enter_context(self.new_socket())
-        self._send = self._socket.send  # bound once, because pyzmq looks up attributes slowly
+        # Bound once, because pyzmq looks up attributes slowly. Its `send` in Python only adds unused options.
+        self._send: Callable[[Any, int], object] = functools.partial(zmq.backend.Socket.send, self._socket)
         self._recv = self._socket.recv
         self.connections = ProgramConnections(self, self._socket, reactor, self._refresh)
         self.connections.on_disconnect.append(self._on_disconnect)
@@ -180,9 +183,10 @@ class BridgeSocket(BridgeEnd):
             return cast(int, error.errno)
         return 0
 
-    def send_lent(self, frames: MessageParts, last: memoryview) -> int:
-        """Queue a message as `send` does. ZeroMQ refers to `last` until it has written or discarded the message."""
-        return self.send([*frames, zmq.Frame(last, copy=False)])
+    @staticmethod
+    def lend(memory: memoryview) -> zmq.Frame:
+        """Return a frame for `send`. ZeroMQ refers to `memory` until it has written or discarded that frame."""
+        return zmq.Frame(memory, copy=False)
 
     def send_lossily(self, frames: MessageParts) -> None:
         """Send to each SUB that has room. ZeroMQ then skips each full SUB until that SUB catches up."""

@@ -171,6 +171,7 @@ class Tunnel(BridgeEnd):
             await self.during(service.wait(), lambda: self._is_reachable or self._open)
             if self.is_stopping:
                 await self._end_connections()
+                await client.ping()  # a withdrawal would overtake the ends of the calls
         _log.info("%s has withdrawn %s", self, self.options.name)
 
     async def _serve(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
