@@ -319,7 +319,9 @@ void fdn_close(fdn *client)
 
 void fdn_listen(fdn *client, const char *channel, bool listening)
 {
-    client->connections[channel_of(channel)].deaf = !listening;
+    connection *chosen = &client->connections[channel_of(channel)];
+    chosen->deaf = !listening;
+    limit_unread(chosen);
 }
 
 static long until_next(const fdn *client, long timeout_ms)
