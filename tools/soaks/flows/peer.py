@@ -1,7 +1,7 @@
 """A Python process of `soak flows`: `peer.py KIND NAME PATH [ENDPOINT...]`.
 
 It imports only fdn's public names, so it runs on an earlier commit too. `record.py` lists the lines that it writes.
-It reads these commands, as `peer.mjs` and `peer.c` do. Only a member knows the last four.
+It reads these commands, as `peer.mjs` and `peer.c` do. Only a member knows the last five.
 
     offer FLOW VERB BUFFER HANDLER PACE_MS STEPS    serve the flow, or subscribe to it
     send FLOW VERB BUFFER ROLE PACE_MS STEPS        begin the flow in a task or thread of its own
@@ -11,6 +11,7 @@ It reads these commands, as `peer.mjs` and `peer.c` do. Only a member knows the 
     find FLOW...                                    wait until the registry has the flows' services
     count                                           write the number of dropped messages
     problems
+    stop                                            drain, and leave the cluster
 
 The file `over` in the working directory ends the fault: it frees the handlers, and stops the flows that have no end.
 """
@@ -309,6 +310,9 @@ class _Peer:
     async def _count(self) -> None:
         stats = await _result(self._fdn.stats())
         _write("counted", stats.dispatch.dropped + stats.events.dropped)
+
+    async def _stop(self) -> None:
+        await _result(self._fdn.stop())
 
     async def _problems(self) -> None:
         for problem in await _result(self._fdn.problems.ls(timeout=_TIMEOUT_S)):

@@ -27,12 +27,12 @@ _CLIENTS: Final = ("client", "sync_client", "typescript", "c")
 KINDS: Final = (*MEMBERS, *_CLIENTS, "direct", "sync_direct")
 FAULTS: Final = (
     *("opening", "hung", "frozen_node", "slow", "saturated"),
-    *("hung_for_long", "killed_node", "frozen", "hung"),
+    *("hung_for_long", "killed_node", "frozen", "stopped_node"),
 )
 # The bytes of a step. The peer programs know the same letters.
 SIZES: Final = {"s": 10, "m": 100_000, "l": 6_000_000, "t": 6_000_000}
 
-FIRST_HUB: Final = "hub1"  # the node that a fault freezes or kills
+FIRST_HUB: Final = "hub1"  # the node that a fault freezes, kills or stops
 SECOND_HUB: Final = "hub2"  # the only voter
 TROUBLED: Final = "troubled"
 _SENDER: Final = "sender"
@@ -124,7 +124,7 @@ def draw(seed: int) -> Plan:
     if fault in ("opening", "saturated"):
         for caller, server in ((sender, troubled), (sender, healthy), (healthy, sender)):
             flows.add_each_verb("steady", caller, server)
-    elif fault in ("frozen_node", "killed_node"):
+    elif fault in ("frozen_node", "killed_node", "stopped_node"):
         healthy = Peer(name=_HEALTHY, kind=healthy.kind)
         if sender.kind in MEMBERS:  # only a client has a node in between
             troubled = Peer(name=TROUBLED, kind=rng.choice(_CLIENTS), hub=FIRST_HUB)

@@ -162,12 +162,14 @@ class _Stage:
         self._signal(signal.SIGCONT, TROUBLED)
 
     async def _break_a_node(self) -> None:
-        """Freeze or kill the node in between, until its client has moved."""
+        """Freeze, kill or stop the node in between, until its client has moved."""
         flows = self._plan.of_role("moving")
         posts = [self.record.flows[flow.name] for flow in flows if not flow.is_stream]
         await self._send(flows)
         await self._until("the flows begin", lambda: all(len(it.got) > 20 for it in posts))
-        if self._plan.fault == "killed_node":
+        if self._plan.fault == "stopped_node":
+            await self._ask([FIRST_HUB], "stop")
+        if self._plan.fault != "frozen_node":
             self._members.remove(FIRST_HUB)
             self._processes.pop(FIRST_HUB).process.kill()
         else:
