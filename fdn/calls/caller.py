@@ -223,6 +223,10 @@ class Caller(PendingCalls):
             if longest is not None:
                 run.fill(rest, longest)
 
+    def let_overfill(self, may_overfill: Callable[[str], bool]) -> None:
+        """Set `Connector.may_overfill`."""
+        self._connector.may_overfill = may_overfill
+
     def _count_run(self) -> None:
         if self._run_route is not None and (joined := len(self._run.bodies) - self._run_counted):
             self._n_casts += joined

@@ -74,12 +74,14 @@ class Connector:
 
     Attributes:
         allowances: The limits that full services have set, also those on this node.
+        may_overfill: Returns whether the running code may send to a full local service without an allowance.
         links: Those that ways have led over, by node.
     """
 
     def __init__(self, node: str, data_links: DataLinks, loop: asyncio.AbstractEventLoop, *, refuses: bool) -> None:
         self.links: dict[str, Link] = {}
         self.allowances = NodeAllowances(loop, of_events=False)
+        self.may_overfill: Callable[[str], bool] = lambda target: False
         self._node = node
         self._data_links = data_links
         self._loop = loop
@@ -106,7 +108,8 @@ class Connector:
                 if options is None or options.key is None:
                     node = self.allowances.choose(route, node, avoided)
                 refuses = self._refuses if options is None else options.refuse
-                await self.allowances.spend(node, route.to, deadline_at, refuses=refuses)
+                if node != self._node or not self.may_overfill(route.to):
+                    await self.allowances.spend(node, route.to, deadline_at, refuses=refuses)
             if node == self._node:
                 return node, None
             try:

@@ -36,6 +36,8 @@ class FrameRouter:
         tell = functools.partial(self._caller.allowances.put, here.peer)
         here.on_waiting = functools.partial(data.flows.add_local, tell=tell)
         self._dispatcher.hold_local = here.hold
+        # A handler that waited for room in its own mailbox would wait for itself.
+        self._caller.let_overfill(lambda target: self._dispatcher.is_handling(target) and data.flows.has_room)
         data.on_stream_credit = self._on_stream_credit
         data.links.on_peer_lost = self._on_peer_lost
         data.links.on_rerouted = self._on_rerouted

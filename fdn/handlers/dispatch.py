@@ -43,7 +43,7 @@ from fdn.messages.outcome import Outcome
 from fdn.messages.payloads import MISFITS, does_not_fit
 from fdn.messages.receipt import Receipt
 from fdn.runtime.data.data_plane import Handler, NoTicket, Origin, Ticket
-from fdn.scopes.context import Scope, end_deadline, lifted_with, new_span, new_trace, set_scope
+from fdn.scopes.context import Scope, end_deadline, get_callees, lifted_with, new_span, new_trace, set_scope
 from fdn.settings import CallSettings
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.runs import split_run
@@ -212,6 +212,11 @@ class Dispatcher(QueuedJobs):
     def callees(self) -> dict[str, tuple[str, ...]]:
         """What each service has called since it is served. May be asked from any thread."""
         return {name: tuple(service.callees) for name, service in tuple(self._services.items()) if not service.system}
+
+    def is_handling(self, target: str) -> bool:
+        """Return whether the running code is a handler of the service that has this method."""
+        method = self._methods.get(target)
+        return method is not None and get_callees() is method.service.callees
 
     def targets(self) -> list[str]:
         """Return the full names of the program's methods, on any thread."""

@@ -158,6 +158,21 @@ async def test_a_slow_receiver_paces_its_sender_without_a_timeout(verb, place, k
 
 
 @virtual
+async def test_a_handler_that_casts_to_its_own_full_service_does_not_wait_for_itself():
+    async with Cluster(1) as cluster:
+        seen = []
+
+        async def crawl(data: bytes) -> None:
+            seen.append(len(data))
+            for _ in range(0 if data else 120):
+                await cluster[0].cast("crawl", bytes(1_000_000))
+
+        cluster[0].serve("crawl", crawl, concurrency=1)
+        await cluster[0].cast("crawl", b"")
+        await until(lambda: len(seen) == 121)
+
+
+@virtual
 async def test_an_urgent_cast_overtakes_the_backlog_of_a_flow_with_priorities():
     async with Cluster(2, data=DataSettings(credit_messages=16)) as cluster:
         slow = Receiver(pause_s=0.01)
