@@ -13,8 +13,6 @@
 #define SILENCE_MS 5000
 #define BODY_BYTES_ASSUMED ((uint64_t)16 << 20) /* of a node that states no limit */
 #define FRAME_SLACK (128 << 10)                 /* by which a frame may exceed that limit */
-#define UNREAD_FRAMES 1000 /* the default of ZeroMQ */
-#define UNREAD_FRAMES_WITH_WINDOWS 65536
 #define RECEIVE_TURN 256 /* frames of one connection before another has its turn */
 
 static void forget(outgoing *entry)
@@ -288,15 +286,6 @@ static bool has_feature(mp_span welcome, const char *name)
     return false;
 }
 
-/* A node closes a connection on which TCP stalls, as it would behind a long handler. A node with flows bounds the
- * unread bytes itself, so ZeroMQ may read on. */
-void limit_unread(connection *of)
-{
-    int frames = of->has_flows && !of->deaf ? UNREAD_FRAMES_WITH_WINDOWS : UNREAD_FRAMES;
-    if (of->state == OPEN && of->channel != COORDINATION)
-        zmq_setsockopt(of->socket, ZMQ_RCVHWM, &frames, sizeof frames);
-}
-
 static void on_welcome(connection *from, mp_span body)
 {
     fdn *client = from->client;
@@ -309,8 +298,6 @@ static void on_welcome(connection *from, mp_span body)
     uint64_t stated = mp_number(mp_find(body, "frame_bytes_max"), 0);
     from->body_bytes_max = (stated ? stated : BODY_BYTES_ASSUMED) + FRAME_SLACK;
     from->takes_attachments = has_feature(body, "attachments");
-    from->has_flows = has_feature(body, "flows");
-    limit_unread(from);
     if (from->channel != COORDINATION)
         return;
     release(&client->identity);

@@ -319,9 +319,7 @@ void fdn_close(fdn *client)
 
 void fdn_listen(fdn *client, const char *channel, bool listening)
 {
-    connection *chosen = &client->connections[channel_of(channel)];
-    chosen->deaf = !listening;
-    limit_unread(chosen);
+    client->connections[channel_of(channel)].deaf = !listening;
 }
 
 static long until_next(const fdn *client, long timeout_ms)
