@@ -125,7 +125,7 @@ static void on_lost(void *user, const char *why)
     (void)user;
     fprintf(stderr, "%s\n", why);
     for (flow *each = flows; each < flows + flow_count; each++)
-        if (each->is_server && is(each->verb, "publish"))
+        if (each->is_server)
             printf("gap %s\n", each->name);
 }
 

@@ -7,7 +7,7 @@
 | `sent FLOW NUMBER` | The send has returned, or the stream was given the item. |
 | `failed FLOW NUMBER ERROR` | The send has raised. |
 | `got FLOW NUMBER IS_INTACT IS_CLEAN MISSED` | The handler has begun, or the reader has the item. |
-| `gap FLOW` | The subscriber has lost its node. A `MISSED` of -1 says so too. |
+| `gap FLOW` | The receiver has lost its node. A `MISSED` of -1 says so too. |
 | `reply FLOW NUMBER IS_INTACT` | The caller has the reply. |
 | `closed FLOW` | The items of a stream have ended without an error. |
 | `end FLOW whole`, `end FLOW aborted` | The reader of a stream has seen its end, or an error. |
