@@ -370,6 +370,7 @@ class Assembly:
         from fdn.calls.client_services import ClientServices
         from fdn.calls.flow_queues import FlowQueues
         from fdn.calls.gateway import Gateway
+        from fdn.calls.handover import ClientHandover
         from fdn.calls.stall_fence import StallFence
         from fdn.registry.balancing.service import Balancing
         from fdn.registry.resilience.service import Resilience
@@ -402,9 +403,18 @@ class Assembly:
         fence = StallFence(lambda: len(self._view.members) > 1, self._loop)
         self._data.on_client_session_opened = fence.session_opened
         self._flow_queues = queues = FlowQueues(fence, self._recorder, settings.links.sessions_max, self._loop)
-        self._closers.append(queues.close)
+        handover = ClientHandover(self._caller, self._data.links)
+
+        async def close_flows() -> None:
+            has_clients = fence.has_sessions
+            await queues.close()
+            await handover.close()
+            if has_clients:  # the goodbye that follows sends them to other nodes
+                await handover.arrived()
+
+        self._closers.append(close_flows)
         self._gateway = Gateway(
-            self._caller, self._streams, queues, probe, kept.node, settings, self._loop, self._parts.load
+            self._caller, self._streams, queues, handover, probe, kept.node, settings, self._loop, self._parts.load
         )
         self._closers.append(self._gateway.close)
         self._dispatcher.for_clients = self._gateway

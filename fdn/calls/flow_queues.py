@@ -149,6 +149,7 @@ class FlowQueues:
         self._loop = loop
         self._context = contextvars.copy_context()
         self._departed: dict[Session, None] = {}  # oldest first
+        self._is_closed = False
         self.backlogs: dict[Session, _Backlog] = {}
         fence.count_held = lambda: self.count
         fence.on_abandoned = self._drop_abandoned
@@ -169,6 +170,11 @@ class FlowQueues:
 
     def put(self, session: Session, message: WaitingMessage) -> None:
         """Queue a message, which holds its ticket until it has left."""
+        if self._is_closed:
+            settle(message.turn)
+            if message.send is not None:
+                self._report(message, _STOPPED)
+            return
         backlog = self.backlogs.get(session) or self.backlogs.setdefault(session, _Backlog())
         message.arrived_at = self._loop.time()
         message.ticket.held += 1
@@ -185,7 +191,8 @@ class FlowQueues:
         marker = WaitingMessage(flow._replace(is_blocked=bool), Envelope(Kind.CALL), NoTicket(), None)
         marker.turn = turn = self._loop.create_future()
         self.put(session, marker)
-        turn.add_done_callback(functools.partial(self._withdraw, session, self.backlogs[session], marker))
+        if not turn.done():
+            turn.add_done_callback(functools.partial(self._withdraw, session, self.backlogs[session], marker))
         return turn
 
     def when_empty(self, session: Session, callback: Callable[[], object]) -> None:
@@ -220,7 +227,8 @@ class FlowQueues:
             await asyncio.wait(tasks)
 
     async def close(self) -> None:
-        """Drop and count all waiting messages."""
+        """Drop and count all waiting messages, and all later casts and events."""
+        self._is_closed = True
         self.fence.close()
         tasks = self._tasks()
         for session in list(self.backlogs):

@@ -29,6 +29,7 @@ from fdn.calls.caller import Caller
 from fdn.calls.client_jobs import ClientJobs
 from fdn.calls.client_probe import ClientProbe
 from fdn.calls.flow_queues import FlowKeys, FlowQueues, WaitingMessage
+from fdn.calls.handover import ClientHandover
 from fdn.calls.pending_calls import error_in
 from fdn.calls.relay import relay
 from fdn.calls.retry import Retries, Retry
@@ -132,6 +133,7 @@ class Gateway:
         caller: Caller,
         streams: StreamCaller,
         queues: FlowQueues,
+        handover: ClientHandover,
         probe: ClientProbe,
         node: str,
         settings: Settings,
@@ -144,6 +146,7 @@ class Gateway:
         self._cast_with = observed(caller.observer, "cast.out", caller.cast_with)
         self._streams = streams
         self._queues = queues
+        self._handover = handover
         self._backlogs = queues.backlogs
         self._fence = queues.fence
         self._probe = probe
@@ -271,9 +274,10 @@ class Gateway:
         return task
 
     def answer_when_sent(self, origin: Origin, call_id: int) -> None:
-        """Answer a client's ping when none of its messages waits here. A later ping replaces an earlier ping."""
+        """Answer a client's ping when its messages have reached their nodes. A later ping replaces an earlier ping."""
         assert isinstance(origin, Session)
-        self._queues.when_empty(origin, functools.partial(origin.answer, Envelope(_REPLY, "", call_id)))
+        answer = functools.partial(origin.answer, Envelope(_REPLY, "", call_id))
+        self._queues.when_empty(origin, functools.partial(self._handover.when_arrived, answer))
 
     def cancel(self, origin: Origin, call_id: int) -> None:
         """The client gave this call up."""

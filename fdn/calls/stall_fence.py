@@ -45,6 +45,11 @@ class StallFence:
         self.count_held: Callable[[], int] = int
         self.on_abandoned: Callable[[Session], None] = lambda session: None
 
+    @property
+    def has_sessions(self) -> bool:
+        """Whether a client is connected."""
+        return bool(self._sessions)
+
     def is_shut(self) -> bool:
         """Return whether the node has stalled, and does not know yet which clients have left it."""
         return self._loop.time() >= self.open_until
@@ -57,7 +62,7 @@ class StallFence:
     def session_opened(self, session: Session) -> None:
         """Watch for stalls while a client has a session."""
         self._sessions[session] = None
-        if self._timer is None:
+        if self._timer is None and self.open_until > 0:
             self._open()
 
     def session_closed(self, session: Session) -> None:
@@ -67,10 +72,9 @@ class StallFence:
             self._ended.append(session)
 
     def close(self) -> None:
-        """Stop the timer."""
-        self._sessions.clear()
+        """Shut the fence for good."""
         cancel(self._timer)
-        self._open()
+        self.open_until = -math.inf
 
     def _tick(self) -> None:
         if self.is_shut() and self._has_peers():
