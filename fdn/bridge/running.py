@@ -46,7 +46,11 @@ async def run_bridge(
     async with contextlib.AsyncExitStack() as stack:
         # The clients connect first, so that a bridge without a cluster takes no message from a program.
         clients = [await stack.enter_async_context(new_client()) for _ in described]
-        sockets: list[BridgeEnd] = [(Tunnel if it.kind == "tunnel" else BridgeSocket)(it, stack) for it in described]
+        stacks = [await stack.enter_async_context(contextlib.AsyncExitStack()) for _ in described]
+        sockets: list[BridgeEnd] = [
+            (Tunnel if options.kind == "tunnel" else BridgeSocket)(options, own)
+            for options, own in zip(described, stacks, strict=True)
+        ]
         roles = []
         for socket, client in zip(sockets, clients, strict=True):
             if socket.options.timeout and socket.options.use not in ("serve", "work"):
@@ -58,5 +62,11 @@ async def run_bridge(
             for each in ended:
                 each.result()  # only a bug ends a role, and must not leave a silent socket behind
         finally:
-            await asyncio.gather(*(socket.stop(grace_s) for socket in sockets))
+            await asyncio.gather(*(_stop(socket, own, grace_s) for socket, own in zip(sockets, stacks, strict=True)))
     return sockets
+
+
+async def _stop(socket: BridgeEnd, stack: contextlib.AsyncExitStack, grace_s: float) -> None:
+    """Close a socket as soon as its work has ended. Left open, it would take messages that it cannot forward."""
+    await socket.stop(grace_s)
+    await stack.aclose()
