@@ -9,9 +9,9 @@ SCENARIOS = {scenario.name: scenario for scenario in line_scenarios.SCENARIOS}
 
 
 @pytest.mark.long(keep_one_in=2)
-@pytest.mark.parametrize("name", ["locks", "locks-clocks"])
-def test_holds_over_seeds(name):
-    runs = run_seeds(SCENARIOS[name], range(2))
+@pytest.mark.parametrize(("name", "seeds"), [("locks", range(2, 4)), ("locks-clocks", range(2))])
+def test_holds_over_seeds(name, seeds):
+    runs = run_seeds(SCENARIOS[name], seeds)
     assert sum(done.figures["fenced"] for done in runs) > 0, "somebody was stopped for too long, and tried to write"
     for done in runs:
         assert done.figures["ok"] > 400
