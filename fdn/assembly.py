@@ -28,7 +28,6 @@ from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import StreamCaller
 from fdn.errors import Error, Unreachable
 from fdn.events.delivery.frames import HANDLED
-from fdn.events.receivers import receiver_answers
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.interceptors import Interceptor, sees_messages
 from fdn.messages.meters import Recorder
@@ -566,6 +565,7 @@ class Assembly:
 
     def _host_parts(self, kept: NodeIdentity) -> None:
         from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
+        from fdn.events.receivers import receiver_answers
         from fdn.kernel import Kernel
         from fdn.workers.site import worker_site
 

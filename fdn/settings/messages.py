@@ -21,7 +21,8 @@ class DataSettings:
     KEY: ClassVar[str] = "data"
 
     # Flow control window: messages that one peer may have on their way to this node, and waiting for one receiver here.
-    # Higher tolerates longer pauses of a handler, and queues more work that another node could run.
+    # Higher tolerates longer pauses of a handler, and queues more work that another node could run. Below the
+    # default, either window bounds a member's waiting messages for all receivers together.
     credit_messages: int = within(8192, 16, 10_000_000)
 
     # Flow control window: bytes that one peer may have on their way to this node, and waiting for one receiver here.

@@ -8,7 +8,8 @@ not close the connection for the others. From one window of waiting messages, th
 gets allowances: one message for every two that the receiver takes, or the rest of the flow's room if it takes none.
 A sender that ignores allowances gets the flow's room, and then no further credit.
 
-A flow with priorities keeps its connection's credit, because priorities act on the backlog at the sender.
+Two options keep a member's waiting messages on their connection's credit. Priorities act on the backlog at the sender.
+And a window that the user has lowered bounds all unhandled messages of a member.
 
 Invariant: each held ticket counts against its connection's credit, or against a bounded flow, or against both.
 """
@@ -23,7 +24,7 @@ import msgspec
 
 from fdn.background import cancel
 from fdn.runtime.links.sessions import Session
-from fdn.settings import Settings
+from fdn.settings import DataSettings, Settings
 from fdn.transports.limits import Limits
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import members
@@ -287,6 +288,8 @@ class FlowCredit:
             settings.data.credit_bytes / self._bytes_max,
             settings.data.bulk_window_bytes / self._large_bytes_max,
         )
+        data, default = settings.data, DataSettings()
+        self._is_lowered = data.credit_messages < default.credit_messages or data.credit_bytes < default.credit_bytes
         self._accounts: dict[Hashable, FlowAccount] = {}
         self._recent: list[BatchCredit] = []  # held since the last tick
         self._older: list[BatchCredit] = []
@@ -311,7 +314,7 @@ class FlowCredit:
         tickets[ticket.target] = ticket
         for each in list(tickets.values()):
             each.release()
-        if not tickets or not (session.is_client or FLOWS in session.hello.features):
+        if not tickets or not (session.is_client or (FLOWS in session.hello.features and not self._is_lowered)):
             return
         if self._accounts and (account := self._accounts.get(_key_of(session))) is not None:
             self._move(credit, account)

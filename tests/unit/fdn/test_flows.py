@@ -175,6 +175,7 @@ async def test_a_handler_that_casts_to_its_own_full_service_does_not_wait_for_it
 @virtual
 async def test_an_urgent_cast_overtakes_the_backlog_of_a_flow_with_priorities():
     async with Cluster(2, data=DataSettings(credit_messages=16)) as cluster:
+        cluster[1]._data.flows._is_lowered = False
         slow = Receiver(pause_s=0.01)
         await slow.attach(cluster[1], "cast", "ticks")
         await asyncio.sleep(1)

@@ -77,7 +77,7 @@ async def test_a_member_that_has_not_finished_with_what_it_has_is_passed_over():
             await first.publish("jobs", number)
             await asyncio.sleep(0.001)
         await until(lambda: quick.pending + slow.pending == 2000)
-        assert slow.pending < 100
+        assert slow.pending < 50
         got = [number for each in (slow, quick) for number in await payloads(each, each.pending)]
         assert sorted(got) == list(range(2000))
 
@@ -110,7 +110,7 @@ async def test_wait_holds_the_publisher_and_loses_nothing():
         task = asyncio.create_task(publish())
         await asyncio.sleep(2)
         assert published < 20_000
-        assert subscription.pending <= 4 + 16 + 2 * 4096 + 512  # its queue, the flow, and what was on its way
+        assert subscription.pending <= 4 + 16 + 512  # its queue, the window, and a batch by which that may be passed
         got = await payloads(subscription, 20_000)
         await task
         assert got == list(range(20_000))

@@ -40,14 +40,14 @@ async def test_a_full_subscription_keeps_everything_and_holds_its_publisher():
 
         async def publish() -> None:
             nonlocal published
-            for number in range(8000):
+            for number in range(3000):
                 await first.publish("a", number, delivery="at_least_once")
                 published += 1
 
         publishing = asyncio.create_task(publish())
         await asyncio.sleep(3)
-        assert published < 5000  # the room of its flow
-        assert await payloads(subscription, 8000) == list(range(8000))
+        assert published < 1500
+        assert await payloads(subscription, 3000) == list(range(3000))
         await publishing
         assert await first.flush(30) == 0
         assert subscription.pending == 0
