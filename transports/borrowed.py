@@ -8,8 +8,9 @@ An attachment is a view of its sender's memory, which is one of these:
 - *Lent*: the sender has passed `copy=False`, and changes it only after `flush`. A socket's use of it is tracked.
 """
 
+import contextlib
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, cast
 
 from fdn.transports.copies import CopyBuffer, copy_of
@@ -27,6 +28,7 @@ __all__ = (
     "owned",
     "owned_parcel",
     "piece_of",
+    "pinned",
     "snapshot",
 )
 
@@ -37,6 +39,7 @@ _BASES_MAX: Final = 32
 _Views = dict[int, weakref.ref[memoryview]]
 _lent: _Views = {}
 _in_sockets: _Views = {}
+_pinned: list[int] = []  # the ids of the owners of memory whose sender waits
 
 
 def can_change(memory: object) -> bool:
@@ -75,6 +78,18 @@ def lent_parcel(parcel: Parcel) -> Parcel:
     return Parcel(parcel.body, [_noted(part, _lent) if is_borrowed(part) else part for part in parcel.attachments])
 
 
+@contextlib.contextmanager
+def pinned(parcel: Parcel) -> Iterator[None]:
+    """Count read-only views of a parcel's attachments as constant, while its sender runs the block without a wait."""
+    owners = [id(part.obj) for part in parcel.attachments if type(part) is memoryview]
+    _pinned.extend(owners)
+    try:
+        yield
+    finally:
+        for owner in owners:
+            _pinned.remove(owner)
+
+
 def piece_of(part: Buffer, start: int, end: int) -> memoryview:
     """Return a slice of an attachment. A slice of a lent attachment is lent."""
     piece = memoryview(part)[start:end]
@@ -103,6 +118,8 @@ def _noted(part: Buffer, views: _Views) -> memoryview:
 def _is_constant(memory: object) -> bool:
     """Follow views and arrays to the owner of their memory. An owner of an unknown kind may change it."""
     for _ in range(_BASES_MAX):
+        if _pinned and id(memory) in _pinned:
+            return True
         if type(memory) is memoryview:
             if not memory.readonly:
                 return False

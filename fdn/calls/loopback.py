@@ -15,6 +15,8 @@ from fdn.messages.payloads import arrive
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.flow_credit import FlowTicket
 from fdn.runtime.data.outlets import Outlet
+from fdn.transports.borrowed import pinned
+from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("DirectOutlet", "Loopback", "ReplySink")
@@ -66,10 +68,13 @@ class Loopback:
         Args:
             deadline_at: As loop time; 0.0 for none.
         """
-        if type(envelope.body) is not Raw:
-            arrive(envelope)
         if deadline_at:
             envelope.deadline_ms = max(_EPSILON_MS, int((deadline_at - self._now()) * 1000))
+        if type(envelope.body) is not Raw:
+            if envelope.kind == _CALL and type(envelope.body) is Parcel and self._dispatcher.runs_inline(envelope.to):
+                self._call_without_copy(envelope, envelope.body)
+                return
+            arrive(envelope)
         match envelope.kind:
             case kind if len(envelope.body) > _SMALL_BYTES and kind in (_CALL, _CAST):
                 self._send_counted(envelope)
@@ -89,6 +94,14 @@ class Loopback:
         ticket = FlowTicket(None, envelope.to)
         self.on_waiting(ticket, len(envelope.body))
         return ticket
+
+    def _call_without_copy(self, envelope: Envelope, parcel: Parcel) -> None:
+        """Run a handler that ends before its caller goes on, so that no timeout can leave it with the arguments."""
+        with pinned(parcel):
+            views = [part.toreadonly() if type(part) is memoryview else part for part in parcel.attachments]
+            envelope.body = Parcel(parcel.body, views)
+            arrive(envelope)
+            self._dispatcher.on_call(self, envelope, _NO_TICKET)
 
     def _send_counted(self, envelope: Envelope) -> None:
         ticket, size = FlowTicket(None, envelope.to), len(envelope.body)

@@ -213,6 +213,10 @@ class Dispatcher(QueuedJobs):
         """What each service has called since it is served. May be asked from any thread."""
         return {name: tuple(service.callees) for name, service in tuple(self._services.items()) if not service.system}
 
+    def runs_inline(self, target: str) -> bool:
+        """Return whether a call of this method has ended when `on_call` returns."""
+        return target in self._methods and self._methods[target].inline
+
     def is_handling(self, target: str) -> bool:
         """Return whether the running code is a handler of the service that has this method."""
         method = self._methods.get(target)

@@ -10,6 +10,15 @@ import pytest
 # A name without `[CASE]` stands for all cases.
 DIFFERENCES = {
     "ae4fae5b": {
+        "The test compares the version of the release's C library with that of today's product.": [
+            "test_c_library.py::test_the_library_has_fdns_version_and_exports_exactly_its_headers_functions",
+        ],
+        "The test calls each method that has a duration, and has no arguments for `serve`, which gains one.": [
+            "test_durations.py::test_a_node_takes_every_form",
+        ],
+        "The test looks for a test of each runbook, and one that uses inner names is left out.": [
+            "test_runbooks.py::test_every_runbook_has_a_test",
+        ],
         "The test lists all arguments that one class lacks. So each addition fails it.": [
             "test_verbs.py::test_signatures_and_defaults_differ_exactly_as_listed",
         ],

@@ -170,8 +170,12 @@ async def test_a_sender_may_refill_at_once_however_slow_the_receiver_is(verb):
 @virtual
 async def test_the_memory_of_a_send_that_ends_early_may_be_refilled(size):
     kept, fill = [], filler(size=size)
+
+    async def keep(message):
+        kept.append(message)
+
     async with Cluster(2, data=DataSettings(bulk_bytes_per_s=1e6)) as cluster:
-        cluster[0].serve("frames", kept.append)
+        cluster[0].serve("frames", keep)
         await cluster[0].subscribe("frames", kept.append)
         for sender in cluster:
             for send in (sender.cast, sender.publish, sender.call):
@@ -225,6 +229,14 @@ async def test_an_array_in_a_model_is_fixed_while_an_interceptor_holds_the_resul
 )
 def test_memory_is_constant_only_if_all_its_bases_are_read_only(memory, is_constant):
     assert can_change(memory) == can_change(memoryview(memory)) == (not is_constant)
+
+
+@virtual
+async def test_the_arguments_of_a_local_inline_call_are_not_copied():
+    image = numpy.zeros(100_000, "u1")
+    async with Cluster(1) as cluster:
+        cluster[0].serve("echo", lambda received: received)
+        assert numpy.shares_memory(await cluster[0].call("echo", image), image)
 
 
 @virtual
