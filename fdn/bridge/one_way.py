@@ -23,7 +23,7 @@ __all__ = ("forward", "submit")
 
 _STORE_S: Final = 60.0
 _SUBMISSIONS: Final = 64  # at once; events are stored one at a time by default, which keeps their order
-# What a PUSH may send after one look at its receivers. A client's whole credit would overflow even a quick subscriber.
+# The share of a PUSH after one look at its receivers. A client's whole credit would overflow even a quick subscriber.
 _WINDOW_BYTES: Final = 2 * 1024 * 1024
 _MESSAGE_BYTES: Final = _WINDOW_BYTES // 512  # that each message costs beside its frames
 _WINDOW_S: Final = 0.1  # well below the time for which a leaving PULL stays subscribed

@@ -30,7 +30,7 @@ _answer_decoder = msgspec.msgpack.Decoder(tuple[int, float, str])
 
 
 class ClientWindow:
-    """What one subscription or service has been sent, and has not taken. It never closes without the feature `marks`.
+    """The untaken messages of one subscription or service. The window never closes without the feature `marks`.
 
     Args:
         number: The id of the client's SUBSCRIBE.

@@ -1,4 +1,4 @@
-"""What a client tells its node about the queue of one subscription or service. Wire format: section 6.3."""
+"""A client's reports to its node on the queue of one subscription or service. Wire format: section 6.3."""
 
 import collections
 from collections.abc import Callable
