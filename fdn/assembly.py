@@ -369,7 +369,7 @@ class Assembly:
         from fdn.calls.client_services import ClientServices
         from fdn.calls.flow_queues import FlowQueues
         from fdn.calls.gateway import Gateway
-        from fdn.calls.handover import ClientHandover
+        from fdn.calls.handover import CLIENT_MOVED, ClientHandover
         from fdn.calls.stall_fence import StallFence
         from fdn.registry.balancing.service import Balancing
         from fdn.registry.resilience.service import Resilience
@@ -402,10 +402,12 @@ class Assembly:
         fence = StallFence(lambda: len(self._view.members) > 1, self._loop)
         self._data.on_client_session_opened = fence.session_opened
         self._flow_queues = queues = FlowQueues(fence, self._recorder, settings.links.sessions_max, self._loop)
-        handover = ClientHandover(self._caller, self._data.links)
+        handover = ClientHandover(kept.node, self._caller, self._data.links, queues)
+        self._data.delay_welcomes(handover.before_welcome)
+        self._data.protocols[CLIENT_MOVED] = handover.on_notice
 
         async def close_flows() -> None:
-            has_clients = fence.has_sessions
+            has_clients = bool(fence.sessions)
             await queues.close()
             await handover.close()
             if has_clients:  # the goodbye that follows sends them to other nodes

@@ -22,6 +22,7 @@ from fdn.transports.wire.envelope import Envelope, Kind
 __all__ = ("ClientWindow",)
 
 _STEP_BYTES_MAX: Final = 1024 * 1024
+_ENVELOPE_BYTES: Final = 64  # beside each body, so that the window bounds tiny messages too
 _RETRY_S: Final = 0.05  # for a mark that has found the connection full
 _LINE_CHARACTERS_MAX: Final = 1000
 _SILENT: Final = "a line that its client cannot tell, because its event loop is blocked or its process is stopped"
@@ -62,7 +63,7 @@ class ClientWindow:
     def on_sent(self, size: int, messages: int = 1) -> None:
         """Count messages that have left for the client."""
         self._messages += messages
-        self._sent += size
+        self._sent += size + messages * _ENVELOPE_BYTES
         if self._sent - self._marked >= self._step and self.has_marks:
             self.is_closed = self._sent - self._taken >= self._bytes_max
             if self._retry is None:

@@ -26,6 +26,7 @@ from fdn.messages.latest import series_of
 from fdn.messages.meters import Recorder
 from fdn.runtime.data.data_plane import OVERTAKEN, NoTicket, Ticket
 from fdn.runtime.links.sessions import Session
+from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.runs import members
 
@@ -152,7 +153,7 @@ class FlowQueues:
         self._is_closed = False
         self.backlogs: dict[Session, _Backlog] = {}
         fence.count_held = lambda: self.count
-        fence.on_abandoned = self._drop_abandoned
+        fence.on_abandoned = self._abandon
 
     @property
     def count(self) -> int:
@@ -220,6 +221,12 @@ class FlowQueues:
             oldest = next(iter(self._departed))
             size -= self.backlogs[oldest].size
             self._drop(oldest, _DEPARTED)
+
+    def on_moved(self, client: str, channel: Channel, epoch: int) -> None:
+        """Drop the waiting and the later messages of a connection that its client has lost."""
+        for session in (*self.fence.sessions, *self._departed):
+            if session.peer == client and session.channel is channel and session.hello.epoch == epoch:
+                self._abandon(session)
 
     async def drain(self) -> None:
         """Return when no message waits; bound it with a timeout."""
@@ -312,7 +319,8 @@ class FlowQueues:
             backlog.on_empty()
         message.ticket.release()
 
-    def _drop_abandoned(self, session: Session) -> None:
+    def _abandon(self, session: Session) -> None:
+        session.has_moved = True
         if session in self.backlogs:
             self._drop(session, OVERTAKEN)
 

@@ -1,30 +1,75 @@
-"""Lets a client leave a stopping node only behind its forwarded messages, which its newer messages would overtake."""
+"""Keeps the order of a client's messages when the client changes its node. Wire format: spec 0001, section 6.2.
+
+A client leaves a stopping node only behind its forwarded messages. A client that has lost its connection names that
+connection in its next HELLO. The former node then drops the messages that still wait there, before the client sends on.
+"""
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import Callable
 from typing import Final
 
-from fdn.background import TaskSet, cancel_all
+import msgspec
+
+from fdn.background import TaskSet, cancel_all, settle
 from fdn.calls.caller import Caller
+from fdn.calls.flow_queues import FlowQueues
 from fdn.errors import Error
+from fdn.messages.payloads import encode
 from fdn.runtime.data.data_links import DataLinks
+from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.links.link import Link
+from fdn.runtime.links.sessions import Session
+from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("ClientHandover",)
+__all__ = ("CLIENT_MOVED", "ClientHandover")
 
+CLIENT_MOVED: Final = "fdn.moved"  # the `to` of the CORE that names a client's lost connection, and of its answer
+_FORMER_NODE_S: Final = 0.25  # for its answer; a frozen node fences its clients by itself
 _PATIENCE_S: Final = 0.75  # less than a client waits before it goes on at a draining node
 _POLL_S: Final = 0.01
+_moved_decoder = msgspec.msgpack.Decoder(tuple[str, int] | None)
 
 
 class ClientHandover:
     """All methods belong to the data plane's loop."""
 
-    def __init__(self, caller: Caller, links: DataLinks) -> None:
+    def __init__(self, node: str, caller: Caller, links: DataLinks, queues: FlowQueues) -> None:
+        self._node = node
         self._caller = caller
         self._links = links
+        self._queues = queues
+        self._answers: dict[int, asyncio.Future[None]] = {}  # of former nodes, by the id of the notice
         self._callbacks: list[Callable[[], object]] = []
         self._tasks = TaskSet("fdn-handover")
+
+    def before_welcome(self, session: Session, welcome: Callable[[], object]) -> None:
+        """Call `welcome` when no message of the client's former connection can arrive any more."""
+        if not session.is_client or session.hello.former is None:
+            welcome()
+            return
+        node, epoch = session.hello.former
+        if node == self._node:
+            self._queues.on_moved(session.peer, session.channel, epoch)
+            welcome()
+        else:
+            self._tasks.spawn(self._tell_former(session, node, epoch, welcome))
+
+    def on_notice(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """Take a member's notice that a client has moved to it, or the answer to this node's notice."""
+        if not isinstance(origin, Session) or origin.is_client:
+            return
+        try:
+            moved = _moved_decoder.decode(envelope.body)
+        except (msgspec.DecodeError, UnicodeError):
+            origin.listener.blame(origin.source, 1)
+            return
+        if moved is None:
+            settle(self._answers.get(envelope.id))
+        else:
+            self._queues.on_moved(moved[0], origin.channel, moved[1])
+            self.when_arrived(functools.partial(origin.answer, Envelope(Kind.CORE, CLIENT_MOVED, envelope.id)))
 
     def when_arrived(self, callback: Callable[[], object]) -> None:
         """Call back when the members have read what is on the links now. Concurrent callers share one round."""
@@ -45,6 +90,20 @@ class ClientHandover:
     async def close(self) -> None:
         """Give up the rounds that are under way."""
         await cancel_all(*self._tasks)
+
+    async def _tell_former(self, session: Session, node: str, epoch: int, welcome: Callable[[], object]) -> None:
+        number = self._caller.next_id()
+        answer = self._answers[number] = asyncio.get_running_loop().create_future()
+        try:
+            with contextlib.suppress(Error, TimeoutError):
+                link = self._links.link(node, session.channel)
+                link.send_exempt(Envelope(Kind.CORE, CLIENT_MOVED, number, 0, None, encode((session.peer, epoch))))
+                async with asyncio.timeout(_FORMER_NODE_S):
+                    await link.wait_open()  # raises at once if the node's process has ended
+                    await answer
+        finally:
+            del self._answers[number]
+        welcome()
 
     async def _call_back(self) -> None:
         callbacks, self._callbacks = self._callbacks, []

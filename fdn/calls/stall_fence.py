@@ -29,6 +29,7 @@ class StallFence:
         has_peers: Returns whether the cluster has another member, to which a client could have moved.
 
     Attributes:
+        sessions: The open sessions of clients.
         open_until: The loop time from which `is_shut` is true.
         count_held: Returns the number of messages that wait.
         on_abandoned: Called with each session that its client has left during the stall.
@@ -37,18 +38,13 @@ class StallFence:
     def __init__(self, has_peers: Callable[[], bool], loop: asyncio.AbstractEventLoop) -> None:
         self._has_peers = has_peers
         self._loop = loop
-        self._sessions: dict[Session, None] = {}
+        self.sessions: dict[Session, None] = {}
         self._ended: list[Session] = []  # without a goodbye, during the stall or the hold
         self._timer: asyncio.TimerHandle | None = None
         self._opened: asyncio.Future[None] | None = None
         self.open_until = math.inf
         self.count_held: Callable[[], int] = int
         self.on_abandoned: Callable[[Session], None] = lambda session: None
-
-    @property
-    def has_sessions(self) -> bool:
-        """Whether a client is connected."""
-        return bool(self._sessions)
 
     def is_shut(self) -> bool:
         """Return whether the node has stalled, and does not know yet which clients have left it."""
@@ -61,13 +57,13 @@ class StallFence:
 
     def session_opened(self, session: Session) -> None:
         """Watch for stalls while a client has a session."""
-        self._sessions[session] = None
+        self.sessions[session] = None
         if self._timer is None and self.open_until > 0:
             self._open()
 
     def session_closed(self, session: Session) -> None:
         """Note the end of a client's session."""
-        self._sessions.pop(session, None)
+        self.sessions.pop(session, None)
         if self.is_shut() and not session.has_said_bye:
             self._ended.append(session)
 
@@ -87,7 +83,7 @@ class StallFence:
 
     def _judge(self, holds_left: int, held_before: int) -> None:
         assert self._timer is not None
-        gone = [it for it in self._sessions if not it.listener.send(it.source, PROBE) and it.listener.gone]
+        gone = [it for it in self.sessions if not it.listener.send(it.source, PROBE) and it.listener.gone]
         late_s = self._loop.time() - self._timer.when()
         if late_s >= _STALL_S:
             self._hold(_HOLDS_MAX)  # the node has stalled again
@@ -95,13 +91,12 @@ class StallFence:
             self._hold(holds_left)  # a goodbye, or the end of a connection, may still be unread
         else:
             for session in (*gone, *self._ended):
-                session.has_moved = True
                 self.on_abandoned(session)
             self._open()
 
     def _open(self) -> None:
         self._ended.clear()
-        self.open_until = self._loop.time() + _STALL_S if self._sessions else math.inf
-        self._timer = self._loop.call_later(_TICK_S, self._tick) if self._sessions else None
+        self.open_until = self._loop.time() + _STALL_S if self.sessions else math.inf
+        self._timer = self._loop.call_later(_TICK_S, self._tick) if self.sessions else None
         opened, self._opened = self._opened, None
         settle(opened)

@@ -100,6 +100,10 @@ class Client(ClientVerbs):
     _SUBSCRIPTION = ClientSubscription
     _BLOCKS = False
 
+    @staticmethod
+    def _sender() -> object:
+        return load_asyncio().current_task()
+
     def _set_up(self) -> None:
         self._direct = self._direct_calls(Client)
         self._loop: asyncio.AbstractEventLoop | None = None

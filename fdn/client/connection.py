@@ -111,6 +111,7 @@ class ClientLink:
         allowances: The limits that the node has set for full receivers.
         has_flows: Whether the node queues each flow by itself.
         epoch: Of this connection.
+        former: The node id and the epoch of the lost connection, whose messages may still wait at that node; or None.
         dialled: Whether it has a socket.
         ready: Whether the node has said WELCOME.
         matches: Whether the node applies `match` on this channel.
@@ -129,6 +130,7 @@ class ClientLink:
         self.allowances = Allowances(are_patterns=name == "events")
         self.credit = Credit((0, 0), 0)
         self.epoch = 0
+        self.former: tuple[str, int] | None = None
         self.dialled = False
         self.ready = False
         self.matches = self.has_streams = self.ends_subscriptions = self.has_flows = False
@@ -174,6 +176,7 @@ class ClientLink:
     def on_welcome(self, granted: tuple[int, int]) -> None:
         """The node lets us in."""
         self.ready = True
+        self.former = None
         self.credit = Credit(granted, self.epoch)
 
     def end(self) -> None:
@@ -463,6 +466,8 @@ class ClientConnection:
             "role": "client",
             "features": [FEATURE, CHUNKS, "handled", "begun", "marks", _FLOWS, _RUNS["events"]],
         }
+        if link.former is not None:
+            hello["former"] = link.former
         frame = batch([envelope(Kind.HELLO, "", 0, 0, None, encode(hello))])
         link.begin(endpoint, self._epoch, frame, now + seconds)
         self._emit(OpenSocket(link.name, endpoint))
@@ -603,6 +608,9 @@ class ClientConnection:
     def _give_up(self, error: Error, now: float) -> None:
         """Leave this node."""
         self.addresses.on_lost(self.endpoint)
+        for link in self.links.values():
+            if link.ready and link.has_flows and link.outbox.has_one_way:
+                link.former = self.node["node"], link.epoch
         self._hang_all(None)
         self._owner.on_lost(error, now)
 

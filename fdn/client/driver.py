@@ -4,6 +4,7 @@ import functools
 import os
 import time
 from collections.abc import Callable, Collection, Iterable
+from threading import get_ident
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.client.core import Core
@@ -93,9 +94,14 @@ class Driver:
         )
         if may_be_default and cluster != DEFAULT_CLUSTER:  # a program's own `fdn.Node()` reads no variable
             self._core.connection.other_cluster = str(DEFAULT_CLUSTER)
-        self._verbs = Verbs(self._core, self._clock, chance, timeout, self._is_strict, self._warnings_off)
+        self._verbs = Verbs(self._core, self._clock, chance, timeout, self._is_strict, self._warnings_off, self._sender)
         self._is_direct = direct
         self._set_up()
+
+    @staticmethod
+    def _sender() -> object:
+        """Return the present thread or task."""
+        return get_ident()
 
     def _set_up(self) -> None:
         """Make the wires, and the state with which this client waits."""

@@ -7,7 +7,8 @@ Consecutive casts or events without meta share one entry. They leave as one RUN 
 A body above the node's frame limit leaves in chunks. It stays first in the queue until its last chunk has left.
 
 Senders that find the queue full wait in a line. Room wakes only as many as it holds, in their order: waking all would
-make a burst's cost grow with the square of its size.
+make a burst's cost grow with the square of its size. A turn lasts until the queue is full again, or several busy
+senders would take one turn, and one batch, for each message.
 """
 
 import collections
@@ -113,6 +114,8 @@ class ClientOutbox:
     Attributes:
         room: Fires when there is room again, and when all is sent.
         line: The signals of the senders that wait for room, oldest first.
+        last_served: The task or thread that has last had its turn in the line.
+        has_one_way: Whether a cast or an event was ever queued.
         is_held: Whether the messages that need credit wait as if there were none.
         takes_runs: Whether the connected node takes runs on this channel.
         superseded: The queued casts and events that a newer value with `latest=` has replaced.
@@ -129,6 +132,8 @@ class ClientOutbox:
         self._open_room = 0  # bytes
         self.room = Signal()
         self.line: collections.OrderedDict[Signal, None] = collections.OrderedDict()
+        self.last_served: object = None
+        self.has_one_way = False
         self.takes_runs = False
         self.is_held = False
         self.superseded = 0
@@ -145,9 +150,11 @@ class ClientOutbox:
         """Whether a verb should wait for room first."""
         return self._paid_count >= _WAITING_MAX or self._paid_bytes >= _WAITING_BYTES_MAX
 
-    def admits(self) -> bool:
-        """Return whether a new sender finds room, and no line."""
-        return self._paid_count < _WAITING_MAX and self._paid_bytes < _WAITING_BYTES_MAX and not self.line
+    def admits(self, sender: Callable[[], object]) -> bool:
+        """Return whether the present task or thread, which `sender` returns, finds room and has its turn."""
+        if self._paid_count >= _WAITING_MAX or self._paid_bytes >= _WAITING_BYTES_MAX:
+            return False
+        return not self.line or sender() == self.last_served
 
     def leave_line(self, turn: Signal) -> None:
         """Remove a sender from the line. It may not use its room, so the next sender looks too."""
@@ -168,6 +175,7 @@ class ClientOutbox:
         if is_chunked and self._latest:
             self._latest.pop(series_of("", outgoing.to, outgoing.meta) or _NO_SERIES, None)
         if outgoing.kind in _PAID or is_chunked:
+            self.has_one_way |= not outgoing.number
             (self._rested if self._rests and outgoing.kind in _FRESH else self._paid).append(outgoing)
             self._paid_count += 1
             self._paid_bytes += len(outgoing.body)

@@ -67,6 +67,7 @@ class Verbs:
         clock: Monotonic seconds.
         chance: A random number from 0 to 1.
         timeout_s: For verbs that are given no timeout.
+        sender: Returns a value that tells the present task or thread from the others.
     """
 
     def __init__(
@@ -77,7 +78,9 @@ class Verbs:
         timeout_s: float,
         is_strict: bool = False,
         warnings_off: Sequence[str] = (),
+        sender: Callable[[], object] = bool,
     ) -> None:
+        self._sender = sender
         self._is_strict = is_strict
         self._warnings_off = warnings_off
         self._samples = PayloadSamples()
@@ -692,7 +695,7 @@ class Verbs:
         link = self._connection.links[channel]
         if link.allowances.left and (type(target) is not str or link.allowances.full_receivers(target)):
             return False
-        return link.ready and self._connection.phase is _READY and link.outbox.admits()
+        return link.ready and self._connection.phase is _READY and link.outbox.admits(self._sender)
 
     def _linked(self, channel: str, deadline_at: float, target: str = "") -> Steps[ClientLink]:
         """Return the channel when it is ready, and has room for one message to `target`. Connect if need be."""
@@ -726,7 +729,9 @@ class Verbs:
                     raise self._connection.failure()  # before anything begins anew
                 link = self._connection.want(channel, self._clock())
                 usable = link.ready and self._connection.phase is _READY
-                if usable and (outbox.admits() if turn is None else not outbox.full):
+                if usable and turn is not None and not outbox.full:
+                    outbox.last_served = self._sender()
+                if usable and outbox.admits(self._sender):
                     return link
                 self.closed = False
                 if self._clock() >= deadline_at:

@@ -4,6 +4,7 @@ A ZeroMQ socket's descriptor is edge-triggered, so the socket's state is read ag
 Each such reading is a system call, so a wake-up looks only at the socket whose descriptor has caused it.
 """
 
+import contextlib
 import os
 import struct
 from collections.abc import Callable, Container
@@ -73,6 +74,7 @@ class _Wire:
         if keys is not None:
             self.socket.curve_publickey, self.socket.curve_secretkey = keys.public, keys.secret
         self.is_full = False
+        self._connection = -1  # libzmq's descriptor of the TCP connection
         self.descriptors = (int(self.socket.getsockopt(zmq.FD)), int(self.monitor.getsockopt(zmq.FD)))
 
     def connect(self) -> None:
@@ -102,8 +104,23 @@ class _Wire:
 
     def lost_how(self) -> int:
         """The event with which the connection ended."""
-        event, _ = _HEAD.unpack(self.monitor.recv_multipart(zmq.NOBLOCK)[0])
+        event, value = _HEAD.unpack(self.monitor.recv_multipart(zmq.NOBLOCK)[0])
+        self._connection = value if event == zmq.EVENT_CONNECTED else -1
         return int(event)
+
+    def discard_unsent(self) -> None:
+        """Let `close` reset the connection. Otherwise the kernel sends the rest after a cut, behind newer messages."""
+        if self._connection < 0 or self.is_lost or not self.endpoint.startswith("tcp:"):
+            return
+        import socket
+
+        with contextlib.suppress(OSError):
+            connection = socket.socket(fileno=self._connection)
+            try:
+                if self.endpoint.endswith(f":{connection.getpeername()[1]}"):  # libzmq may just have closed it
+                    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            finally:
+                connection.detach()
 
     def close(self, linger_ms: int = 0) -> None:
         self.socket.disable_monitor()
@@ -296,6 +313,8 @@ class Wires:
                     case OpenSocket(channel, endpoint):
                         self._dial(channel, endpoint)
                     case Hang(channel, farewell):
+                        if self._links[channel].former and type(wire := self._open.get(channel)) is _Wire:
+                            wire.discard_unsent()
                         self._hang(channel, farewell, _LINGER_MS if farewell else 0)
                     case Sweep():
                         self._sweep()

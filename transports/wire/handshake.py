@@ -89,6 +89,7 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
         probe: A file in the dialler's shared memory; a listener that can open it is on the same host. Empty: it has
             none.
         restored_at: When another cluster's backup was restored into the dialler's cluster; 0 if never.
+        former: The node id and the epoch of a client's lost connection on this channel, or None.
     """
 
     versions: tuple[int, int]
@@ -104,6 +105,7 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
     lane: Annotated[int, msgspec.Meta(ge=0, lt=LANES_MAX)] = 0
     probe: str = ""
     restored_at: int = 0
+    former: tuple[str, int] | None = None
 
 
 class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):

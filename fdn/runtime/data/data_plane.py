@@ -257,6 +257,10 @@ class DataPlane:
             self._on_session_closed,
         )
 
+    def delay_welcomes(self, before_welcome: Callable[[Session, Callable[[], object]], object]) -> None:
+        """Set `Sessions.before_welcome`."""
+        self._sessions.before_welcome = before_welcome
+
     def listen(self, channel: Channel, endpoint: str) -> str:
         """Bind one channel; returns the endpoint with its real port.
 

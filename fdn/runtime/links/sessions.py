@@ -11,6 +11,7 @@ TCP retransmits on an abandoned connection after a cut would arrive behind newer
 """
 
 import collections
+import functools
 import logging
 from collections.abc import Callable
 
@@ -135,9 +136,12 @@ class Sessions:
         greeter: Judges HELLOs.
         sessions_max: How many are held; past that the least recently used session of the owner with the most is closed.
         credit: (messages, bytes) window that each gets.
-        on_open: Called with each new session, after its WELCOME was sent.
+        on_open: Called with each new session.
         on_refused: Called with the HELLO and the refusal.
         on_close: Called with a session that ended (BYE, replaced, evicted or dropped).
+
+    Attributes:
+        before_welcome: Called with each new session, and the function that sends its WELCOME. It may call that later.
     """
 
     def __init__(
@@ -155,6 +159,7 @@ class Sessions:
         self._on_open = on_open
         self._on_refused = on_refused
         self._on_close = on_close
+        self.before_welcome: Callable[[Session, Callable[[], object]], object] = lambda session, welcome: welcome()
         self._by_source: collections.OrderedDict[tuple[Channel, bytes], Session] = collections.OrderedDict()
         self._by_peer: dict[tuple[Channel, str], list[Session]] = {}  # the oldest first
         self._of_owner: collections.Counter[bytes | str] = collections.Counter()  # sessions, by `Session.owner`
@@ -317,7 +322,7 @@ class Sessions:
             self._keep_all_of(session.peer)
         self._admitted += 1
         listener.admit(batch.source)
-        listener.send(batch.source, _reply(Kind.WELCOME, welcome))
+        self.before_welcome(session, functools.partial(listener.send, batch.source, _reply(Kind.WELCOME, welcome)))
         self._on_open(session)
         self._replace_older(session, batch)
         return session

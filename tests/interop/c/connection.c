@@ -13,6 +13,7 @@
 #define SILENCE_MS 5000
 #define BODY_BYTES_ASSUMED ((uint64_t)16 << 20) /* of a node that states no limit */
 #define FRAME_SLACK (128 << 10)                 /* by which a frame may exceed that limit */
+#define UNREAD_FRAMES_MAX 1000                  /* libzmq's default */
 #define RECEIVE_TURN 256 /* frames of one connection before another has its turn */
 
 static void forget(outgoing *entry)
@@ -174,7 +175,13 @@ static void greet(connection *to)
 {
     fdn *client = to->client;
     mp_writer body = {0};
-    mp_map(&body, 7);
+    mp_map(&body, 7 + (to->former_node.size > 0));
+    if (to->former_node.size > 0) {
+        mp_str(&body, "former");
+        mp_array(&body, 2);
+        mp_raw(&body, to->former_node);
+        mp_uint(&body, to->former_epoch);
+    }
     mp_str(&body, "versions");
     mp_array(&body, 2);
     mp_uint(&body, 1);
@@ -286,6 +293,14 @@ static bool has_feature(mp_span welcome, const char *name)
     return false;
 }
 
+/* A node with flows bounds what it sends. A full queue here would end the connection while a handler runs for long. */
+void limit_unread(connection *of)
+{
+    int frames = of->has_flows && !of->deaf ? 0 : UNREAD_FRAMES_MAX;
+    if (of->state == OPEN && of->channel != COORDINATION)
+        zmq_setsockopt(of->socket, ZMQ_RCVHWM, &frames, sizeof frames);
+}
+
 static void on_welcome(connection *from, mp_span body)
 {
     fdn *client = from->client;
@@ -298,6 +313,9 @@ static void on_welcome(connection *from, mp_span body)
     uint64_t stated = mp_number(mp_find(body, "frame_bytes_max"), 0);
     from->body_bytes_max = (stated ? stated : BODY_BYTES_ASSUMED) + FRAME_SLACK;
     from->takes_attachments = has_feature(body, "attachments");
+    from->has_flows = has_feature(body, "flows");
+    release(&from->former_node);
+    limit_unread(from);
     if (from->channel != COORDINATION)
         return;
     release(&client->identity);

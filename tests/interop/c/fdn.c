@@ -162,6 +162,10 @@ void lose(connection *lost, const char *why)
     client->up = false;
     for (int i = 0; i < CHANNELS; i++) {
         connection *each = &client->connections[i];
+        if (each->state == OPEN && each->has_flows && each->transmitted > 0) {
+            each->former_node = mp_copy(mp_find(client->identity, "node"));
+            each->former_epoch = each->epoch;
+        }
         shut(each);
         report_unconfirmed(each, each->transmitted, text);
     }
@@ -296,6 +300,7 @@ void fdn_close(fdn *client)
         }
         shut(open);
         clear_queue(&open->waiting);
+        release(&open->former_node);
     }
     mp_free(&body);
     zmq_ctx_term(client->context);
@@ -319,7 +324,9 @@ void fdn_close(fdn *client)
 
 void fdn_listen(fdn *client, const char *channel, bool listening)
 {
-    client->connections[channel_of(channel)].deaf = !listening;
+    connection *open = &client->connections[channel_of(channel)];
+    open->deaf = !listening;
+    limit_unread(open);
 }
 
 static long until_next(const fdn *client, long timeout_ms)

@@ -50,7 +50,9 @@ typedef struct {
     uint64_t epoch;
     uint64_t granted[2], sent[2]; /* messages and bytes since HELLO */
     uint64_t body_bytes_max;      /* a larger frame would end the connection */
-    bool deaf, takes_attachments;
+    bool deaf, takes_attachments, has_flows;
+    mp_span former_node; /* the id, as MessagePack, of a lost node at which casts or events may still wait */
+    uint64_t former_epoch;
     queue exempt, waiting; /* what does not need credit goes ahead */
     uint64_t posted, transmitted, settled; /* totals of casts and events, over all nodes: see posts.c */
     queue held;                            /* for an allowance: see flows.c */
@@ -150,6 +152,7 @@ bool is_post(const outgoing *entry);
 void enqueue(connection *to, envelope sent, fdn_call *call, int64_t deadline_at);
 bool transmit(connection *to, const outgoing *entry); /* false when ZeroMQ does not take it now */
 void pump(connection *to);
+void limit_unread(connection *of);
 void receive(connection *from);
 void watch(connection *watched);
 

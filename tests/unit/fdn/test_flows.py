@@ -355,3 +355,66 @@ async def test_a_client_leaves_a_draining_node_only_behind_its_waiting_events(mo
             await stopping
             await until(lambda: len(receiver.numbers) > accepted)
             assert receiver.numbers == list(range(accepted + 1))
+
+
+@pytest.mark.parametrize("verb", ["cast", "publish"])
+@virtual
+async def test_a_healed_cut_delivers_no_message_that_the_client_has_overtaken(verb):
+    async with Cluster(3) as cluster, cluster.client(0) as client:
+        receiver = Receiver()
+        await receiver.attach(cluster[2], verb, "ticks")
+        await asyncio.sleep(2)
+        await getattr(client, verb)("ticks", [0, b""])
+        await until(lambda: receiver.numbers)
+        cluster.partition(0, [client, 1, 2])
+        for number in range(1, 90):
+            with contextlib.suppress(fdn.Error):
+                await getattr(client, verb)("ticks", [number, b""])
+            await asyncio.sleep(0.1)
+        assert client.node_name != "n1"
+        cluster.heal()
+        await asyncio.sleep(15)
+        assert receiver.numbers == sorted(receiver.numbers)
+        assert receiver.numbers[-1] == 89
+
+
+@pytest.mark.parametrize("verb", ["cast", "publish"])
+@pytest.mark.parametrize("next_node", ["n1", "n2"])
+@virtual
+async def test_the_backlog_of_a_broken_connection_does_not_arrive_after_newer_messages(verb, next_node, monkeypatch):
+    async with Cluster(3) as cluster, cluster.client(0) as client:
+        receiver = Receiver(hangs=True, pause_s=0.01)
+        await receiver.attach(cluster[2], verb, "ticks")
+        await asyncio.sleep(2)
+        send = getattr(client, verb)
+        accepted = await flood(send, "ticks")
+        receiver.go.set()
+        monkeypatch.setattr(client._core.connection.addresses, "round", lambda: [cluster[next_node].endpoint])
+        cluster.disconnect(0, client)
+        await until(lambda: client.connections == 2)
+        for number in range(accepted, accepted + 20):
+            await send("ticks", [number, b""])
+        await asyncio.sleep(5)
+        assert receiver.numbers == sorted(receiver.numbers)
+        assert receiver.numbers[-20:] == list(range(accepted, accepted + 20))
+        assert len(receiver.numbers) + cluster[0]._recorder.drops.count == accepted + 20
+
+
+@virtual
+async def test_busy_tasks_of_one_client_share_batches():
+    async with Cluster(1) as cluster, cluster.client(0) as client:
+        receiver = Receiver()
+        await receiver.attach(cluster[0], "publish", "ticks")
+        link = client._core.connection.links["events"]
+        await client.flush()
+        frames = []
+        next_frame = link.next_frame
+        link.next_frame = lambda now: frames.append(frame := next_frame(now)) or frame
+
+        async def send():
+            for number in range(5000):
+                await client.publish("ticks", [number, b""])
+
+        await asyncio.gather(send(), send(), send())
+        await until(lambda: len(receiver.numbers) == 15_000)
+        assert sum(map(bool, frames)) < 300

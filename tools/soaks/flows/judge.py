@@ -137,8 +137,8 @@ def _may_be_counted(flow: Flow) -> bool:
 
 def _may_lose(plan: Plan, flow: Flow, record: Record) -> bool:
     """Whether the flow's connection has broken, and its client was told. No process can count that loss."""
-    if flow.role == "flood":  # a hung C handler stops the reading of its connection, as a frozen process does
-        return plan.fault == "frozen" or (flow.server.kind == "c" and record.flows[flow.name].has_gap)
+    if flow.role == "flood":
+        return plan.fault == "frozen"
     if flow.role != "moving":
         return False
     if flow.caller.hub == FIRST_HUB and flow.caller.kind not in MEMBERS:

@@ -8,11 +8,12 @@ from collections.abc import Callable, Iterator, Sequence
 
 import psutil
 import pytest
+import zmq
 
 from fdn.client.codec import encode
 from fdn.client.core import Core
 from fdn.client.pending import Pending
-from fdn.client.wires import Wires
+from fdn.client.wires import Wires, _Wire
 from tests.unit.fdn.client.fake_node import FakeNode
 
 
@@ -173,3 +174,17 @@ def test_the_kernel_watches_a_channel_without_pings(hand: Hand, channel: str):
         assert connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
         assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 5
         assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 20_000
+
+
+def test_a_lost_connection_is_reset_so_that_the_kernel_sends_nothing_later():
+    with socket.create_server(("127.0.0.1", 0)) as server, zmq.Context() as context:
+        wire = _Wire(context, "data", f"tcp://127.0.0.1:{server.getsockname()[1]}", None)
+        wire.connect()
+        with server.accept()[0] as peer:
+            peer.settimeout(20)
+            assert wire.monitor.poll(20_000)
+            assert wire.lost_how() == zmq.EVENT_CONNECTED
+            wire.discard_unsent()
+            wire.close()
+            with pytest.raises(ConnectionResetError), peer.makefile("rb") as stream:
+                stream.read()

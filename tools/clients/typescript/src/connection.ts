@@ -3,7 +3,7 @@
 import { randomBytes } from "node:crypto";
 import { FdnError, isTransient } from "./errors.js";
 import { curvesOf, type Keys } from "./keys.js";
-import type { NodeIdentity } from "./link.js";
+import type { Greeting, NodeIdentity } from "./link.js";
 import type { Offer } from "./offer.js";
 import { Posts } from "./posts.js";
 import { type Call, type Request, Session } from "./session.js";
@@ -47,6 +47,7 @@ export class Connection {
   readonly #changes = new Changes();
   readonly #closing = new AbortController();
   readonly #retiring = new Set<Session>();
+  readonly #former: Greeting["former"] = new Map();
   #isHandingOver = false;
   #members: string[] = [];
   #lastFailure: FdnError | undefined;
@@ -208,7 +209,7 @@ export class Connection {
         if (this.isClosed) throw this.#closing.signal.reason;
         const session = new Session(
           endpoint,
-          { cluster: this.#settings.cluster, id: this.id, curve },
+          { cluster: this.#settings.cluster, id: this.id, curve, former: this.#former },
           {
             onLost: (lost, error) => this.#onLost(lost, error),
             onDraining: (draining) => this.#moveFrom(draining),

@@ -47,6 +47,8 @@ export interface Greeting {
   cluster: string;
   id: string;
   curve: Curve | undefined;
+  /** The node id and the epoch of each channel's lost connection, whose casts or events may still wait at that node. */
+  former: Map<Channel, [node: string, epoch: number]>;
 }
 
 export interface NodeIdentity {
@@ -82,10 +84,12 @@ export class Link {
   /** Resolves at WELCOME. Envelopes may be queued before. */
   readonly welcomed: Promise<NodeIdentity>;
   readonly changes = new Changes();
+  readonly epoch = ++lastEpoch;
+  /** Whether a cast or an event was queued. */
+  hasPosts = false;
   readonly #endpoint: string;
   readonly #events: LinkEvents;
   readonly #socket: Dealer;
-  readonly #epoch = ++lastEpoch;
   readonly #free: Queued[] = [];
   readonly #waiting: Queued[] = []; // for credit
   readonly #allowances: Allowances<Queued>;
@@ -100,7 +104,7 @@ export class Link {
   #isSending = false;
   #isClosed = false;
 
-  constructor(endpoint: string, channel: Channel, { cluster, id, curve }: Greeting, events: LinkEvents) {
+  constructor(endpoint: string, channel: Channel, { cluster, id, curve, former }: Greeting, events: LinkEvents) {
     this.#endpoint = endpoint;
     this.#events = events;
     this.#channel = channel;
@@ -108,7 +112,10 @@ export class Link {
     this.welcomed = new Promise((resolve, reject) => {
       this.#settle = { resolve, reject };
     });
-    this.welcomed.catch(() => {}); // `onLost` tells it too
+    this.welcomed.then(
+      () => former.delete(channel),
+      () => {}, // `onLost` tells it too
+    );
     this.#socket = new Dealer({
       reconnectInterval: 2 ** 31 - 1,
       sendHighWaterMark: 0,
@@ -128,8 +135,9 @@ export class Link {
       this.#socket.events.on(type, () => setTimeout(() => this.#fail(closed), LAST_WORDS_MS));
     }
     const identity = { node: id };
-    const hello = { versions: [1, 1], cluster, identity, channel, epoch: this.#epoch, role: "client" };
-    void this.#run(encodeEnvelope({ kind: Kind.HELLO, body: encode({ ...hello, features: FEATURES }) }, 0));
+    const hello = { versions: [1, 1], cluster, identity, channel, epoch: this.epoch, role: "client" };
+    const body = encode({ ...hello, features: FEATURES, ...(former.has(channel) && { former: former.get(channel) }) });
+    void this.#run(encodeEnvelope({ kind: Kind.HELLO, body }, 0));
   }
 
   /** Whether senders may go on. The envelopes for full receivers do not count. */
@@ -162,8 +170,9 @@ export class Link {
   send(envelope: Queued): void {
     if (this.#isClosed) return;
     const { kind } = envelope;
-    const hasReceiver = kind === Kind.EVENT || kind === Kind.CAST || (kind === Kind.CALL && this.#channel === "data");
-    if (hasReceiver) this.#allowances.admit(envelope);
+    const isPost = kind === Kind.EVENT || kind === Kind.CAST;
+    this.hasPosts ||= isPost;
+    if (isPost || (kind === Kind.CALL && this.#channel === "data")) this.#allowances.admit(envelope);
     else this.#queue(envelope);
   }
 
@@ -248,7 +257,7 @@ export class Link {
       this.#lose(`has said goodbye: ${(envelope.value() as { reason?: string } | null)?.reason}`);
     } else if (kind === Kind.CREDIT && envelope.to === "") {
       const [epoch, messages, bytes] = envelope.value() as [number, number, number];
-      if (epoch === this.#epoch) this.#grant(messages, bytes);
+      if (epoch === this.epoch) this.#grant(messages, bytes);
     } else if (kind === Kind.CORE && envelope.to === "fdn.flows") {
       this.#allowances.onNotice(envelope.value());
     } else {
@@ -257,7 +266,7 @@ export class Link {
   }
 
   #onWelcome(welcome: Welcome): void {
-    if (welcome.epoch !== this.#epoch) return;
+    if (welcome.epoch !== this.epoch) return;
     const [messages, bytes] = welcome.credit ?? [0, 0];
     clearTimeout(this.#timer);
     this.#welcome = welcome;

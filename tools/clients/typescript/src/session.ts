@@ -151,7 +151,10 @@ export class Session {
     if (this.#isOver) return;
     this.#isOver = true;
     this.failure = error;
-    for (const link of this.#links.values()) link.close();
+    for (const [channel, link] of this.#links) {
+      if (link.hasPosts && link.has("flows")) this.#greeting.former.set(channel, [this.identity.node, link.epoch]);
+      link.close();
+    }
     this.#failAll(error);
     this.#events.onLost(this, error);
   }
