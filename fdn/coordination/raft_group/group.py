@@ -228,7 +228,7 @@ class Group:
         self._give(ConnectionLost(peer, detail))
 
     def storage_failed(self, error: StorageError) -> None:
-        """Nothing is known of the disk any more: this node takes part in nothing until it is started anew."""
+        """Nothing is known of the disk any more: this member takes part in nothing, until its log opens again."""
         self._give(PersistFailed(str(error)))
 
     # -- what this node asks

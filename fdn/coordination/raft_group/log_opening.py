@@ -1,22 +1,43 @@
-"""Opens a member's log on its storage thread, and says what to do when that fails."""
+"""Opens a member's log on its storage thread, and says what to do when that fails.
+
+A write that finds no room is rolled back, and leaves the files as they were. So the log opens again once its disk has
+room. After any other failure, the system may have discarded written pages, and the node needs its operator.
+"""
 
 import asyncio
+import errno
 import shutil
+import sqlite3
 from collections.abc import Callable
+from pathlib import Path
+from typing import Final
 
 from fdn.background import settle
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.machine import MachineLimits, MachineState
 from fdn.consensus.raft import Configuration, Snapshot
-from fdn.consensus.storage import LogCorrupted, MemoryStorage, Opened, SqliteStorage, Storage, StorageError, Write
+from fdn.consensus.storage import (
+    LogCorrupted,
+    MemoryStorage,
+    Opened,
+    SqliteStorage,
+    Storage,
+    StorageError,
+    Write,
+    device,
+)
 from fdn.coordination.raft_group.group import state_of
 from fdn.coordination.raft_group.log_problems import renewal_of
 from fdn.errors import ConfigError
 from fdn.runtime.loops.storage_thread import StorageThread
 from fdn.runtime.membership.identity import LOG_FOLDER, NodeIdentity
+from fdn.transports.offload import offload
 from fdn.values.entropy import wall_ms
 
-__all__ = ("open_log",)
+__all__ = ("await_room", "is_full_disk", "open_log")
+
+_ROOM_BYTES: Final = 32 << 20  # for the write-ahead log and a snapshot
+_ROOM_CHECK_S: Final = 5.0
 
 
 async def open_log(
@@ -74,6 +95,22 @@ async def open_log(
             hint = renewal_of(f"{folder}/{LOG_FOLDER}")
         raise ConfigError(f"consensus cannot begin: {error}", hint=hint) from error
     return thread, opened, state
+
+
+def is_full_disk(error: StorageError) -> bool:
+    """Return whether a write has failed only for lack of room."""
+    cause = error.__cause__
+    if isinstance(cause, OSError):
+        return cause.errno == errno.ENOSPC
+    return getattr(cause, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL
+
+
+async def await_room(folder: Path) -> None:
+    """Wait until a full disk has room for the log again."""
+    free_bytes = 0
+    while free_bytes < _ROOM_BYTES:
+        await asyncio.sleep(_ROOM_CHECK_S)
+        free_bytes = await offload(device.current.free_bytes, folder)
 
 
 def _is_unused(opened: Opened) -> bool:

@@ -11,6 +11,7 @@ import logging
 import random
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
@@ -37,7 +38,7 @@ from fdn.coordination.raft_group.group import Group
 from fdn.coordination.raft_group.holder_facts import HolderFacts
 from fdn.coordination.raft_group.incidents import LogIncident, LogIncidents, write_incident
 from fdn.coordination.raft_group.lazy_consensus import RAFT, LazyConsensus
-from fdn.coordination.raft_group.log_opening import open_log
+from fdn.coordination.raft_group.log_opening import await_room, is_full_disk, open_log
 from fdn.coordination.raft_group.log_problems import (
     OLD_LOG,
     STORAGE,
@@ -138,6 +139,7 @@ class ConsensusMember:
         self._said: tuple[Any, ...] = ()
         self._told_leader: NodeId | None = None
         self._opening: asyncio.Task[None] | None = None
+        self._awaiting_room: asyncio.Task[None] | None = None
         self._founding_timer: asyncio.TimerHandle | None = None
         self._thread: StorageThread[Write, Opened] | None = None
         self._responder: Responder | None = None
@@ -194,6 +196,7 @@ class ConsensusMember:
     async def leave(self) -> None:
         """End the sessions, then give up vote and leadership, while the other members can still be reached."""
         self._is_leaving = True
+        cancel(self._awaiting_room)
         await self.leases.close()
         await self.requester.close()
         timeout_s = self._settings.stop_timeout_s / 2
@@ -238,7 +241,7 @@ class ConsensusMember:
 
     async def _close(self) -> None:
         self._closed = True
-        cancel(self._founding_timer)
+        cancel(self._founding_timer, self._awaiting_room)
         if self.sweeper is not None:
             self.sweeper.close()
         await self._copy.close()
@@ -246,10 +249,12 @@ class ConsensusMember:
         await self.requester.close()
         await self._probes.close()
         self._detours.close()
-        await cancel_all(self._opening)
+        await cancel_all(self._opening, self._awaiting_room)
         await self._close_log()
 
     async def _close_log(self) -> None:
+        if self.sweeper is not None:
+            self.sweeper.close()
         if self._teller is not None:
             self._teller.close()
         if self._autopilot is not None:
@@ -591,8 +596,6 @@ class ConsensusMember:
         self._stand()
 
     async def _replace_log(self, first: int, winner: LogSummary, facts: HolderFacts) -> None:
-        if self.sweeper is not None:
-            self.sweeper.close()
         await self._close_log()
         await self._copy.close()
         folder = self._identity.folder
@@ -616,8 +619,25 @@ class ConsensusMember:
         self.incidents.load()
 
     def _on_storage_failed(self, error: StorageError) -> None:
-        if self.group is not None:
-            self.group.storage_failed(error)
+        if self.group is None:
+            return
+        self.group.storage_failed(error)
+        if is_full_disk(error) and self._identity.folder is not None and not (self._closed or self._is_leaving):
+            self._awaiting_room = start_task(self._rejoin_with_room(self._identity.folder), self._loop)
+
+    async def _rejoin_with_room(self, folder: Path) -> None:
+        """Begin again from the stored log, as a new process would. Until then, the group has one spare voter less."""
+        with contextlib.suppress(OSError):  # the disk has failed in another way, and the problem stays
+            await await_room(folder)
+            if self.group is not None and self._opening is None:
+                group, self.group = self.group, None
+                self._opening = start_task(self._reopen_log(), self._loop)
+                self._opening.add_done_callback(self._on_opened)
+                group.close()
+
+    async def _reopen_log(self) -> None:
+        await self._close_log()
+        await self._open((), self._identity.cluster_id)
 
     def _on_applied(self) -> None:
         if self._responder is not None:

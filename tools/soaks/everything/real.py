@@ -91,10 +91,11 @@ class _ClusterFaults:
         return {name: msgspec.convert(it, census.Census) for name, it in found.items()}
 
     def mend(self) -> None:
-        """Wait until all nodes see each other, and all copies have caught up."""
+        """Wait until all nodes see each other, and all copies have caught up. So no fault overlaps the next one."""
         self._cluster.settle(_MEND_S)
         with self.stores[0].client() as client:
             eventually("all copies have caught up", lambda: not _lacks_copies(client), _MEND_S)
+            eventually("all voters work", lambda: all(it.kind != "consensus" for it in client.problems.ls()), _MEND_S)
 
     def command(self, *words: str) -> str:
         """Run an `fdn` command at the first node, and return its output."""

@@ -4,7 +4,7 @@ import pytest
 
 from fdn.consensus.storage import SqliteStorage, StorageFailed
 from fdn.coordination.raft_group.recovery import Remains, recover_from
-from fdn.errors import NoQuorum
+from fdn.errors import Error, NoQuorum
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, until, virtual
 from tests.unit.fdn.coordination.voters import in_role, leader_and, problems
@@ -97,3 +97,38 @@ async def test_a_hanging_disk_counts_as_failed_until_it_finishes_a_write(monkeyp
         for write in held:
             thread.write(*write)
         await until(lambda: not problems(cluster[0]), "the problem is gone")
+
+
+@pytest.mark.parametrize("role", ["voter", "leader"])
+@virtual
+async def test_a_voter_whose_disk_was_full_votes_again_without_a_restart(role):
+    async with Cluster(3) as cluster:
+        leader, full = await leader_and(cluster, role)
+        other = next(it for it in cluster.nodes if it not in (leader, full))
+        cluster.fill_disk(full)
+        await other.kv.put("key", "while full", timeout=20)
+        await cluster.advance(12)
+        assert "storage" in problems(full)[full.name]
+        cluster.heal_disk(full)
+        await cluster.advance(8)
+        assert not problems(full)
+        cluster.kill(other)
+        assert (await full.kv.get("key", timeout=20)).value == b"while full"
+        await full.kv.put("key", "with its vote", timeout=20)
+
+
+@pytest.mark.parametrize(("harm", "recovers"), [(Cluster.fill_disk, True), (Cluster.fail_disk, False)])
+@virtual
+async def test_a_lone_voter_goes_on_only_after_a_lack_of_room(harm, recovers):
+    async with Cluster(1) as cluster:
+        node = cluster[0]
+        await node.kv.put("key", "old")
+        harm(cluster, 0)
+        with pytest.raises(Error):
+            await node.kv.put("key", "new", timeout=2)
+        cluster.heal_disk(0)
+        await cluster.advance(8)
+        assert (not problems(node)) is recovers
+        if recovers:
+            assert await node.counter("count").add() == 1
+            assert (await node.kv.get("key")).value == b"old"
