@@ -12,6 +12,7 @@ __all__ = ("SyncPace",)
 _FAR: Final = 4.0  # times as long
 _STREAK_WRITES_MIN: Final = 2
 _STREAK_S_MIN: Final = 4.0  # in which the other copies have written the same batches, and gossiped their times
+_OUTLIER_S_MAX: Final = _STREAK_S_MIN / _FAR  # a busy machine delays single writes for up to this time
 _PEAK_S: Final = 10.0  # for which the longest write stands
 _LONG_PEAK_S: Final = 120.0
 _PEAK_MAX: Final = 64
@@ -23,6 +24,7 @@ class SyncPace:
 
     Attributes:
         peak: The longest recent write took up to `2 ** peak` ms; 0 if it was short. The node gossips this one byte.
+            A lone outlier does not count, because it would hide another copy's slow disk.
         slow_s: The latest write, while an unbroken row of slow writes has lasted long enough; otherwise 0.
         written_at: The end of the latest write.
         has_many_readers: Whether the cluster is large. `peak` then falls rarely: each change reaches all.
@@ -34,6 +36,7 @@ class SyncPace:
         self.has_many_readers = False
         self.slow_s = self.written_at = 0.0
         self._peak_at = self._streak_s = 0.0
+        self._previous_s = 0.0
         self._streak = 0
         self._uids: set[str] = set()  # of the logs in the slow writes
 
@@ -41,7 +44,9 @@ class SyncPace:
         """Take a write to these logs. Return whether the verdict or the gossip may have changed."""
         before = self.peak, bool(self.slow_s)
         self.written_at = now
-        peak = math.ceil(math.log2(seconds * 1000)) if seconds >= self._slow_after_s / _FAR else 0
+        counted_s = seconds if seconds >= _OUTLIER_S_MAX else min(seconds, self._previous_s)
+        self._previous_s = seconds
+        peak = math.ceil(math.log2(counted_s * 1000)) if counted_s >= self._slow_after_s / _FAR else 0
         if peak >= self.peak or now > self._peak_at + (_LONG_PEAK_S if self.has_many_readers else _PEAK_S):
             self.peak, self._peak_at = peak, now
         if seconds >= self._slow_after_s:

@@ -33,6 +33,20 @@ def test_the_verdict(writes_s, peaks, is_slow):
     assert pace.is_outrun(ROWS, peaks) is is_slow
 
 
+@pytest.mark.parametrize(
+    ("others_writes_s", "is_slow"),
+    [([0.002, 0.4, 0.002, 0.002, 0.3, 0.002], True), ([0.002, 0.4, 0.4, 0.002], False), ([0.002, 1.1], False)],
+    ids=["outliers of a busy machine", "a row of long writes", "one very long write"],
+)
+def test_only_lasting_delays_of_the_other_copies_excuse_a_slow_disk(others_writes_s, is_slow):
+    own, other = SyncPace(0.25), SyncPace(0.25)
+    for number in range(5):
+        own.note(1.0, ["busy"], number)
+    for number, seconds in enumerate(others_writes_s):
+        other.note(seconds, ["busy"], number)
+    assert own.is_outrun(ROWS, {"b": 0, "c": other.peak}) is is_slow
+
+
 @pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("are_all_slow", [False, True])
 @virtual
