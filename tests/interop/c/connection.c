@@ -238,6 +238,7 @@ void dial(connection *to, const char *endpoint, size_t size)
     zmq_setsockopt(to->socket, ZMQ_RECONNECT_IVL, &never, sizeof never);
     zmq_setsockopt(to->socket, ZMQ_LINGER, &linger, sizeof linger);
     zmq_setsockopt(to->socket, ZMQ_SNDHWM, &unlimited, sizeof unlimited); /* credit bounds this queue */
+    zmq_setsockopt(to->socket, ZMQ_TCP_MAXRT, &silence, sizeof silence);  /* or old posts arrive after a cut */
     if (to->channel == COORDINATION) { /* which tells for all of them that the node is silent */
         zmq_setsockopt(to->socket, ZMQ_RCVHWM, &unlimited, sizeof unlimited); /* pings and a full queue end a process */
         zmq_setsockopt(to->socket, ZMQ_HEARTBEAT_IVL, &ping, sizeof ping);

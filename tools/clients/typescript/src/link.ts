@@ -120,6 +120,7 @@ export class Link {
       reconnectInterval: 2 ** 31 - 1,
       sendHighWaterMark: 0,
       linger: 0,
+      tcpMaxRetransmitTimeout: HEARTBEATS.heartbeatTimeout, // or the kernel delivers old posts after a cut
       ipv6: endpoint.includes("["),
       ...(channel === "coordination" && HEARTBEATS),
       ...curve,
