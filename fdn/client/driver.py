@@ -237,6 +237,11 @@ class Driver:
         """The number of successful connections. A value above 1 means that the client has reconnected."""
         return self._core.connection.connected
 
+    @property
+    def superseded(self) -> int:
+        """The number of this client's casts and events that a newer value with `latest=` replaced before they left."""
+        return sum(link.outbox.superseded for link in self._core.connection.links.values())
+
 
 def converter(kind: Any) -> Callable[[Any], Any]:
     """Return the function that converts plain values to the type given as `returns=` or `payload=`."""

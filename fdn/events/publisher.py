@@ -506,7 +506,7 @@ class Publisher:
         ends_at = (scope and scope.deadline_at) or self._loop.time() + self._timeout_s
         if errand.node == self._node:
             targets = errand.here or self._targets_here(event.to, errand)  # of a group whose other member has failed
-            async with self._until(ends_at, "a subscription on this node took nothing in", errand.node):
+            async with self._until(ends_at, "a subscription on this node took nothing in", errand, event):
                 while (
                     blocked := next((each for each in targets if each._blocks(event, self._node)), None)
                 ) is not None:
@@ -533,7 +533,7 @@ class Publisher:
                 node=errand.node,
             ) from None
         self._links[errand.node] = link
-        async with self._until(ends_at, f"node {errand.node} granted no credit", errand.node):
+        async with self._until(ends_at, f"node {errand.node} granted no credit", errand, event):
             size = 0 if event.body is None else len(event.body)
             if errand.options is None:
                 await connection.wait_room(size)
@@ -557,16 +557,16 @@ class Publisher:
         self.sent += 1
 
     @contextlib.asynccontextmanager
-    async def _until(self, ends_at: float, what: str, node: str) -> AsyncIterator[None]:
+    async def _until(self, ends_at: float, what: str, errand: "_Errand", event: Envelope) -> AsyncIterator[None]:
         try:
             async with asyncio.timeout_at(ends_at):
                 yield
         except TimeoutError:
             raise DeadlineExceeded(
-                f"{what} before the deadline",
+                f"{what} before the deadline, for an event of {event.to!r}",
                 hint="a subscriber cannot keep up: publish less, add members to its consumer group, or give it a "
                 "policy that drops. The other nodes received the event",
-                node=node,
+                node=errand.node,
             ) from None
 
     def _targets_here(self, subject: str, errand: "_Errand") -> Sequence[Subscription[Any]]:

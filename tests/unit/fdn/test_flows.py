@@ -248,7 +248,7 @@ async def test_latest_conflates_in_the_client_and_at_its_node(verb, monkeypatch)
                     await asyncio.sleep(0.01)
             await asyncio.sleep(1)
             assert cluster[0]._flow_queues.count == 2  # the first value is being sent
-            assert sum(link.outbox.superseded for link in client._core.connection.links.values()) > 50
+            assert client.superseded > 50
             hung.go.set()
             await until(lambda: hung.numbers[-1:] == [-1])
 
