@@ -47,7 +47,10 @@ _GROUPED_BODY_BYTES_MAX: Final = 4096  # bodies travel in the batch frame, which
 
 def is_bulk(parcel: Parcel, chunk_bytes: int) -> bool:
     """Whether a payload goes in pieces: it has a part that is larger than one, or is larger than two."""
-    return len(parcel) > 2 * chunk_bytes or any(len(part) > chunk_bytes for part in (parcel.body, *parcel.attachments))
+    size = len(parcel)
+    return size > chunk_bytes and (
+        size > 2 * chunk_bytes or max(map(len, (parcel.body, *parcel.attachments))) > chunk_bytes
+    )
 
 
 class Transfer(Ordered):

@@ -232,7 +232,7 @@ class Outbox(Departures):
         transfer may wait without a copy: that of a call, or of a sender that waits for its departure.
         """
         body = envelope.body
-        if not has_borrowed(body):
+        if type(body) is not Parcel or (body.departures is None and not has_borrowed(body)):
             self._queue(envelope, deadline_at, on_expired, rank)
         elif self._goes_in_pieces(body, self._limits.chunk_bytes):
             if envelope.kind != Kind.CALL and (body.departures is None or len(body.body) > self._limits.chunk_bytes):
@@ -242,8 +242,9 @@ class Outbox(Departures):
             self._tell_departure(body, lambda: all(each.id != number for each in self._transfers))
         elif self._writable and self._window.open and not (self._sealed or self._ranked or self._bulk is not None):
             self._queue(envelope, deadline_at, on_expired, rank)
-            self._flush()
-            self._copy_queued(is_borrowed)
+            if self._sealed or self._open.envelopes or self._ranked:
+                self._flush()
+                self._copy_queued(is_borrowed)
         else:
             snapshot(body)
             self._queue(envelope, deadline_at, on_expired, rank)

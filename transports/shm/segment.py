@@ -29,6 +29,7 @@ __all__ = (
 )
 
 _BLOCK: Final = 512  # the unit of st_blocks
+_BASES_MAX: Final = 9  # an array's base may be the view of another array
 
 Retire = Callable[[int, str, int], None]
 
@@ -153,14 +154,11 @@ def release_segment(folder: str, fd: int, name: str) -> None:
 
 def segment_of(buffer: object) -> Segment | None:
     """The segment that a buffer lies in, if it does."""
-    view = buffer if isinstance(buffer, memoryview) else None
-    owner = view.obj if view is not None else buffer
-    seen = 0
-    while owner is not None and seen < 8:  # an array's base may be another array's view
-        if isinstance(owner, Segment):
+    owner = buffer
+    for _ in range(_BASES_MAX):
+        if owner is None or type(owner) is Segment:
             return owner
-        owner = owner.obj if isinstance(owner, memoryview) else getattr(owner, "base", None)
-        seen += 1
+        owner = owner.obj if type(owner) is memoryview else getattr(owner, "base", None)
     return None
 
 
