@@ -1,34 +1,93 @@
 """Gates and countdown latches, which block callers until something is ready."""
 
-from fdn.consensus.machine import ABSENT, Add, Compare, Get, Operator, Property, Put
+import contextlib
+from typing import Final
+
+from fdn.consensus.machine import ABSENT, Add, Compare, Delete, Get, Operator, Property, Put
 from fdn.coordination.key_value.kv import Kv
+from fdn.errors import BadRequest, Denied, Error
 from fdn.handle import Handle
 from fdn.values.durations import Duration
+from fdn.values.entropy import random_bytes
 
 __all__ = ("Gate", "Latch")
+
+_FAILED_MAX: Final = 4096  # countdowns of one node or client that wait for their retry
 
 
 class Latch(Handle):
     """A countdown latch, stored under the key `fdn.latch/NAME`. It opens at zero, and stays open.
 
-    Each countdown applies once. If a participant dies before counting down, the waiters time out. Use `fdn.Barrier` to
-    discount dead participants. Methods raise the errors of `fdn.Kv`.
+    Each countdown applies once, also if its caller repeats it after an error. If a participant dies before counting
+    down, the waiters time out. Use `fdn.Barrier` to discount dead participants. Methods raise the errors of `fdn.Kv`.
     """
 
     def __init__(self, kv: Kv, name: str, count: int) -> None:
         self._kv = kv
         self._key = f"fdn.latch/{name}"
+        self._receipts = f"{self._key}/fdn.counted/"  # the prefix of one key for each countdown of the closed latch
         self._count = count
+        self._failed: dict[str, str] = kv._port.kept(Latch, lambda _: {})  # the latch's key, by receipt
 
     def __repr__(self) -> str:
         return f"<latch {self._key!r} count={self._count}>"
 
     async def count_down(self, *, timeout: Duration | None = None) -> int:
-        """Subtract 1, and return the remaining count. The latch is open at 0 or less."""
-        new = Compare(self._key, Property.VERSION, Operator.EQUAL, ABSENT)
-        first = Put(self._key, b"%d" % (self._count - 1))
-        result = await self._kv.txn([new], [first, Get(self._key)], [Add(self._key, -1)], timeout=timeout)
+        """Subtract 1, and return the remaining count. The latch is open at 0 or less.
+
+        After an error, the next countdown of this node or client completes the failed one. So the two count once.
+        """
+        failed = self._take_failed()
+        receipt = failed or self._receipts + random_bytes(8).hex()
+        try:
+            left = await self._count_once(receipt, is_retry=bool(failed), timeout=timeout)
+            if left == 0:
+                with contextlib.suppress(Error):  # `reset` deletes what is left
+                    await self._kv.delete(self._receipts, prefix=True, timeout=timeout)
+        except BaseException:
+            self._note_failed(receipt)
+            raise
+        return left
+
+    async def _count_once(self, receipt: str, *, is_retry: bool, timeout: Duration | None) -> int:
+        """Count unless the receipt exists. An open latch keeps no receipts, so a retry leaves it as it is."""
+        is_uncounted = Compare(receipt, Property.VERSION, Operator.EQUAL, ABSENT)
+        when = [is_uncounted, Compare(self._key, Property.VALUE, Operator.GREATER, value=b"0")]
+        then: list[Put | Add | Get] = [Put(receipt, b""), Add(self._key, -1)]
+        try:
+            result = await self._kv.txn(when, then, [Get(receipt), Get(self._key)], timeout=timeout)
+        except (Denied, BadRequest):  # a rule may allow only the latch's own key, and a key's length is limited
+            return await self._count_without_receipt(timeout)
+        receipts, rows = result.rows
+        if result.succeeded or (rows and (receipts or is_retry)):
+            return int(rows[0].value)
+        if rows:
+            return await self._count_without_receipt(timeout)
+        then = [Put(receipt, b""), self._first_countdown()]
+        if (await self._kv.txn([self._is_new()], then, timeout=timeout)).succeeded:
+            return self._count - 1
+        return await self._count_once(receipt, is_retry=is_retry, timeout=timeout)
+
+    async def _count_without_receipt(self, timeout: Duration | None) -> int:
+        then: list[Put | Get] = [self._first_countdown(), Get(self._key)]
+        result = await self._kv.txn([self._is_new()], then, [Add(self._key, -1)], timeout=timeout)
         return int(result.rows[-1][0].value)
+
+    def _is_new(self) -> Compare:
+        return Compare(self._key, Property.VERSION, Operator.EQUAL, ABSENT)
+
+    def _first_countdown(self) -> Put:
+        return Put(self._key, b"%d" % (self._count - 1))
+
+    def _take_failed(self) -> str:
+        """Return the receipt of a failed countdown, or an empty string. Only one thread can pop each receipt."""
+        own = (receipt for receipt, key in self._failed.copy().items() if key == self._key)
+        return next((receipt for receipt in own if self._failed.pop(receipt, None)), "")
+
+    def _note_failed(self, receipt: str) -> None:
+        self._failed[receipt] = self._key
+        for oldest in list(self._failed)[:-_FAILED_MAX]:
+            self._failed.pop(oldest, None)
 
     async def wait(self, *, timeout: Duration | None = None) -> None:
         """Wait until the latch is open, or raise `DeadlineExceeded` after `timeout`."""
@@ -38,7 +97,10 @@ class Latch(Handle):
 
     async def reset(self) -> None:
         """Restore the initial count."""
-        await self._kv.delete(self._key)
+        try:
+            await self._kv.txn(then=[Delete(self._key), Delete(self._receipts, prefix=True)])
+        except (Denied, BadRequest):  # such a latch has no receipts
+            await self._kv.delete(self._key)
 
 
 class Gate(Handle):
