@@ -67,8 +67,11 @@ async def _voter(**settings: Any) -> None:
 
 
 async def _caller(**settings: Any) -> None:
-    """Join as a member without an app or data, and answer each order with microseconds by figure."""
-    async with fdn.Node(**settings) as node:
+    """Join as a member, and answer each order with microseconds by figure.
+
+    The member is stateless, because a release up to 0.4.0 would otherwise make it a fourth voter.
+    """
+    async with fdn.Node(stateless=True, **settings) as node:
 
         async def submit(function: Callable[..., Any], value: int, added: int) -> None:
             result = await (await node.submit(function, value)).result(timeout=_TIMEOUT_S)
