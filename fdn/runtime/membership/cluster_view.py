@@ -7,6 +7,7 @@ from typing import TypeVar
 import msgspec
 
 from fdn.runtime.membership.view import EMPTY_VIEW, FIRST_VERSION, Member, NodeRecord, NodeState, View
+from fdn.runtime.membership.visitors import is_dutiless_visitor
 from fdn.topologies import swim
 from fdn.topologies.identity import NodeId
 from fdn.topologies.records import Record
@@ -77,6 +78,7 @@ def make_view(
     offers: dict[str, bytes] = {}
     parts: dict[str, Mapping[str, bytes]] = {}
     dead_workers = set(former.dead_workers)
+    dead_visitors = set(former.dead_visitors)
     # Where links are few, that there is none says nothing of a member; that we have none at all says it of all.
     in_touch = neighbours is not None and any(map(is_linked, neighbours))
     if in_touch and changed is not None:
@@ -110,8 +112,11 @@ def make_view(
         members[node] = before if before is not None and before == member else member
         if claim.status is not swim.Status.DEAD:
             dead_workers.discard(node)
+            dead_visitors.discard(node)
         elif before is not None and before.is_stateless:  # a dead member's record is dropped
             dead_workers.add(node)
+        elif before is not None and is_dutiless_visitor(before, former.members):
+            dead_visitors.add(node)
         if is_live:
             offers[node] = offered
         else:
@@ -128,6 +133,7 @@ def make_view(
         parts,
         direct_max,
         dead_workers=frozenset(filter(members.__contains__, dead_workers)),
+        dead_visitors=frozenset(filter(members.__contains__, dead_visitors)),
     )
 
 

@@ -183,6 +183,7 @@ class View(msgspec.Struct, frozen=True):
         direct_max: The largest number of nodes that a publisher or a new subscriber contacts directly.
         compared: The members and offers of a former view, and the ids that have changed since. See `after`.
         dead_workers: The ids of the dead members that this node has known as stateless.
+        dead_visitors: The ids of the dead members that this node has known as visitors without a vote.
     """
 
     members: Mapping[str, Member]
@@ -193,6 +194,7 @@ class View(msgspec.Struct, frozen=True):
     direct_max: int = sys.maxsize
     compared: tuple[object, object, Sequence[str]] = (None, None, ())
     dead_workers: frozenset[str] = frozenset()
+    dead_visitors: frozenset[str] = frozenset()
 
     @property
     def is_founded(self) -> bool:

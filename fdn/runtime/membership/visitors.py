@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from fdn.runtime.membership.view import Member, NodeState
 
-__all__ = ("is_visit", "visitors")
+__all__ = ("is_dutiless_visitor", "is_visit", "visitors")
 
 _LIVING = ("alive", "suspect")
 
@@ -35,6 +35,12 @@ def visitors(members: Mapping[str, Member]) -> frozenset[str]:
     """Return the ids of the living visitors. Without a server, they take votes and replicas like any member."""
     found = frozenset(node for node, it in members.items() if it.standing and it.standing.visits)
     return found if found and any(map(_is_server, members.values())) else frozenset()
+
+
+def is_dutiless_visitor(member: Member, members: Mapping[str, Member]) -> bool:
+    """Return whether a member visits a server and has no vote, so that the cluster loses nothing by its death."""
+    standing = member.standing
+    return standing is not None and standing.visits and not standing.role and any(map(_is_server, members.values()))
 
 
 def _is_server(member: Member) -> bool:

@@ -46,7 +46,7 @@ _JUST_LOST_S: Final = 45.0  # for which calls that were sent to a dead member st
 _ELECTION_S: Final = 1.5  # for which a missing leader is no problem yet
 _SHORTFALLS: Final = ("stream_copies", "partition_copies")
 _RESTART_S: Final = 30.0  # for which a member that has left in order is not missed, and a new one may be slow
-_REPLACED_S: Final = 600.0  # for which the death of a replaced worker stays in the list
+_REPLACED_S: Final = 600.0  # for which the death of a visitor or of a replaced worker stays in the list
 _PROBLEMS_MAX: Final = 500
 
 
@@ -80,7 +80,8 @@ class ProblemBoard:
         self._is_first = True
         self._heard: dict[str, tuple[float, Vitals]] = {}
         self._dead_workers: set[str] = set()  # by id; other members tell a node that has started after their death
-        self._forgotten: set[str] = set()  # the names of the replaced workers that have left the list
+        self._dead_visitors: set[str] = set()
+        self._forgotten: set[str] = set()  # the names of the harmless deaths that have left the list
         self.vitals: dict[str, Vitals] = {}
         self.missing: dict[str, str] = {}
         self.news: list[Problem] = []
@@ -171,7 +172,9 @@ class ProblemBoard:
         ages_s = kernel.control.gone_s()
         self._dead_workers.update(view.dead_workers, *(it.dead_workers for it in self.vitals.values()))
         self._dead_workers &= ages_s.keys()
-        replaced = outages.replaced_workers(members, self._dead_workers, services, instances)
+        self._dead_visitors.update(view.dead_visitors, *(it.dead_visitors for it in self.vitals.values()))
+        self._dead_visitors &= ages_s.keys()
+        replaced = outages.harmless_deaths(members, self._dead_workers, self._dead_visitors, services, instances)
         self._forgotten = {name for name in replaced if ages_s[members[name].node] > _REPLACED_S}
         members = {name: it for name, it in members.items() if name not in self._forgotten}
         unreplaced = {name: it for name, it in members.items() if name not in replaced}

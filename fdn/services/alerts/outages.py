@@ -20,11 +20,11 @@ __all__ = (
     "gone_nodes",
     "gone_services",
     "halted_nodes",
+    "harmless_deaths",
     "impaired_services",
     "instances_in",
     "members_by_name",
     "remember_services",
-    "replaced_workers",
     "unwell_nodes",
     "with_levels_of_effects",
 )
@@ -65,22 +65,27 @@ def remember_services(
             services[name] = tuple(hosts[:_HOSTS_MAX])
 
 
-def replaced_workers(
+def harmless_deaths(
     members: Mapping[str, Member],
     dead_workers: Collection[str],
+    dead_visitors: Collection[str],
     services: Mapping[str, Sequence[str]],
     instances: _Instances,
 ) -> set[str]:
-    """Name the dead stateless members whose work goes on: another worker lives, and their services have instances.
+    """Name the dead visitors and stateless members whose services have instances. A worker also needs a living worker.
 
     Args:
         dead_workers: The ids of the dead members that were stateless.
+        dead_visitors: The ids of the dead members that were visitors without a vote.
         services: The last hosts of each service that has worked.
     """
-    if not dead_workers or not any(it.is_stateless and it.status in ("alive", "suspect") for it in members.values()):
+    dead = set(dead_visitors)
+    if dead_workers and any(it.is_stateless and it.status in ("alive", "suspect") for it in members.values()):
+        dead.update(dead_workers)
+    if not dead:
         return set()
     missed = {host for name, hosts in services.items() if name not in instances for host in hosts}
-    return {name for name, it in members.items() if it.node in dead_workers and it.status == "dead"} - missed
+    return {name for name, it in members.items() if it.node in dead and it.status == "dead"} - missed
 
 
 def gone_nodes(
@@ -102,7 +107,7 @@ def gone_nodes(
             kind="node_gone",
             subject=name,
             level="notice" if name in replaced else "critical",
-            sentence=f"{text}, and other workers do its work" if name in replaced else text,
+            sentence=f"{text}, and the cluster lacks none of its work" if name in replaced else text,
             reason=reason,
             look=f"fdn why {name}",
             node=name,

@@ -75,9 +75,12 @@ class VitalsReporter:
         is_witness = kernel.identity.node in witnesses
         _, found = await asyncio.gather(late, self._read_problems(as_witness=is_witness))
         vitals = last.result() if last.done() else Vitals(is_late=True)
-        dead_workers = sorted(kernel.control.last_view.dead_workers) if is_witness else []
-        work = redacted(kernel.control.holder()[0])
-        return msgspec.structs.replace(vitals, problems=found, work=work, dead_workers=dead_workers)
+        if is_witness:
+            view = kernel.control.last_view
+            vitals = msgspec.structs.replace(
+                vitals, dead_workers=sorted(view.dead_workers), dead_visitors=sorted(view.dead_visitors)
+            )
+        return msgspec.structs.replace(vitals, problems=found, work=redacted(kernel.control.holder()[0]))
 
     async def close(self) -> None:
         """End the sample under way."""

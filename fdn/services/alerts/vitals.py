@@ -149,6 +149,7 @@ class Vitals(msgspec.Struct, omit_defaults=True):
         is_late: Whether the sample has not ended in time. Only `problems` is then valid.
         work: The work that has wedged the member's event loop, if it is known.
         dead_workers: The ids of the dead members that a witness has known as stateless.
+        dead_visitors: The ids of the dead members that a witness has known as visitors without a vote.
         age_s: For how long the asking node has held the answer, in the place of a newer one.
     """
 
@@ -165,6 +166,7 @@ class Vitals(msgspec.Struct, omit_defaults=True):
     work: str = ""
     age_s: _Amount = 0.0
     dead_workers: list[str] = []
+    dead_visitors: list[str] = []
 
 
 class _Onset:

@@ -39,6 +39,21 @@ async def test_a_dead_worker_is_critical_only_until_its_services_have_instances(
 
 
 @virtual
+async def test_a_killed_visitor_is_no_emergency(monkeypatch):
+    monkeypatch.setattr(board, "_REPLACED_S", 30)
+    async with Cluster(1) as cluster:
+        await cluster[0].kv.put("founded", b"")
+        await cluster.start("notebook", data_dir="")
+        await cluster.settle()
+        cluster.kill("notebook")
+        await cluster.advance(15)
+        assert await levels(cluster[0]) == {"node_gone:notebook": "notice"}
+        assert "critical" not in (await levels(await cluster.start("later", stateless=True))).values()
+        await cluster.advance(20)
+        assert not await levels(cluster[0])
+
+
+@virtual
 async def test_a_dead_node_whose_alert_is_closed_is_not_missed():
     async with watched(3) as (cluster, _):
         cluster.kill("n3")
