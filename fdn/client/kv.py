@@ -99,8 +99,10 @@ class ClientKv(KvVerbs[ClientRow, RowList[ClientRow], ClientChange, ClientTxnRes
     async def _next_revision(self, key: str, prefix: bool) -> int:
         return int((await self._read({"key": key, "prefix": prefix, "limit": 1}, None))["revision"]) + 1
 
-    async def _poll(self, key: str, prefix: bool, since: int, wait_s: float) -> AttributeDict:
+    async def _poll(self, key: str, prefix: bool, since: int, wait_s: float, skip: int | None = None) -> AttributeDict:
         wanted = {"key": key, "prefix": prefix, "since": revision_of(since), "wait_s": wait_s}
+        if skip is not None:
+            wanted["skip"] = skip
         timeout_s = max(wait_s * (1 + _ANSWER_SHARE), _POLL_S_MIN)
         found = continued(since, await self._finish(asking(self._port, "fdn.kv.watch", wanted, timeout_s, retry=0)))
         changes = [ClientChange(it, now=_row(it["now"]), before=_row(it["before"])) for it in found["changes"]]

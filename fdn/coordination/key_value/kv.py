@@ -112,9 +112,9 @@ class Kv(KvVerbs[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
             if rest is not None:
                 rest.woken.cancel()
 
-    async def _poll(self, key: str, prefix: bool, since: int, wait_s: float) -> Changes:
+    async def _poll(self, key: str, prefix: bool, since: int, wait_s: float, skip: int | None = None) -> Changes:
         self._check()
-        return await self._ask_changes(WatchFor(key, prefix, since, wait_s if since else 0.0))
+        return await self._ask_changes(WatchFor(key, prefix, since, wait_s if since else 0.0, skip=skip))
 
     async def _ask_changes(self, wanted: WatchFor) -> Changes:
         question = _encode(msgspec.structs.replace(wanted, since=revision_of(wanted.since)))

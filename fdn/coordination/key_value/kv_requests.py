@@ -107,6 +107,7 @@ class _Watch(_Asked):
     prefix: bool = True
     since: int = 0
     wait_s: Seconds = 2.0
+    skip: Annotated[int, msgspec.Meta(ge=0)] | None = None
 
 
 class _Session(_Asked):
@@ -194,12 +195,15 @@ class KvRequests:
         if not wanted.since and wanted.wait_s:  # a poll that is repeated must start at the same revision
             now = await self._watch(msgspec.structs.replace(wanted, wait_s=0.0))
             wanted = msgspec.structs.replace(wanted, since=now["next"])
-        question = WatchFor(wanted.key, wanted.prefix, wanted.since, min(wanted.wait_s, wanted.timeout_s))
+        question = WatchFor(
+            wanted.key, wanted.prefix, wanted.since, min(wanted.wait_s, wanted.timeout_s), skip=wanted.skip
+        )
         answer = await self._ask(QuestionKind.WATCH, question, wanted.timeout_s)
         changes = answer.result
         assert isinstance(changes, Changes)
         shown = [_change(each) for each in changes.changes if is_shown(each.key, wanted.key)]
-        return {"changes": shown, "next": changes.next, "compacted": changes.compacted, "nonces": changes.nonces}
+        found = {"changes": shown, "next": changes.next, "compacted": changes.compacted, "nonces": changes.nonces}
+        return found if wanted.skip is None else found | {"skip": changes.skip}
 
     async def _session(self, name: str, wanted: _Session) -> Any:
         if name == "fdn.session.open":

@@ -415,7 +415,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         """
         valid_text("the key", key)
         since = since or await self._next_revision(key, prefix)  # a repeated poll must start at the same revision
-        while not (found := await self._next_changes(key, prefix, since)).compacted:
+        while not (found := await self._next_revisions(key, prefix, since)).compacted:
             for change in found.changes:
                 if is_shown(change.key, key):
                     yield change
@@ -484,6 +484,31 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         poll = functools.partial(self._poll, key, prefix, since)
         return await self._port.poll(poll, timeout_s=timeout_s, wait_s=self._WAIT_S)
 
+    async def _next_revisions(self, key: str, prefix: bool, since: int) -> Any:
+        """Return the next answer to a poll. Read a revision that exceeds one message in pages."""
+        try:
+            return await self._next_changes(key, prefix, since)
+        except BadRequest as error:
+            if reason_of(error) != "too_large":
+                raise
+            try:
+                return await self._read_pages(key, prefix, since)
+            except BadRequest:  # a node of an earlier release has no pages
+                raise error from None
+
+    async def _read_pages(self, key: str, prefix: bool, since: int) -> Any:
+        changes: list[Any] = []
+        skip = 0
+        while True:
+            page = await self._port.poll(
+                functools.partial(self._poll, key, prefix, since, skip=skip), wait_s=self._WAIT_S
+            )
+            if page.compacted:
+                return page
+            changes += page.changes
+            if not (skip := page.skip):
+                return AttributeDict(changes=changes, next=page.next, compacted=0)
+
     # -- the way to consensus
 
     @abc.abstractmethod
@@ -499,8 +524,8 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         """Carry out a transaction once. `steps` holds the maps of `when`, `then` and `otherwise`."""
 
     @abc.abstractmethod
-    async def _poll(self, key: str, prefix: bool, since: int, wait_s: float) -> Any:
-        """Wait for changes. The answer has the attributes `changes`, `next` and `compacted`."""
+    async def _poll(self, key: str, prefix: bool, since: int, wait_s: float, skip: int | None = None) -> Any:
+        """Wait for changes. The answer has the attributes `changes`, `next` and `compacted`, and `skip` for a page."""
 
     @abc.abstractmethod
     async def _next_revision(self, key: str, prefix: bool) -> int:

@@ -69,6 +69,7 @@ class WatchFor(msgspec.Struct, frozen=True, array_like=True):
         since: The first revision of interest; 0: from now on.
         wait_s: How long to wait for one, if there is none.
         instead: Replaces `key`, `prefix` and `wait_s`. A node of an earlier release ignores it.
+        skip: Asks for a page of one revision that exceeds a message: the number of its changes that have arrived.
     """
 
     key: str
@@ -76,6 +77,7 @@ class WatchFor(msgspec.Struct, frozen=True, array_like=True):
     since: int
     wait_s: float
     instead: WatchSet | None = None
+    skip: int | None = None
 
 
 class Changes(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -85,6 +87,7 @@ class Changes(msgspec.Struct, frozen=True, array_like=True, tag=True):
         compacted: The oldest revision that is still known, if that asked for is not any more; else 0.
         is_of_set: Whether these are the changes for `WatchFor.instead`.
         nonces: Identify the history before the question's `since`, and before `next`; see `key_value.cursor`.
+        skip: The `WatchFor.skip` of the revision's next page; 0 after its last page.
     """
 
     changes: tuple[KeyChange, ...]
@@ -92,6 +95,7 @@ class Changes(msgspec.Struct, frozen=True, array_like=True, tag=True):
     compacted: int = 0
     is_of_set: bool = False
     nonces: tuple[int, int] = (0, 0)
+    skip: int = 0
 
 
 OTHER_HISTORY: Final = Changes((), next=0, compacted=1)  # the watch's revision belongs to a discarded history

@@ -182,7 +182,7 @@ class Responder:
             except Compacted as error:
                 return Changes((), error.oldest, error.oldest)
             if found:
-                return cut(found, machine.index)
+                return cut(found, machine.index) if wanted.skip is None else _page(found, since, wanted.skip)
             since = max(since, machine.index + 1)
             left = gives_up_at - self._loop.time()
             if left <= 0:
@@ -249,8 +249,7 @@ def _bounded(wait_s: float) -> float:
 
 def cut(found: Sequence[KeyChange], index: int, most: int = _CHANGES_MAX) -> Changes:
     """Return the first changes up to `index`, within the limits of one answer, without splitting a revision."""
-    sizes = itertools.accumulate(map(_size, found[:most]))
-    most = sum(size <= _CHANGES_BYTES_MAX for size in sizes)
+    most = _count_fitting(found[:most])
     if len(found) <= most:
         return Changes(tuple(found), index + 1)
     last = found[most].revision
@@ -259,6 +258,20 @@ def cut(found: Sequence[KeyChange], index: int, most: int = _CHANGES_MAX) -> Cha
         kept = [change for change in found if change.revision == last]
         last += 1
     return Changes(tuple(kept), last)
+
+
+def _page(found: Sequence[KeyChange], since: int, skip: int) -> Changes:
+    """Return the changes of the first revision that follow `skip` others, within the limits of one answer."""
+    revision = found[0].revision
+    rest = [change for change in found[max(skip, 0) :] if change.revision == revision]
+    count = _count_fitting(rest[:_CHANGES_MAX])
+    if count == len(rest):
+        return Changes(tuple(rest), revision + 1)
+    return Changes(tuple(rest[:count]), since, skip=skip + count)
+
+
+def _count_fitting(changes: Sequence[KeyChange]) -> int:
+    return sum(size <= _CHANGES_BYTES_MAX for size in itertools.accumulate(map(_size, changes)))
 
 
 def _size(change: KeyChange) -> int:

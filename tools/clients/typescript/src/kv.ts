@@ -96,13 +96,22 @@ export class Kv {
   async *watch(key: string, options: WatchOptions = {}): AsyncGenerator<Change> {
     checkOptions(options, ["prefix", "since", "signal"]);
     const { prefix = false, since = 0, signal } = options;
-    type Answer = { changes: WireChange[]; next: number; compacted: number };
+    type Answer = { changes: WireChange[]; next: number; compacted: number; skip?: number };
+    let page: { skip?: number } = {}; // of a revision that exceeds one message
     for (let next = since; ; ) {
-      const fields = { key, prefix, since: next, wait_s: next && POLL_S };
-      const answer = await this.#connection.ask<Answer>("fdn.kv.watch", fields, {
-        signal,
-        timeout: Number.POSITIVE_INFINITY,
-      });
+      const fields = { key, prefix, since: next, wait_s: next && POLL_S, ...page };
+      let answer: Answer;
+      try {
+        answer = await this.#connection.ask<Answer>("fdn.kv.watch", fields, {
+          signal,
+          timeout: Number.POSITIVE_INFINITY,
+        });
+      } catch (error) {
+        if ("skip" in page || !(error instanceof FdnError && error.details["reason"] === "too_large")) throw error;
+        page = { skip: 0 };
+        continue;
+      }
+      page = answer.skip ? { skip: answer.skip } : {};
       if (answer.compacted) {
         throw new FdnError("conflict", `the changes of ${key} since revision ${next} are forgotten`, {
           hint: "read the key, and watch again",

@@ -48,3 +48,24 @@ async def test_a_late_watcher_loses_only_old_large_values_and_is_told():
             assert await versions(watcher.kv.watch("large", since=told.value.facts["oldest"]), 41) == list(
                 range(20, 61)
             )
+
+
+@pytest.mark.parametrize(("keys", "value"), [(30, LARGE), (2500, bytes(8000))], ids=["large values", "many keys"])
+@virtual
+async def test_a_watcher_gets_a_revision_that_exceeds_one_message(keys, value):
+    async def read(watcher):
+        async with contextlib.aclosing(watcher.kv.watch("big/", since=since)) as changes:
+            found = [await anext(changes) for _ in range(keys + 1)]
+        return [(it.key, it.before and it.before.value) for it in found]
+
+    names = [f"big/{number:04}" for number in range(keys)]
+    step = min(100, len(LARGE) // len(value))
+    async with Cluster(1) as cluster:
+        for first in range(0, keys, step):
+            await cluster[0].kv.txn(then=[fdn.Put(name, value) for name in names[first : first + step]])
+        since = (await cluster[0].kv.put("other", b"")) + 1
+        reading = [asyncio.create_task(read(it)) for it in await watchers(cluster)]
+        await cluster.advance(25)  # an idle watch of a node shares a poll with others
+        await cluster[0].kv.delete("big/", prefix=True)
+        await cluster[0].kv.put("big/later", b"")
+        assert await asyncio.gather(*reading) == [[*((name, value) for name in names), ("big/later", None)]] * 3
