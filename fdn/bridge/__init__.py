@@ -8,11 +8,11 @@ the client's, and a flooded or blocked socket delays no other socket's connectio
     bodies               converts frames to payloads, topics to subjects, and back
     ends                 the counters, tasks and waits of a typed socket or tunnel
     tunnel               passes connections byte for byte
-    sockets              one typed socket on the event loop, with its `connections`
+    sockets              one typed socket on the event loop, with its `connections` and `large_messages`
     callers              REQ and DEALER, with the requests of `state`
     repliers             REP and ROUTER, with `shedding` and `request_connections`
     one_way              PUB and PUSH, which waits for its `receivers`
-    subs, pulls          SUB and PULL
+    subs, pulls          SUB and PULL, with `durable_pulls` and their `handover`
     running              starts and stops all sockets
 """
 

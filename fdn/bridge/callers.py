@@ -12,10 +12,12 @@ import dataclasses
 import errno
 import itertools
 import logging
+import math
 from typing import Any, Final
 
 from fdn.bridge.bodies import BODIES, MessageParts, Oversized, fitting, split_head
 from fdn.bridge.ends import STOPPING, UNSERVED_S
+from fdn.bridge.large_messages import LARGE_BYTES
 from fdn.bridge.sockets import BridgeSocket
 from fdn.bridge.state import ProgramConnection, StateRequests
 from fdn.client.client import Client
@@ -45,6 +47,7 @@ class _Request:
     requester: ProgramConnection | None = None  # only for the requests of `state`
     needs_room: bool = True
     ahead_bytes: int = 0  # its share of the read-ahead
+    large_bytes: int = 0  # its size, if it is large
     reply: MessageParts | None = None
     is_refused: bool = False
 
@@ -57,12 +60,16 @@ class _Callers:
         self._room = socket.options.concurrency or _CONCURRENCY
         self._is_in_turn = self._room == 1
         self._ahead_bytes = 0
+        self._running_bytes = 0  # of the large requests that have started
+        # With heartbeats, a waiting request may be refused, so only `concurrency` makes it wait.
+        self._running_bytes_max = math.inf if socket.options.heartbeat else 2 * socket.queue_bytes_max
         self._busy: set[bytes] = set()  # with `concurrency=1`, the routing ids that have a running request
         self._waiting: dict[bytes, collections.deque[_Request]] = {}  # by routing id; the first has the next turn
         self._idle: list[asyncio.Future[_Request | None]] = []  # one for each waiting worker
         # The requests whose replies are unsent, by envelope.
         self._open = collections.defaultdict[tuple[bytes, ...], collections.deque[_Request]](collections.deque)
         self._answered: set[tuple[bytes, ...]] = set()  # the envelopes that have new replies
+        socket.on_room = self._start_waiting
 
     async def run(self) -> None:
         socket = self._socket
@@ -81,7 +88,9 @@ class _Callers:
                 elif not socket.options.name and frames[start].startswith(b"fdn."):
                     request.requester = ProgramConnection(frames[0], socket.source())
                     request.needs_room = not frames[start].startswith(_ROOMLESS)
-                if self._room and request.needs_room and not self._waiting and not self._is_in_turn:
+                if socket.last_bytes > LARGE_BYTES:
+                    request.large_bytes = socket.last_bytes
+                if request.needs_room and not self._waiting and not self._is_in_turn and self._has_room(request):
                     self._start(request)
                 else:
                     self._admit(request)
@@ -96,6 +105,12 @@ class _Callers:
             self._idle.clear()
 
     # -- turns
+
+    def _has_room(self, request: _Request) -> bool:
+        """Return whether a request may start. A program with too many bytes of unread replies waits."""
+        if not self._room or request.envelope[0] in self._socket.overfull:
+            return False
+        return not request.large_bytes or self._running_bytes < self._running_bytes_max
 
     def _admit(self, request: _Request) -> None:
         request.ahead_bytes = self._socket.last_bytes + _REQUEST_BYTES
@@ -116,7 +131,7 @@ class _Callers:
         while has_started:
             has_started = False
             for routing_id, requests in list(self._waiting.items()):
-                if routing_id in self._busy or (requests[0].needs_room and not self._room):
+                if routing_id in self._busy or (requests[0].needs_room and not self._has_room(requests[0])):
                     continue
                 has_started = True
                 del self._waiting[routing_id]
@@ -126,6 +141,7 @@ class _Callers:
 
     def _start(self, request: _Request) -> None:
         self._room -= request.needs_room
+        self._running_bytes += request.large_bytes
         if self._is_in_turn:
             self._busy.add(request.envelope[0])
         if self._idle:
@@ -190,6 +206,7 @@ class _Callers:
     def _refuse(self, request: _Request, error: Error) -> None:
         """Answer a request that has not started."""
         request.needs_room = False
+        request.large_bytes = 0
         self._set_error(request, error)
         self._on_answered(request)
 
@@ -199,6 +216,7 @@ class _Callers:
 
     def _on_answered(self, request: _Request) -> None:
         request.body = []
+        self._running_bytes -= request.large_bytes
         if not self._answered:
             self._socket.loop.call_soon(self._send_replies)
         self._answered.add(request.envelope)

@@ -13,7 +13,7 @@ import socket
 import sys
 import termios
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 import zmq
 
@@ -23,15 +23,54 @@ from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.reactor import Reactor
 from fdn.values.backoff import Backoff
 
-__all__ = ("ProgramConnections", "borrowed")
+__all__ = ("IoBarrier", "Outflow", "ProgramConnections", "borrowed")
 
 _HANDSHAKE_S: Final = 5.0  # an older connection has passed its handshake, also if libzmq reports none, as for ZMTP 2.0
 _DOUBT_S: Final = 0.5  # for the handshakes of other connections, whose events name no descriptor
 _REDIAL: Final = Backoff(0.25, 2.0)
+_BYTES_ACKED: Final = slice(120, 128)  # in Linux's `struct tcp_info`
 _CAUSES: Final[dict[int, str]] = {
     zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: "the program's CURVE settings or protocol differ from the bridge's",
     zmq.EVENT_HANDSHAKE_FAILED_AUTH: "a key is refused; list the bridge's public key at the program, and check keys=",
 }
+
+
+class Outflow(NamedTuple):
+    """The kernel's view of what the bridge has written to one connection.
+
+    Attributes:
+        is_ipc: Whether it is an ipc connection.
+        is_clear: For ipc, whether the program has read everything. For TCP, whether the kernel has room.
+        position: For ipc, the unread bytes. For TCP, all bytes that were ever written.
+    """
+
+    is_ipc: bool
+    is_clear: bool
+    position: int
+
+
+class IoBarrier:
+    """A private connection through a context's I/O thread. `stack` closes it."""
+
+    def __init__(self, context: "zmq.Context[zmq.Socket[bytes]]", stack: contextlib.AsyncExitStack) -> None:
+        self._near = stack.enter_context(context.socket(zmq.PAIR))
+        self._far = stack.enter_context(context.socket(zmq.PAIR))
+        self._near.linger = self._far.linger = 0
+        address = f"ipc://@fdn-bridge-{os.urandom(16).hex()}"
+        self._far.bind(address)
+        self._near.connect(address)
+        self._sent = self._arrived = 0
+
+    async def cross(self) -> None:
+        """Return when the I/O thread has written what it could write at the call."""
+        self._near.send(b"")
+        self._sent += 1
+        while self._arrived < self._sent:
+            if self._far.poll(1):  # an idle thread needs far less than the loop's shortest sleep
+                self._far.recv()
+                self._arrived += 1
+            else:
+                await asyncio.sleep(0)
 
 
 class ProgramConnections(dict[int, float]):
@@ -70,27 +109,32 @@ class ProgramConnections(dict[int, float]):
             poll.register(descriptor, select.POLLOUT)
         return self.keys() - {descriptor for descriptor, events in poll.poll(0) if events == select.POLLOUT}
 
-    def unread_bytes(self) -> int:
-        """Return how much the kernel holds for the programs."""
-        total = 0
+    def outflows(self) -> dict[int, Outflow]:
+        """Return the state of each connection that is still open."""
+        congested = self.congested()
+        found = {}
         for descriptor in self:
-            with contextlib.suppress(OSError):
-                total += int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
-        return total
+            with contextlib.suppress(OSError), borrowed(descriptor) as connection:
+                unread = int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+                if connection.family == socket.AF_UNIX:
+                    found[descriptor] = Outflow(True, not unread, unread)
+                else:
+                    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.stop)
+                    written = unread + int.from_bytes(info[_BYTES_ACKED], sys.byteorder)
+                    found[descriptor] = Outflow(False, descriptor not in congested, written)
+        return found
 
-    def hang_up(self) -> None:
-        """End all connections. ZeroMQ connects again, but a frozen program finishes no handshake."""
+    def hang_up(self, *, only_congested: bool = False) -> None:
+        """End the connections. ZeroMQ connects again, but a frozen program finishes no handshake."""
         self.catch_up()
-        for descriptor in self:
+        for descriptor in self.congested() if only_congested else self:
             with contextlib.suppress(OSError), borrowed(descriptor) as connection:
                 connection.shutdown(socket.SHUT_RDWR)
 
-    def set_send_buffers(self, size: int) -> None:
-        """Give each connection a kernel buffer of `size` bytes."""
-        self.catch_up()
-        for descriptor in self:
-            with contextlib.suppress(OSError), borrowed(descriptor) as connection:
-                connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, size)
+    def set_send_buffer(self, descriptor: int, size: int) -> None:
+        """Give a connection a kernel buffer of `size` bytes."""
+        with contextlib.suppress(OSError), borrowed(descriptor) as connection:
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, size)
 
     def close(self) -> None:
         """Stop watching."""

@@ -5,6 +5,7 @@ slow, the bridge stops reading, and a PUSH then blocks. A PUSH also waits for an
 """
 
 import asyncio
+import functools
 import itertools
 import uuid
 from typing import Any, Final
@@ -12,6 +13,7 @@ from typing import Any, Final
 from fdn.background import cancel_all, start_task
 from fdn.bridge.bodies import ONE_FRAME, WHOLE, MessageParts, cut_subject, fitting, split_head, subject_of
 from fdn.bridge.ends import STOPPING, UNSERVED_S
+from fdn.bridge.large_messages import LARGE_BYTES
 from fdn.bridge.receivers import ReceiverCounts, has_room
 from fdn.bridge.sockets import BridgeSocket
 from fdn.client.client import Client
@@ -30,6 +32,7 @@ _WINDOW_S: Final = 0.1  # well below the time for which a leaving PULL stays sub
 _SHORT_TOPIC_BYTES: Final = 64  # its subject is complete, even if each byte is percent-encoded
 _CONFIRM_S: Final = 1.0
 _FULL_S: Final = 10.0  # that a PUSH waits for room before the bridge logs the wait
+_WAITING_BYTES_QUIET: Final = 512 * 1024 * 1024  # of one connection; the bridge logs more
 _BACKOFF: Final = Backoff(0.002, 0.1)
 
 
@@ -41,14 +44,19 @@ async def forward(socket: BridgeSocket, client: Client) -> None:
         await _Sender(socket, client).run()
 
 
+def _shape_of(socket: BridgeSocket) -> dict[str, str] | None:
+    """Return the headers of a socket with a fixed name."""
+    return {WHOLE: socket.options.name} if socket.options.kind == "pub" else None
+
+
 def _read(socket: BridgeSocket, frames: MessageParts) -> tuple[str, Any, dict[str, str] | None]:
     """Return a message's name in the cluster, its payload, and the headers that keep its shape."""
     if name := socket.options.name:
-        return name, socket.body.read(fitting(frames)), {WHOLE: name} if socket.options.kind == "pub" else None
-    match fitting(frames):
-        case [topic, payload] if len(topic) <= _SHORT_TOPIC_BYTES and socket.options.body == "raw":  # the usual message
-            return subject_of(topic), payload, None
-    topic, body = split_head(frames)
+        return name, socket.body.read(fitting(frames)), _shape_of(socket)
+    is_pair = len(frames) == 2 and type(frames) is list
+    if is_pair and len(frames[0]) <= _SHORT_TOPIC_BYTES and socket.options.body == "raw":  # the usual message
+        return subject_of(frames[0]), frames[1], None
+    topic, body = split_head(fitting(frames))
     subject, is_complete = cut_subject(topic)
     if not is_complete:
         return subject, socket.body.read(frames), {WHOLE: subject}
@@ -75,12 +83,18 @@ class _Sender:
         client = self._client
         is_push = socket.options.kind == "push"
         now = socket.loop.time
+        # A raw frame under a fixed name is its own payload.
+        fixed = socket.options.name if socket.options.body == "raw" else ""
+        shape = _shape_of(socket)
         confirming = start_task(self._confirm_regularly())
         try:
             async for frames in socket.messages():
                 socket.received += 1
                 try:
-                    name, payload, headers = _read(socket, frames)
+                    if fixed and len(frames) == 1 and socket.last_bytes <= LARGE_BYTES:
+                        name, payload, headers = fixed, frames[0], shape
+                    else:
+                        name, payload, headers = _read(socket, frames)
                     if is_push:
                         if self._window_bytes <= 0 or now() > self._window_ends_at:
                             await self._open_window()
@@ -123,6 +137,9 @@ class _Sender:
                 break
             elif asked_at - heard_at >= UNSERVED_S:
                 socket.warn("the PUSH waits, because %s has no receiver", name)
+            waiting_bytes = socket.last_bytes * socket.receiving_hwm
+            if asked_at - begun_at >= UNSERVED_S and waiting_bytes > _WAITING_BYTES_QUIET:
+                socket.warn("the waiting messages can take %d MB of memory; lower limit=", waiting_bytes // 10**6)
             await asyncio.sleep(_BACKOFF.pause_s(attempt))
         self._window_bytes = _WINDOW_BYTES
         self._window_ends_at = socket.loop.time() + _WINDOW_S
@@ -175,14 +192,24 @@ async def submit(client: Client, name: str, payload: Any, spreads: bool, id: str
 
 async def _store_all(socket: BridgeSocket, client: Client) -> None:
     slots = asyncio.Semaphore(socket.options.concurrency or (1 if socket.options.durable else _SUBMISSIONS))
+    storing_bytes = 0
+
+    def on_stored(size: int, task: object) -> None:
+        nonlocal storing_bytes
+        storing_bytes -= size
+        slots.release()
+        socket.changed.set()
+
     async for frames in socket.messages():
         socket.received += 1
         try:
+            await socket.until(lambda: storing_bytes < socket.queue_bytes_max, outlasts_stop=True)  # noqa: B023
             await slots.acquire()
         except asyncio.CancelledError:
             socket.drop(STOPPING)
             raise
-        socket.spawn(_store(socket, client, frames)).add_done_callback(lambda _: slots.release())
+        storing_bytes += socket.last_bytes
+        socket.spawn(_store(socket, client, frames)).add_done_callback(functools.partial(on_stored, socket.last_bytes))
 
 
 async def _store(socket: BridgeSocket, client: Client, frames: MessageParts) -> None:

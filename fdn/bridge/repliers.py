@@ -8,10 +8,12 @@ connection may have got, unless another program replies within `_GRACE_S`.
 """
 
 import asyncio
+import contextvars
+import dataclasses
 import itertools
 import logging
 import random
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from fdn.background import start_task
 from fdn.bridge.bodies import MessageParts, fitting
@@ -20,8 +22,8 @@ from fdn.bridge.request_connections import RequestConnections
 from fdn.bridge.shedding import LoadShedder
 from fdn.bridge.sockets import BridgeSocket
 from fdn.client.client import Client, ClientService
-from fdn.client.handlers import ClientContext
 from fdn.errors import Overloaded, Unreachable
+from fdn.scopes.context import get_scope
 
 __all__ = ("serve_repliers",)
 
@@ -43,10 +45,11 @@ async def serve_repliers(socket: BridgeSocket, client: Client) -> None:
         repliers.close()
 
 
-class _OpenRequest(NamedTuple):
+@dataclasses.dataclass(slots=True)
+class _OpenRequest:
     reply: "asyncio.Future[MessageParts]"
     sent_at: float
-    timer: asyncio.TimerHandle
+    is_overdue: bool = False
 
 
 class _Repliers:
@@ -63,6 +66,7 @@ class _Repliers:
         # A program that connects may send its reply to the next bridge, whose ids must differ.
         self._numbers = itertools.count(random.getrandbits(62))
         self._open: dict[bytes, _OpenRequest] = {}  # by id
+        self._timer: asyncio.TimerHandle | None = None  # for the oldest request; one for each would cost more
         self._replied_at = 0.0
         self._shedder = LoadShedder()
         # Without ids, a ROUTER gets only the first request on the socket's own connection.
@@ -102,7 +106,9 @@ class _Repliers:
                 self._on_reply(self._number, frames)
 
     def close(self) -> None:
-        """Close the connections of single requests."""
+        """Close the connections of single requests, and stop the timer."""
+        if self._timer:
+            self._timer.cancel()
         self._connections.close()
 
     def _on_reply(self, number: bytes, frames: MessageParts) -> None:
@@ -123,7 +129,7 @@ class _Repliers:
     async def _register(self) -> ClientService:
         options = self._options
         if options.use == "serve":
-            return await self._client.serve(options.name, self._answer, concurrency=self._concurrency)
+            return await self._client.serve(options.name, self._ask, concurrency=self._concurrency)
 
         from fdn.app import App  # only a worker needs the code of tasks
 
@@ -137,26 +143,28 @@ class _Repliers:
 
         return await self._client.work(run)
 
-    async def _answer(self, context: ClientContext, payload: Any = None) -> Any:
+    def _admit(self) -> None:
+        """Refuse a call at a stop, or if it would outlive its deadline."""
         socket = self._socket
-        if not socket.is_stopping and self._shedder.admits(len(self._open), context.deadline_at, socket.loop.time()):
-            return await self._ask(payload)
-        socket.received += 1
-        socket.refused += 1
         if socket.is_stopping:
             raise Unreachable(STOPPING, hint="call again")
-        socket.warn("the program is overloaded, and requests that would outlive their timeout are refused")
-        raise Overloaded(f"the program at {socket} cannot answer in time", hint="raise timeout=, or add programs")
+        scope = get_scope()
+        if not self._shedder.admits(len(self._open), scope.deadline_at if scope else 0.0, socket.loop.time()):
+            socket.warn("the program is overloaded, and requests that would outlive their timeout are refused")
+            raise Overloaded(f"the program at {socket} cannot answer in time", hint="raise timeout=, or add programs")
 
-    async def _ask(self, payload: Any) -> Any:
+    async def _ask(self, payload: Any = None) -> Any:
         socket = self._socket
         socket.received += 1
         try:
+            if (socket.is_stopping or self._shedder.is_shedding) and self._options.use == "serve":
+                self._admit()
             number = b"%d" % next(self._numbers)
             body = socket.body.write(payload)
             await self._slots.acquire()
-            timer = socket.loop.call_later(self._timeout_s, self._on_timeout, number)
-            request = self._open[number] = _OpenRequest(socket.loop.create_future(), socket.loop.time(), timer)
+            request = self._open[number] = _OpenRequest(socket.loop.create_future(), socket.loop.time())
+            if self._timer is None:
+                self._check_timeouts()
             if not self._send(number, body):
                 self._end(number)
                 raise Unreachable(f"no program takes requests at {socket}", hint="start the program, or raise limit=")
@@ -185,6 +193,17 @@ class _Repliers:
                 if self._envelope != "id" and not self._is_router:  # a late reply would answer the next request
                     self._socket.loop.call_soon(self._socket.connections.hang_up)
 
+    def _check_timeouts(self) -> None:
+        loop = self._socket.loop
+        self._timer = None
+        for number, request in list(self._open.items()):
+            if loop.time() < (due_at := request.sent_at + self._timeout_s):
+                self._timer = loop.call_at(due_at, self._check_timeouts, context=contextvars.Context())
+                return
+            if not request.is_overdue:
+                request.is_overdue = True
+                self._on_timeout(number)
+
     def _on_timeout(self, number: bytes) -> None:
         reason = f"has not replied within timeout={self._timeout_s:g}s"
         if self._replied_at <= self._open[number].sent_at:
@@ -203,6 +222,5 @@ class _Repliers:
         """Free the slot of a request. Return its future if its caller still waits."""
         if (request := self._open.pop(number, None)) is None:
             return None
-        request.timer.cancel()
         self._slots.release()
         return None if request.reply.done() else request.reply

@@ -15,11 +15,15 @@ _MARGIN: Final = 1.25
 
 
 class LoadShedder:
-    """The pace of one socket's programs."""
+    """The pace of one socket's programs.
+
+    Attributes:
+        is_shedding: Whether `admits` may refuse a request.
+    """
 
     def __init__(self) -> None:
         self._late = 0  # consecutive replies
-        self._is_shedding = False
+        self.is_shedding = False
         self._pace_s = 0.0  # between two replies
         self._replied_at = 0.0
 
@@ -28,10 +32,10 @@ class LoadShedder:
         self._pace_s += (now - max(sent_at, self._replied_at) - self._pace_s) / 2
         self._replied_at = now
         self._late = self._late + 1 if is_late else 0
-        self._is_shedding |= self._late >= _LATE_MAX
+        self.is_shedding |= self._late >= _LATE_MAX
 
     def admits(self, ahead: int, deadline_at: float, now: float) -> bool:
         """Return whether to pass on a request behind `ahead` open ones. A deadline of 0 is none."""
         if not ahead and now - self._replied_at > _IDLE_S:
-            self._is_shedding = False
-        return not self._is_shedding or not deadline_at or now + _MARGIN * (ahead + 1) * self._pace_s <= deadline_at
+            self.is_shedding = False
+        return not self.is_shedding or not deadline_at or now + _MARGIN * (ahead + 1) * self._pace_s <= deadline_at

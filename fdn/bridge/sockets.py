@@ -2,11 +2,13 @@
 
 ZeroMQ's descriptor is edge-triggered, and each send or receive may consume the edge. So `_refresh` follows each batch.
 The bridge reads only while it has room, and ZeroMQ's high-water marks bound the rest.
+`large_messages` bounds their bytes.
 
 A queued message counts as sent only when no connection is congested, because a queue ends with its connection.
 """
 
 import asyncio
+import collections
 import contextlib
 import errno
 import functools
@@ -18,9 +20,10 @@ import zmq.backend
 from zmq.utils import z85
 
 from fdn.bridge.bodies import BODIES, MESSAGE_BYTES_MAX, MessageParts, Oversized
-from fdn.bridge.connections import ProgramConnections
+from fdn.bridge.connections import IoBarrier, ProgramConnections
 from fdn.bridge.curve import ProgramKeys
 from fdn.bridge.ends import STOPPING, BridgeEnd, is_taken, unusable
+from fdn.bridge.large_messages import FRAME_BYTES, LARGE_BYTES, FrameReleases, ReadAhead
 from fdn.bridge.options import BridgeOptions
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.limits import Limits
@@ -32,11 +35,22 @@ __all__ = ("BridgeSocket",)
 _BATCH_MAX: Final = 256  # messages before other sockets get a turn
 _SETTLE_S: Final = 0.05  # in which ZeroMQ's thread writes its queue to a connection that has room
 _ENVELOPE_BYTES_MAX: Final = 1024  # of each frame that an oversized message keeps
-_FRAME_BYTES: Final = 64  # that an empty frame costs
+_COPIED_BYTES_MAX: Final = 4096  # of a message, before its size is known
 _DURABLE_HWM: Final = 64  # so that one stalled PULL holds only a part of the unacknowledged events
+_LAST_BUFFER_BYTES: Final = 1024 * 1024  # of a durable PULL's connections at a stop; Linux grants about 400 KB
+_QUEUE_BYTES: Final = 64 * 1024 * 1024  # of large messages in one queue, for each 1,000 of `limit`
+_SHARED_FACTOR: Final = 4  # for a queue that several programs share
+# A lower mark costs more for each small message. A PUSH may wait without a limit, so its mark is the lowest.
+_RECEIVING_HWMS: Final = {"push": 32, "pub": 128, "dealer": 128}
+_AHEAD_S: Final = 0.02  # between two looks at whether the bridge is busy, and should read ahead
+_REFILL_S: Final = 0.001  # in which ZeroMQ's thread fills its queue again
+_CALLERS: Final = ("req", "dealer")
+_SENDERS: Final = (*_CALLERS, "pub", "push")
+_ALL_PROGRAMS: Final = b""  # in place of a routing id
 # Plain numbers, because operations on pyzmq's enums cost more than a send.
 _NOW: Final = int(zmq.DONTWAIT)
 _MORE: Final = int(zmq.DONTWAIT | zmq.SNDMORE)
+_EVENTS: Final = int(zmq.EVENTS)
 _READABLE: Final = int(zmq.POLLIN)
 _WRITABLE: Final = int(zmq.POLLOUT)
 _COMMON: Final = {
@@ -72,6 +86,10 @@ class BridgeSocket(BridgeEnd):
         is_writable: For a REP, ROUTER or PULL: whether an admitted program has room for a message.
         queued: The messages in ZeroMQ's queue that will count as sent. The caller of `send` adds its message.
         last_bytes: The size of the last received message.
+        receiving_hwm: The number of messages that ZeroMQ holds for each connection.
+        overfull: The routing ids whose large messages in ZeroMQ's queue exceed `queue_bytes_max`. For a SUB or PULL,
+            it holds one id for all programs, and `send` then refuses large messages.
+        on_room: Runs when an id has left `overfull`.
 
     Raises:
         ConfigError: An address or a key file cannot be used.
@@ -82,6 +100,17 @@ class BridgeSocket(BridgeEnd):
         self.body = BODIES[options.body]
         self.queued = self.last_bytes = 0
         self.is_writable = self._is_readable = self._is_stale = self._is_lossy = False
+        # libzmq discards the unread bytes of a closed ipc connection, so a low mark would lose the last messages.
+        has_ipc = any(it.scheme == "ipc" for it in options.endpoints)
+        wanted_hwm = options.limit if has_ipc else _RECEIVING_HWMS.get(options.kind, options.limit)
+        self.receiving_hwm = min(wanted_hwm, options.limit)
+        self._is_busy = False  # whether the reader of `messages` has a message
+        self._looking: asyncio.TimerHandle | None = None
+        self.overfull: set[bytes] = set()
+        self.on_room: Callable[[], None] = lambda: None
+        self._unsent_bytes = collections.Counter[bytes]()  # of large messages, by routing id
+        self._releases = FrameReleases(self.loop, self._refresh)
+        self._stack = stack
         self._last_frame = zmq.Frame()
         self._congested: set[int] = set()
         self._aged = 0  # the part of `queued` that is older than `_SETTLE_S` at the next check
@@ -100,6 +129,7 @@ class BridgeSocket(BridgeEnd):
         # Bound once, because pyzmq looks up attributes slowly. Its `send` in Python only adds unused options.
         self._send: Callable[[Any, int], object] = functools.partial(zmq.backend.Socket.send, self._socket)
         self._recv = self._socket.recv
+        self._ahead = ReadAhead(self._recv)
         self.connections = ProgramConnections(self, self._socket, reactor, self._refresh)
         self.connections.on_disconnect.append(self._on_disconnect)
         stack.callback(self.connections.close)
@@ -115,7 +145,7 @@ class BridgeSocket(BridgeEnd):
         made = self._context.socket(kind)
         chosen = {
             zmq.SNDHWM: min(options.limit, _DURABLE_HWM) if options.durable else options.limit,
-            zmq.RCVHWM: options.limit,
+            zmq.RCVHWM: self.receiving_hwm,
             zmq.IPV6: any(it.is_ipv6 for it in options.endpoints),
             zmq.HEARTBEAT_IVL: int(options.heartbeat * 1000),
         }
@@ -129,20 +159,46 @@ class BridgeSocket(BridgeEnd):
             guard(made, self._keys)
         return made
 
+    def new_barrier(self) -> IoBarrier:
+        """Return a barrier for this socket's I/O thread."""
+        return IoBarrier(self._context, self._stack)
+
+    @property
+    def queue_bytes_max(self) -> int:
+        """The limit in bytes of each of this socket's queues."""
+        kind = self.options.kind
+        is_shared = kind == "sub" or (kind == "pull" and len(self.connections) > 1)
+        return _QUEUE_BYTES * max(self.options.limit, 1000) // 1000 * (_SHARED_FACTOR if is_shared else 1)
+
     # -- messages
 
     async def messages(self, *, outlasts_stop: bool = False) -> AsyncIterator[MessageParts]:
         """Yield the programs' messages, until the bridge stops and no message waits."""
+        ahead = self._ahead
+        reads_ahead = self.receiving_hwm < self.options.limit
         while self._is_readable or outlasts_stop or not self.is_stopping:
             if not self._is_readable:
                 self.changed.clear()
                 await self.changed.wait()
+            self._is_busy = reads_ahead
+            if reads_ahead and self._looking is None:
+                self._looking = self.loop.call_later(_AHEAD_S, self._read_ahead)
             for _ in range(_BATCH_MAX):
-                if (frames := self.receive(self._recv)) is None:
+                if (frames := self.receive(ahead.recv if ahead.frames else self._recv)) is None:
                     break
                 yield frames
             else:
                 await asyncio.sleep(0)
+            self._is_busy = False
+            self._refresh()
+
+    def _read_ahead(self) -> None:
+        """Make room in ZeroMQ's queue while the reader of `messages` is busy."""
+        self._looking = None
+        if self._is_busy:
+            count_max = (self.options.limit - self.receiving_hwm) * max(1, len(self.connections))
+            has_read = self._ahead.fill(count_max, self.queue_bytes_max)
+            self._looking = self.loop.call_later(_REFILL_S if has_read else _AHEAD_S, self._read_ahead)
             self._refresh()
 
     def receive(self, recv: Callable[[int, bool], Any]) -> MessageParts | None:
@@ -152,25 +208,40 @@ class BridgeSocket(BridgeEnd):
         except zmq.Again:
             return None
         size = len(frame)
-        if frame.more:
-            frames = [frame]
-            while frame.more:
-                frame = recv(_NOW, False)
-                size += len(frame) + _FRAME_BYTES
-                if size <= MESSAGE_BYTES_MAX:
-                    frames.append(frame)
+        parts = []
+        while size <= _COPIED_BYTES_MAX:
+            parts.append(frame.bytes)
+            if not frame.more:
+                self._last_frame = frame
+                self.last_bytes = size
+                return parts
+            frame = recv(_NOW, False)
+            size += len(frame) + FRAME_BYTES
+        return self._receive_rest(recv, parts, frame, size)
+
+    def _receive_rest(
+        self, recv: Callable[[int, bool], Any], parts: MessageParts, frame: zmq.Frame, size: int
+    ) -> MessageParts:
+        """Sum the further frames of a message before copying them. `size` includes `parts` and `frame`."""
+        frames = [frame]
+        while frame.more:
+            frame = recv(_NOW, False)
+            size += len(frame) + FRAME_BYTES
             if size <= MESSAGE_BYTES_MAX:
-                parts = [it.bytes for it in frames]
-            else:
-                parts = Oversized([*(bytes(it.buffer[:_ENVELOPE_BYTES_MAX]) for it in frames), b"?"])
-        else:
-            parts = [frame.bytes]
+                frames.append(frame)
         self._last_frame = frame
         self.last_bytes = size
-        return parts
+        if size <= MESSAGE_BYTES_MAX:
+            return [*parts, *(it.bytes for it in frames)]
+        return Oversized([*parts, *(bytes(it.buffer[:_ENVELOPE_BYTES_MAX]) for it in frames), b"?"])
 
-    def send(self, frames: Sequence[Any]) -> int:
+    def send(self, frames: MessageParts) -> int:
         """Queue a message. Return 0, `EAGAIN` for a full queue, or `EHOSTUNREACH` for a caller that is gone."""
+        if (size := sum(map(len, frames))) > LARGE_BYTES and self.options.use not in ("serve", "work"):
+            return self._send_large(frames, size)  # `concurrency` bounds the requests of the other uses
+        return self._queue(frames)
+
+    def _queue(self, frames: Sequence[Any]) -> int:
         if not self._is_stale:
             self._is_stale = True
             self.loop.call_soon(self._refresh)
@@ -183,13 +254,42 @@ class BridgeSocket(BridgeEnd):
             return cast(int, error.errno)
         return 0
 
-    @staticmethod
-    def lend(memory: memoryview) -> zmq.Frame:
-        """Return a frame for `send`. ZeroMQ refers to `memory` until it has written or discarded that frame."""
-        return zmq.Frame(memory, copy=False)
+    def send_lent(self, frames: MessageParts, on_released: Callable[[], None]) -> int:
+        """Queue a message as `send` does, without a copy. Report when ZeroMQ has written or discarded the message."""
+        last = memoryview(frames[-1])
+        lent = [zmq.Frame(it, copy=False) if len(it) > LARGE_BYTES else it for it in frames[:-1]]
+        if not (failure := self._queue([*lent, zmq.Frame(last, copy=False)])):
+            self._releases.watch(last, on_released)
+        return failure
+
+    def _send_large(self, frames: MessageParts, size: int) -> int:
+        kind = self.options.kind
+        if kind not in _CALLERS and self.overfull:
+            self.is_writable = False
+            return errno.EAGAIN
+        program = frames[0] if kind in _CALLERS else _ALL_PROGRAMS
+        if not (failure := self.send_lent(frames, functools.partial(self._count_unsent, program, -size))):
+            self._count_unsent(program, size)
+        return failure
+
+    def _count_unsent(self, program: bytes, size: int) -> None:
+        unsent = self._unsent_bytes[program] = self._unsent_bytes[program] + size
+        if not unsent:
+            del self._unsent_bytes[program]
+        if unsent >= self.queue_bytes_max:
+            self.overfull.add(program)
+        elif program in self.overfull and 2 * unsent < self.queue_bytes_max:
+            self.overfull.remove(program)
+            self.on_room()
 
     def send_lossily(self, frames: MessageParts) -> None:
         """Send to each SUB that has room. ZeroMQ then skips each full SUB until that SUB catches up."""
+        if self.overfull:  # the SUBs share these bytes, so only a disconnection frees them
+            if len(self.connections.congested()) == len(self.connections):
+                return
+            self.warn("a SUB has too many bytes unread, and is disconnected")
+            self.connections.hang_up(only_congested=True)
+            self.overfull.clear()
         self._socket.set(zmq.XPUB_NODROP, 0)
         self.send(frames)
         self._socket.set(zmq.XPUB_NODROP, 1)
@@ -214,6 +314,10 @@ class BridgeSocket(BridgeEnd):
         """Let the tasks finish and ZeroMQ's queue drain, within `grace_s`."""
         ends_at = self.loop.time() + grace_s
         await super().stop(grace_s)
+        if self.options.kind == "pull" and self.options.durable:  # ZeroMQ may hold acknowledged events
+            self.connections.catch_up()
+            for descriptor in self.connections:
+                self.connections.set_send_buffer(descriptor, _LAST_BUFFER_BYTES)
         ends_at = max(ends_at, self.loop.time() + 3 * _SETTLE_S)
         while self.queued and self.loop.time() < ends_at:  # noqa: ASYNC110  # ZeroMQ has no signal for an empty queue
             await asyncio.sleep(_SETTLE_S / 5)
@@ -235,8 +339,8 @@ class BridgeSocket(BridgeEnd):
     def _refresh(self) -> None:
         self._is_stale = False
         if not self._socket.closed:
-            events = cast(int, self._socket.get(zmq.EVENTS))
-            state = bool(events & _READABLE), bool(events & _WRITABLE)
+            events = cast(int, self._socket.get(_EVENTS))
+            state = bool(events & _READABLE or self._ahead.frames), bool(events & _WRITABLE) and not self.overfull
             if state != (self._is_readable, self.is_writable):
                 self._is_readable, self.is_writable = state
                 self.changed.set()
@@ -270,12 +374,14 @@ class BridgeSocket(BridgeEnd):
 
     def _close(self) -> None:
         self.loop.remove_reader(self._socket.fileno())
-        if self._settling:
-            self._settling.cancel()
+        for timer in (self._settling, self._looking):
+            if timer:
+                timer.cancel()
         self._doubt_queue(f"{STOPPING} while ZeroMQ's queue held messages")
-        if self.options.kind in ("req", "dealer", "pub", "push"):
-            unread = 0
-            while unread < self.options.limit * (len(self.connections) + 1) and self.receive(self._recv) is not None:
+        if self.options.kind in _SENDERS:
+            unread = sum(not frame.more for frame in self._ahead.frames)
+            unread_max = unread + self.options.limit * (len(self.connections) + 1)
+            while unread < unread_max and self.receive(self._recv):
                 unread += 1
             self.received += unread
             self.drop(STOPPING, unread)

@@ -4,6 +4,7 @@ A body has 64 bytes, and one node handles it. An event counts when the node's su
 `*_us` is the processor time of the bridge or the client for one message. `ratio` is the median of the rounds' ratios.
 Then events of 1 KiB go to a PULL that reads nothing. `growth_mb` is the bridge's growth after its queues have filled.
 In `tunnel`, two pyzmq programs talk directly, through `zmq.proxy`, and through two bridges and the node, in turns.
+With `--against`, it measures only the processor time of typed sockets, beside those of that commit.
 """
 
 import asyncio
@@ -23,6 +24,7 @@ import fdn
 from fdn.testing import ProcessCluster
 from fdn.testing.node_process import first_line
 from tools.benches.bridge_tunnel import measure_tunnel
+from tools.benches.bridge_typed import LOADS, measure_typed
 from tools.runs import RunParser, Targets, at_least, at_most, report
 from tools.testing import components
 
@@ -69,7 +71,14 @@ def run(arguments: Sequence[str]) -> int:
     parser.option("--calls", 50_000, "in each turn; a turn of events has four times as many", least=1)
     parser.option("--window", 64, "open calls", least=1)
     parser.option("--rounds", 5, "of turns", least=1)
+    parser.add_argument("--against", metavar="COMMIT", help="typed sockets beside that commit")
+    parser.names("--loads", tuple(LOADS), "with --against")
     options = parser.parse_args(arguments)
+    if options.against is not None:
+        names = options.loads or tuple(LOADS)
+        figures = measure_typed(Path(__file__).parents[2], options.against, names, options.calls, options.rounds)
+        slower = [name for name, it in figures.items() if name.endswith("_both") and it["verdict"] == "slower"]
+        return report(options.json, figures, Targets({f"{it}.ratio": at_most(1) for it in slower})(figures))
     if missing := components.missing_c(Path(__file__).parents[2]):
         parser.error(missing)
     with ProcessCluster() as cluster:

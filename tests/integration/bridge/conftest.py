@@ -35,7 +35,11 @@ def context():
 def link(client, context, caplog):
     caplog.set_level(logging.INFO, "fdn.bridge")
     with contextlib.ExitStack() as stack:
-        yield lambda line: stack.enter_context(contextlib.closing(Link(line, client.endpoint, context)))
+
+        def link(*lines, endpoint=client.endpoint, **options):
+            return stack.enter_context(contextlib.closing(Link(lines, endpoint, context, **options)))
+
+        yield link
         context.destroy(0)
     assert [it.message for it in caplog.get_records("call") if it.levelno >= logging.ERROR] == []
 

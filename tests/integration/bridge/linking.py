@@ -2,6 +2,7 @@
 
 import asyncio
 import concurrent.futures
+import functools
 import queue
 from typing import Any
 
@@ -29,29 +30,30 @@ class Python:
 
 
 class Link:
-    """A bridge with one socket, on a thread."""
+    """A bridge on a thread. `socket` is the end of its first line."""
 
-    def __init__(self, line, endpoint, context):
+    def __init__(self, lines, endpoint, context, grace_s=1, **client_options):
         self._context = context
         self._programs = []
         self._stopped = concurrent.futures.Future()
-        options = parse_socket(line if "connect=" in line or "bind=" in line else f"{line} bind=0", line)
+        options = [parse_socket(it if "connect=" in it or "bind=" in it else f"{it} bind=0", it) for it in lines]
+        new_client = functools.partial(fdn.Client, endpoint, timeout=PATIENCE_S, **client_options)
         ready = concurrent.futures.Future()
 
         async def main():
             stopped = asyncio.wrap_future(self._stopped)
-            await run_bridge([options], lambda: fdn.Client(endpoint, timeout=PATIENCE_S), ready.set_result, stopped, 1)
+            await run_bridge(options, new_client, ready.set_result, stopped, grace_s)
 
         self._pool = concurrent.futures.ThreadPoolExecutor(1)
         self._running = self._pool.submit(asyncio.run, main())
-        [self.socket] = next(concurrent.futures.as_completed([ready, self._running])).result()
+        self.socket, *self.others = next(concurrent.futures.as_completed([ready, self._running])).result()
 
-    def program(self, kind="", **options):
+    def program(self, kind="", address="", **options):
         program = self._context.socket(getattr(zmq, kind or self.socket.options.kind.upper()))
         self._programs.append(program)
         for name, value in options.items():
             setattr(program, name, value)
-        program.connect(self.socket.addresses[0])
+        program.connect(address or self.socket.addresses[0])
         if kind == "XPUB":  # a PUB that can wait for the bridge's subscription
             program.recv()
         return program

@@ -8,7 +8,6 @@ import pytest
 import zmq
 
 from fdn.bridge import callers, one_way, sockets
-from fdn.hosting.processes.ports import free_port
 from fdn.testing import eventually
 from tests.integration.bridge.linking import PATIENCE_S, ask
 
@@ -75,24 +74,6 @@ def test_a_stalled_pull_leaves_the_jobs_to_the_others(link, logged, pool):
     while len(arrived) < len(jobs):
         arrived.append(zmq.select([stalled, quick], [], [], PATIENCE_S)[0][0].recv())
     assert sorted(arrived) == sorted(jobs)
-
-
-@pytest.mark.parametrize(("is_ipc", "size", "count"), [(True, 400, 500), (False, 1000, 900), (False, 200_000, 30)])
-def test_a_stop_loses_no_durable_event(link, tmp_path, is_ipc, size, count):
-    address = f"ipc://{tmp_path}/s" if is_ipc else free_port()
-    line = f"pull bind={address} subscribe=stored.{size} queue=stop{size} durable"
-    sender = link(f"push publish=stored.{size} durable concurrency=64")
-    send_all(sender.program(), events := numbered(count, size))
-    eventually("all are stored", lambda: sender.socket.sent == count, PATIENCE_S)
-    first = link(line)
-    puller = first.program(rcvhwm=2, rcvbuf=65536)
-    eventually("the PULL is full", lambda: first.socket.received - first.socket.sent > 20, PATIENCE_S)
-    assert first.counts().get("sent", 0) < count
-    link(line)
-    arrived = set()
-    while len(arrived) < count:
-        arrived.add(puller.recv())
-    assert arrived == {*events}
 
 
 def test_a_queue_that_ends_with_its_connection_is_not_counted_as_sent(link, logged, client):

@@ -1,0 +1,61 @@
+"""A tunnel acts with its bridge's key, and needs the permissions `call NAME` and `serve NAME`."""
+
+import os
+import select
+import socket
+
+import pytest
+
+import fdn.sync
+from fdn.keys.rules import Rule
+from tests.integration.bridge.linking import PATIENCE_S
+from tests.integration.node.keyed import Keys
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    """Yield a function that returns the options of a bridge with the key of one client."""
+    keys = Keys(tmp_path_factory.mktemp("tunnel") / "keys")
+    for name in ("front", "back"):
+        keys.make(name, "client")
+    for rule in ("allow front call vault", "allow back serve vault"):
+        keys.rule(Rule.parse(rule))
+    with fdn.sync.Node(bind="tcp://127.0.0.1:0", key_file=keys.of("n1")) as node:
+        yield lambda name: {"endpoint": node.endpoint, "key_file": keys.of(name)}
+
+
+@pytest.fixture
+def listener():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(PATIENCE_S)
+        yield listener
+
+
+def dial(bridge):
+    return socket.create_connection(("127.0.0.1", int(bridge.socket.address.rpartition(":")[2])), PATIENCE_S)
+
+
+def test_only_a_permitted_key_gets_a_connection_through(cluster, link, logged, listener):
+    serving = link(f"tunnel connect={listener.getsockname()[1]} serve=vault", **cluster("back"))
+    logged("offers vault")
+    with dial(link("tunnel call=vault", **cluster("shop"))) as refused, pytest.raises(ConnectionError):  # noqa: PT012
+        refused.sendall(b"secret")
+        refused.recv(1)
+    logged("a connection to vault is closed: 'shop' may not call 'vault'")
+    assert not select.select([listener], [], [], 0)[0]
+    assert serving.socket.received == 0
+
+    data = os.urandom(50_000)
+    with dial(link("tunnel call=vault", **cluster("front"))) as near, listener.accept()[0] as far:
+        for sender, receiver in ((near, far), (far, near)):
+            sender.sendall(data)
+            with receiver.makefile("rb") as stream:
+                assert stream.read(len(data)) == data
+
+
+def test_a_key_without_the_permission_cannot_offer_the_name(cluster, link, logged, listener):
+    link(f"tunnel connect={listener.getsockname()[1]} serve=vault", **cluster("front"))
+    logged("'front' may not serve 'vault'")
+    with dial(link("tunnel call=vault timeout=200ms", **cluster("front"))) as near, pytest.raises(ConnectionError):
+        near.recv(1)
+    assert not select.select([listener], [], [], 0)[0]
