@@ -128,7 +128,7 @@ _interests_decoder = msgspec.msgpack.Decoder(tuple[Interest, ...])
 _apart_decoder = msgspec.msgpack.Decoder(_Apart)
 _offer_decoder = msgspec.msgpack.Decoder(Offer)
 _NOTHING = Offers()
-_DECODED_MAX: Final = 1024
+_DECODED_MAX: Final = 16  # each new subject or load makes a new record, and nothing reads the former record again
 
 
 def encode_offers(offers: Offers) -> bytes:

@@ -1,3 +1,5 @@
+import tracemalloc
+
 import msgspec
 import pytest
 
@@ -71,3 +73,16 @@ def test_what_versions_before_the_registry_must_not_call_they_do_not_see():
 
     encoded = encode_offers(Offers((Offer("math", labels={"zone": "eu"}),), aside=(Offer("who", ready=False),)))
     assert msgspec.msgpack.decode(encoded, type=FormerOffers) == FormerOffers((Former("math"),))
+
+
+def test_outdated_records_do_not_pile_up():
+    services = tuple(Offer(f"service{number}") for number in range(20))
+    records = [encode_offers(Offers(services, (Interest(f"subject{number}"),))) for number in range(300)]
+    tracemalloc.start()
+    try:
+        for record in records:
+            decode_offers(record)
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert kept_bytes < 300_000  # all records take 2.5 MB
