@@ -14,6 +14,7 @@ from fdn.consensus.machine.history import CLASS_BYTES_MAX
 from fdn.consensus.raft import RaftSettings
 from fdn.messages.spans import _HEADERS_BYTES_MAX
 from fdn.testing import ProcessCluster
+from tools.soaks.power_cuts import three_voters
 
 PAGE = (Path(__file__).parents[3] / "docs/explanation/size.md").read_text(encoding="utf-8")
 MIB = 1 << 20
@@ -51,6 +52,23 @@ def test_a_rewritten_key_takes_less_memory_than_stated(cluster: ProcessCluster):
         for _ in range(150):
             client.kv.put("routes", NOISE)
     assert peak_bytes(node) - before < stated(r"adds less than (\d+) MB") * 10**6
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_no_voter_grows_by_200_mb_in_10000_writes_of_200_kb(cluster: ProcessCluster):
+    voters = three_voters(cluster)
+    before = [psutil.Process(it.pid).memory_info().rss for it in voters]
+
+    async def rewrite():
+        async with fdn.Client(voters[0].endpoint, cluster=cluster.name, timeout=120) as client:
+            await repeat(10_000, lambda number: client.kv.put("routes", NOISE[number : number + 200_000]))
+            assert (await client.kv.get("routes")).version == 10_000
+
+    asyncio.run(rewrite())
+    grown_mb = [(peak_bytes(node) - rss) // 10**6 for node, rss in zip(voters, before, strict=True)]
+    print("each voter's peak growth in MB:", grown_mb)
+    assert max(grown_mb) < stated(r"adds less than (\d+) MB") <= 200
 
 
 @pytest.mark.long

@@ -67,6 +67,13 @@ def test_a_filling_table_passes_and_a_leak_of_100_bytes_fails(operate, leaks, ov
     assert not leaks or next(iter(heap["grown_most"])) == leaks
 
 
+@pytest.mark.parametrize(("bytes_per_operation", "fails"), [(0, False), (1000, False), (6000, True)])
+def test_a_busy_run_fails_on_a_leak_that_only_resident_memory_shows(bytes_per_operation, fails):
+    censuses = {it: census.Census([], {}, 80_000_000 + it * bytes_per_operation) for it in range(1000, 7000, 1000)}
+    judged = judge_growth([Weighing(operations, {"n1": it}, {}) for operations, it in censuses.items()])
+    assert ("heaps.n1.resident_growth" in busy_verdict(judged)) is fails
+
+
 def test_a_bounded_file_may_fill_and_no_other_file_may_grow():
     def disk(name, size):
         return judge_growth([Weighing(it, {}, {name: it * size}) for it in range(1000, 7000, 1000)])["disk"]

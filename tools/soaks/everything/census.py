@@ -19,11 +19,12 @@ from pathlib import Path
 from typing import Any, Final
 
 import msgspec
+import psutil
 
 import fdn
 from tools.soaks.everything.tables import TABLES
 
-__all__ = ("Census", "TableSize", "app", "take", "weigh_heap")
+__all__ = ("Census", "TableSize", "app", "resident_bytes", "take", "weigh_heap")
 
 _OWN_PACKAGES: Final = ("fdn.", "tools.")
 _NO_OWNER: Final = "C code and threads"
@@ -40,10 +41,11 @@ class TableSize(msgspec.Struct):
 
 
 class Census(msgspec.Struct):
-    """A heap in bytes: its bounded tables, and the other objects by their owner."""
+    """A heap in bytes: its bounded tables, and the other objects by their owner. `resident` has the whole process."""
 
     tables: list[TableSize]
     others: dict[str, int]
+    resident: int = 0
 
 
 @app.service("census")
@@ -62,7 +64,15 @@ async def take(node: fdn.Node) -> Census:
         finally:
             os._exit(0)
     await asyncio.to_thread(os.waitpid, pid, 0)
-    return msgspec.json.decode(await asyncio.to_thread(file.read_bytes), type=Census)
+    census = msgspec.json.decode(await asyncio.to_thread(file.read_bytes), type=Census)
+    census.resident = resident_bytes(psutil.Process())
+    return census
+
+
+def resident_bytes(process: psutil.Process) -> int:
+    """Return the resident memory without the pages of libraries, which the kernel drops and reads again at will."""
+    memory = process.memory_info()
+    return int(memory.rss - memory.shared)
 
 
 def weigh_heap(table_names: Collection[str]) -> Census:

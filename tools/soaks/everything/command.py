@@ -10,7 +10,7 @@ of a disk must grow by less than 40 bytes for each operation, and resident memor
 of the slope of descriptors and of latency must not lie wholly above zero. That needs three laps in the second half.
 
 With `--operations`, the traffic is up to 20 times as fast, and waits while 256 requests are unanswered. Such a run
-judges correctness and the heaps. Within 30 s after each fault, its rate must be back at 0.7 of the median.
+judges correctness, heaps and resident memory. Within 30 s after each fault, its rate must be back at 0.7 of the median.
 """
 
 import contextlib
@@ -30,7 +30,9 @@ __all__ = ("busy_verdict", "run", "verdict")
 
 _VIRTUAL_SCALE: Final = 0.01
 _FULL_SCALE: Final = 20.0  # it fills two cores
-_RESIDENT_GROWTH_MAX: Final = 0.15  # the allocator keeps the memory of the highest load so far
+# The census finds a leak in Python. This bound is for C code, and must leave room for the tables that may still fill,
+# and for the allocator: after a failover's burst, it keeps about 15 MB of a node's 90 MB.
+_RESIDENT_GROWTH_MAX: Final = 0.15
 _CORRECT: Final = {
     "operations": SOME,
     "faults": SOME,
@@ -49,9 +51,13 @@ _STEADY: Final = {
     "resident_growth.*": at_most(_RESIDENT_GROWTH_MAX),
     "slopes.*.low": at_most(0),
 }
+_BUSY: Final = {
+    "heaps.*.resident_growth": at_most(_RESIDENT_GROWTH_MAX),
+    "rate.after.*.recovery_s": at_most(RECOVERY_S_MAX),
+}
 
 verdict: Final = Targets(_CORRECT | _HEAPS | _STEADY)
-busy_verdict: Final = Targets(_CORRECT | _HEAPS | {"rate.after.*.recovery_s": at_most(RECOVERY_S_MAX)})
+busy_verdict: Final = Targets(_CORRECT | _HEAPS | _BUSY)
 
 
 def run(arguments: Sequence[str]) -> int:

@@ -53,6 +53,7 @@ def judge_growth(weighings: Sequence[Weighing]) -> dict[str, Any]:
     heaps = {}
     for name in weighings[0].heaps if weighings else ():
         growth = _growth([_Reading(it.operations, it.heaps[name].others) for it in weighings])
+        growth["resident_growth"] = _share_grown({it.operations: it.heaps[name].resident for it in weighings})
         heaps[name] = growth | _judge_tables(it.heaps[name] for it in weighings)
     return {"heaps": heaps, "disk": _judge_files(weighings)}
 
@@ -97,6 +98,14 @@ def _growth(readings: Sequence[_Reading]) -> dict[str, Any]:
         "mb": [round(totals[it.operations] / 1e6, 2) for it in (warm[0], warm[-1])],
         "grown_most": dict(grown.most_common(_OWNERS_SHOWN)),
     }
+
+
+def _share_grown(sizes: Mapping[int, int]) -> float | None:
+    """Return the growth in the second half of a run, as a share of the median size. `sizes` is by operations."""
+    warm = {operations: size for operations, size in sizes.items() if size and 2 * operations >= max(sizes)}
+    if len(warm) < _READINGS_MIN:
+        return None
+    return round(_median_slope(warm) * (max(warm) - min(warm)) / statistics.median(warm.values()), 3)
 
 
 def _median_slope(points: Mapping[int, int]) -> float:

@@ -22,6 +22,7 @@ import psutil
 import fdn
 import fdn.sync
 from fdn.cli.connection import ask
+from fdn.hosting.own_process import settle_process
 from fdn.services.partitions.requests import ListPartitions
 from fdn.soak.keyed import OPERATOR_KEY, KeyedCluster
 from fdn.soak.traffic import TIMEOUT_S
@@ -47,7 +48,8 @@ _STORES: Final = ("state1", "state2", "state3")
 _WORKERS: Final = ("worker1", "worker2", "worker3")
 _WORKERS_APP: Final = "tools.soaks.everything.app:app"
 _SMALL_DISK: Final = "size=256m"
-_BUSY: Final = {"FDN_PARTITIONS__LOG_BYTES": "2MiB"}  # a backup needs the changes of its own duration
+# At 20 times the rate, the logs must still span a few seconds: for a backup, and for a follower that is behind.
+_BUSY: Final = {"FDN_PARTITIONS__LOG_BYTES": "2MiB", "FDN_CONSENSUS__LOG_ENTRIES": "2500"}
 _SETTINGS: Final = """
 cluster = "test"
 [alerts]
@@ -85,7 +87,7 @@ class _ClusterFaults:
         yield "rolling_restart", self._roll
 
     def take_censuses(self) -> dict[str, census.Census]:
-        """Weigh the heaps of the nodes that never restart."""
+        """Weigh the heaps of the nodes that never restart. Each lap restarts the others, which ends their leaks."""
         with self.stores[0].client(_MEND_S) as client:
             found = {name: client.call(f"census@{name}") for name in (_STORES[0], _WORKERS[0])}
         return {name: msgspec.convert(it, census.Census) for name, it in found.items()}
@@ -197,6 +199,7 @@ def run_real(minutes: float, operations: int, scale: float, seed: int, *, has_ke
 
     The working directory gets logs, records and data.
     """
+    settle_process()  # all messages between nodes pass the proxy's thread, which must not wait for the client's
     rates = RateRecord()
     Path("fdn.toml").write_text(_SETTINGS)
     Path("worker.toml").write_text(f"stateless = true{_SETTINGS}")

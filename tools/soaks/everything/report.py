@@ -12,7 +12,7 @@ import psutil
 from fdn.services.healing.requests import HealingHistory
 from fdn.soak.figures import percentile
 from tools.soaks.everything.app import LEDGER
-from tools.soaks.everything.census import Census
+from tools.soaks.everything.census import Census, resident_bytes
 from tools.soaks.everything.growth import Weighing, append_weighing, judge_growth, read_weighings
 from tools.soaks.everything.slopes import slope_of
 from tools.soaks.everything.traffic import ClientTraffic
@@ -93,9 +93,8 @@ def _file_sizes(folder: Path) -> dict[str, int]:
 
 
 def memory_mb(process: psutil.Process) -> float:
-    """Return the resident memory without the pages of libraries, which the kernel drops and reads again at will."""
-    memory = process.memory_info()
-    return float(memory.rss - memory.shared) / 1e6
+    """Return a process's own resident memory."""
+    return resident_bytes(process) / 1e6
 
 
 def _share(slope: dict[str, float] | None, hours: list[float]) -> float | None:
