@@ -101,7 +101,9 @@ if TYPE_CHECKING:
     from fdn.services.supervision.requests import ChildDeath, ChildInfo
     from fdn.services.tasks.context import RetryAfter, SoftTimeout, TaskContext
     from fdn.services.tasks.face.api import Tasks
+    from fdn.services.tasks.face.decorator import shared_task
     from fdn.services.tasks.face.definition import task_stub
+    from fdn.services.tasks.face.delaying import AsyncResult
     from fdn.services.tasks.face.groups import TaskGroup
     from fdn.services.tasks.face.task_run import TaskRun
     from fdn.services.tasks.infos import GroupProgress, StepInfo, TaskCounts, TaskInfo, TaskProgress, TaskSchedule
@@ -118,6 +120,7 @@ __all__ = (
     "Actors",
     "Add",
     "App",
+    "AsyncResult",
     "BadRequest",
     "Barrier",
     "Blob",
@@ -255,6 +258,7 @@ __all__ = (
     "in_share",
     "keep_trace",
     "option",
+    "shared_task",
     "task_stub",
     "trace",
 )
@@ -267,6 +271,7 @@ _HOMES: Final = {
     "ActorContext": "fdn.services.actors.context",
     "ActorInfo": "fdn.services.actors.requests",
     "App": "fdn.app",
+    "AsyncResult": "fdn.services.tasks.face.delaying",
     "Barrier": "fdn.coordination.locks.barrier",
     "Blob": "fdn.messages.blob",
     "Check": "fdn.registry.check",
@@ -388,6 +393,7 @@ _HOMES: Final = {
     "deadline": "fdn.scopes.context",
     "headers": "fdn.scopes.context",
     "idempotent": "fdn.handlers.services",
+    "shared_task": "fdn.services.tasks.face.decorator",
     "task_stub": "fdn.services.tasks.face.definition",
     "trace": "fdn.scopes.tracing",
 }

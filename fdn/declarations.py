@@ -2,11 +2,13 @@
 
 import dataclasses
 import inspect
+import logging
 import os
 import sys
+import weakref
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
@@ -30,11 +32,15 @@ __all__ = (
     "Declared",
     "DeclaredSubscription",
     "DeclaredTimer",
+    "import_declarations",
     "is_rerun",
     "missing_name",
+    "shared_tasks",
     "streams_of",
     "with_streams",
 )
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +93,8 @@ class DeclaredTimer:
 class AppContents:
     """The services, subscriptions, timers, lifespans and interceptors that an `App` declares."""
 
+    _newest: "ClassVar[weakref.ref[AppContents]]"  # without a node, a shared task gets the hooks of this app
+
     def __init__(
         self, name: str = "app", *, interceptors: Sequence[Interceptor] = (), observers: Sequence[Observer] = ()
     ) -> None:
@@ -104,17 +112,31 @@ class AppContents:
         self.lifespans: list[Callable[[Any], AbstractAsyncContextManager[Any]]] = []
         self.interceptors = list(interceptors)
         self.observers = list(observers)
-        self._importers: list[Callable[[], object]] = []
+        self._importers: list[Callable[[], Sequence[AppContents]]] = []  # each returns the apps that it has found
         self._read_by: list[tuple[str, int, AbstractEventLoop]] = []  # started nodes: name, process id and loop
+        AppContents._newest = weakref.ref(self)
 
     def __repr__(self) -> str:
         services, patterns = [each.name for each in self.services], [each.pattern for each in self.subscriptions]
         return f"<App {self.name!r} services={services} subscriptions={patterns} timers={len(self.timers)}>"
 
-    def _import_declarations(self) -> None:
-        """Import the modules that add to this app, and that could not be imported together with it."""
-        for importer in self._importers:
-            importer()
+    def _import_declarations(self) -> "list[AppContents]":
+        """Import the modules that could not be imported together with this app, and add the shared tasks.
+
+        Returns:
+            The apps to which those modules have given tasks.
+
+        Raises:
+            ConfigError: A task of this app has the name of a shared task.
+        """
+        found = [app for importer in self._importers for app in importer()]
+        for name, task in shared_tasks.tasks.items():
+            known = self.tasks.get(name, task)
+            if known.function is not task.function and known.app != task.app:
+                hint = f"give one of them a name=: {known.origin}, or {task.origin}"
+                raise ConfigError(f"the task {name!r} of the app {self.name!r} is also a shared task", hint=hint)
+            self.tasks[name] = task
+        return found
 
     def _in_use(self, node: str, loop: "AbstractEventLoop") -> Callable[[], Awaitable[None]]:
         """Refuse further declarations, which `node` would never see. Return the function that ends this."""
@@ -136,6 +158,25 @@ class AppContents:
     def _running_nodes(self) -> list[str]:
         """Return the nodes that run with this app. A node does not survive a fork or the end of its loop."""
         return [node for node, pid, loop in self._read_by if pid == os.getpid() and not loop.is_closed()]
+
+
+shared_tasks: Final = AppContents("fdn.shared_task")  # every app takes its tasks
+
+
+def import_declarations(apps: Sequence[AppContents]) -> None:
+    """Complete the apps of a node, and name the discovered tasks that this node will not run.
+
+    An app that discovers tasks itself is that of another kind of worker, so its tasks are not named.
+    """
+    for found in dict.fromkeys([it for app in apps for it in app._import_declarations()]):
+        unserved = [name for name in found.tasks if not any(name in app.tasks for app in apps)]
+        if unserved and not found._importers:
+            _log.warning(
+                "note: this node does not run %s, because they belong to the app %r; "
+                "declare them with @fdn.shared_task, or give that app to a node",
+                ", ".join(found.tasks[name].origin for name in unserved),
+                found.name,
+            )
 
 
 def streams_of(apps: Sequence[AppContents], settings: Settings) -> dict[str, dict[str, dict[str, Any]]]:

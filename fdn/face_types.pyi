@@ -216,6 +216,7 @@ class AppDecorators:
         retries: int = ...,
         backoff: Duration = ...,
         backoff_max: Duration = ...,
+        retry_on: type[BaseException] | Sequence[type[BaseException]] | None = ...,
         no_retry: type[BaseException] | Sequence[type[BaseException]] = ...,
         timeout: Duration | None = ...,
         priority: int = ...,

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Unpack
 from fdn.assembly import TransportFactory
 from fdn.background import TaskSet, cancel, done_within, start_task
 from fdn.coordination.founding.joiners import joiners_of, shows_joiners
-from fdn.declarations import AppContents, DeclaredSubscription, streams_of, with_streams
+from fdn.declarations import AppContents, DeclaredSubscription, import_declarations, streams_of, with_streams
 from fdn.errors import ConfigError, Error, Overloaded
 from fdn.faces import add_handles
 from fdn.handlers.draining import DrainReport, DrainStage, Stage, drain
@@ -123,7 +123,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         for app in apps:
             if not isinstance(app, AppContents):
                 raise ConfigError(f"Node({app!r}): expected apps, then settings", hint="a name is given as name=...")
-            app._import_declarations()
+        import_declarations(apps)
         settings = _override(settings or Settings(), overrides)
         self._app_streams = streams_of(apps, settings)
         super().__init__(

@@ -71,6 +71,7 @@ class WorkerRun:
         timeout_s: The time limit that the worker is told. The caller enforces it by cancellation.
         holding: The run's slots. After a cancellation they stay taken until the worker answers.
         begun: Whether the handler has begun. After a cancellation, the answer may come later.
+        pieces: The pieces of the answer that have come. Before an error, they hold the arguments of a retry.
     """
 
     body: dict[str, Any]
@@ -79,6 +80,7 @@ class WorkerRun:
     holding: Holding | None = None
     on_progress: Callable[[Body], None] | None = None
     begun: "asyncio.Future[bool]" = dataclasses.field(default_factory=asyncio.Future)
+    pieces: bytearray = dataclasses.field(default_factory=bytearray)
 
     def settle(self, *, is_begun: bool) -> None:
         """Set `begun`, unless it is known."""
@@ -150,14 +152,14 @@ def in_one_piece(body: Body) -> bytes:
         raise BadRequest(f"the body cannot be read: {error}") from None
 
 
-async def join_pieces(received: StreamReceiver, bytes_max: int) -> bytes:
-    """Return the MessagePack of one REPLY, or of the pieces of a stream.
+async def join_pieces(received: StreamReceiver, bytes_max: int, joined: bytearray | None = None) -> bytes:
+    """Return the MessagePack of one REPLY, or of the pieces of a stream. `joined` keeps the pieces after an error.
 
     Raises:
         BadRequest: The pieces exceed `bytes_max`, or are not one value.
         Exception: The reason why the stream has ended.
     """
-    joined = bytearray()
+    joined = bytearray() if joined is None else joined
     while (body := received.take()) is not None or not received.ended:
         if body is None:
             await received.wait()
@@ -195,7 +197,7 @@ class ClientWorker(RemoteWorker):
             call = await self._open(_encode(body), run.timeout_s)
             call.on_progress = run.on_progress
             self._expect_notice(call, run)
-            return await join_pieces(call.received, run.result_bytes_max)
+            return await join_pieces(call.received, run.result_bytes_max, run.pieces)
         except asyncio.CancelledError:
             if call is not None and not call.received.ended:
                 self.abandoned[call] = asyncio.get_running_loop().time()

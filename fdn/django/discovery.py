@@ -3,13 +3,28 @@
 import importlib
 
 import fdn
+from fdn.declarations import AppContents
+from fdn.services.tasks.face.task_function import declaring_apps
 
-__all__ = ("autodiscover_tasks",)
+__all__ = ("autodiscover_tasks", "installed_task_apps")
 
 
 def autodiscover_tasks(app: fdn.App) -> None:
     """Let each node with this app set Django up, and import the views and each installed app's module `tasks`.
 
     The call itself imports nothing, so models and settings may import the app's module.
+    The node runs the tasks of this app and those of `fdn.shared_task`. At its start, it names the tasks of other apps.
     """
-    app._importers.append(lambda: importlib.import_module("fdn.django.whole_project").load_project())
+    app._importers.append(_discover)
+
+
+def installed_task_apps() -> list[AppContents]:
+    """Return the apps of fdn that have a task in one of Django's installed apps."""
+    holder_of = importlib.import_module("django.apps").apps.get_containing_app_config
+    declared = [(app, app.tasks.get(name)) for name, app in declaring_apps.items()]
+    return [app for app, task in declared if task is not None and holder_of(task.function.__module__ or "")]
+
+
+def _discover() -> list[AppContents]:
+    importlib.import_module("fdn.django.whole_project").load_project()
+    return installed_task_apps()

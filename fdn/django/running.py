@@ -18,6 +18,7 @@ from fdn.django.project import find_task, home_of, name_of, options_of, own_back
 from fdn.django.results import CLASS_NOTE, as_json, base, change, new_result, signals, submitted, tasks
 from fdn.errors import BadRequest
 from fdn.messages.payloads import PLAIN
+from fdn.services.tasks.face.celery_options import CELERY_FORMS
 from fdn.services.tasks.face.definition import TaskDefinition, define_task, read_span
 from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.worker.soft_timeout import with_soft_timeout
@@ -44,7 +45,8 @@ def define(path: str, backend: str, queue: str, *, may_share: bool = True) -> Ta
     """
     task, options = find_task(path), options_of(path)
     if unknown := sorted(options.keys() - inspect.signature(define_task).parameters.keys()):
-        raise fdn.ConfigError(f"{path} has the option {unknown[0]!r}", hint="expected an option of @app.task")
+        hint = CELERY_FORMS.get(unknown[0], "expected an option of @app.task")
+        raise fdn.ConfigError(f"{path} has the option {unknown[0]!r}", hint=hint)
     if queue != home_of(path)[1]:
         options = {key: value for key, value in options.items() if key not in _SCHEDULE}
     queues = {it for each in own_backends() for it in each.queues or (None, queue)}
@@ -131,7 +133,7 @@ def _run(result: Any, own: fdn.TaskContext) -> Any:
         value = as_json(_call(result.task, [*context, *result.args], result.kwargs))
     except (Exception, SystemExit) as error:
         path = f"{type(error).__module__}.{type(error).__qualname__}"
-        if isinstance(error, own._final):
+        if own._rule is None or not own._rule.repeats(type(error)):
             result.errors.append(base.TaskError(exception_class_path=path, traceback=traceback.format_exc()))
             change(result, status=statuses.FAILED, finished_at=timezone.now())
             signals.task_finished.send_robust(sender, task_result=result)

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import fdn
 from fdn.django import outbox
+from fdn.django.discovery import installed_task_apps
 from fdn.django.project import declared, home_of, import_tasks, listed, own_backends, queue_of, split_name
 from fdn.django.running import define
 from fdn.errors import UNANSWERED
@@ -27,6 +28,7 @@ def worker() -> fdn.App:
     """
     import_tasks()
     backends, app = own_backends(), fdn.App("django")
+    app._importers.append(installed_task_apps)
     databases = sorted({it.outbox for it in backends} - {""})
     if not backends or not (declared or databases):
         hint = 'set BACKEND to "fdn.django.TaskBackend" in TASKS, and put the tasks into APP/tasks.py or MODULES'

@@ -118,8 +118,11 @@ class FunctionRun(msgspec.Struct, frozen=True, dict=True):
 
     @property
     def is_last_attempt(self) -> bool:
-        """Whether a task or a step has no retry left, or has raised an error in `no_retry`. True for other kinds."""
-        return issubclass(vars(self).get("raised", BaseException), vars(self).get("final", BaseException))
+        """Whether a task or a step has no retry left, or has raised a final error. True for other kinds."""
+        if (rule := vars(self).get("rule")) is None:
+            return True
+        raised = vars(self).get("raised")
+        return not (rule.has_retries if raised is None else rule.repeats(raised))
 
     def __reduce__(self) -> tuple[Any, ...]:
         notes = vars(self) and {**vars(self), "bound": self.arguments, "call": None}  # a worker has its own function

@@ -26,6 +26,7 @@ from fdn.services.client_workers.task_runner import LOCAL_OPTIONS
 from fdn.services.tasks.context import RetryAfter, TaskContext
 from fdn.services.tasks.face.decorator import options_of
 from fdn.services.tasks.face.definition import definition_of
+from fdn.services.tasks.face.retries import next_arguments, too_old_for_arguments
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.values import chunks_of, pack_value
 from fdn.services.tasks.worker.execution import function_of, reporter, slots_of
@@ -118,11 +119,12 @@ class TaskWorker(ServedName):
             else:
                 limits = RunLimits(holding=Holding(asyncio.get_running_loop()))
                 result = await self._place.run(about, self._function, args, kwargs, limits)
-        except RetryAfter as error:
-            raise Error(str(error), retry_after_s=error.pause_s) from None
-        except definition.no_retry as error:
-            if isinstance(error, Exception):
+        except Exception as error:
+            rule = definition.retry_rule(0)._replace(has_retries=True)  # the node counts the retries
+            if not rule.repeats(type(error)):
                 raise _final(error) from None
+            if isinstance(error, RetryAfter):
+                raise await self._request(job, error, body) from None
             raise
         definition.signature.sample_result(client._warnings.warn, result)
         try:
@@ -135,6 +137,20 @@ class TaskWorker(ServedName):
             await resolved(client._do(client._verbs.put_reply(job, piece)))
         client._now(client._core.end_reply, job, client._clock())
         return None
+
+    async def _request(self, job: ClientJob, error: RetryAfter, body: dict[str, Any]) -> Error:
+        """Return the error that asks the node for a retry, after sending the new arguments."""
+        try:
+            arguments = next_arguments(self._definition, error, body["packed"])
+        except Error as refusal:
+            return _final(refusal)
+        if not arguments:
+            return Error(str(error), retry_after_s=error.pause_s)
+        if not body.get("takes_arguments"):
+            return _final(too_old_for_arguments())
+        for _, piece in chunks_of(arguments):
+            await resolved(self._client._do(self._client._verbs.put_reply(job, piece)))
+        return Error(str(error), retry_after_s=error.pause_s, has_arguments=True)
 
     async def _confirm(self, job: ClientJob) -> None:
         """Wait for a recent answer of the node. A thawed process may read a run before it learns of its loss."""

@@ -19,6 +19,7 @@ from fdn.scopes.context import Scope
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition, define_task
+from fdn.services.tasks.face.retries import within_limit
 from fdn.services.tasks.messages import RunReport, TaskGrant
 from fdn.services.tasks.records import HEADER
 from fdn.services.tasks.requests import TaskProgress
@@ -32,7 +33,7 @@ __all__ = ("LOCAL_OPTIONS", "ClientTaskRunner", "WorkerOffer", "read_offer", "re
 _log = logging.getLogger(__name__)
 # The options of `@app.task` that concern the worker's own process, and so never travel.
 LOCAL_OPTIONS: Final = frozenset(
-    ("name", "no_retry", "threads", "processes", "memory", "recycle_after", "soft_timeout")
+    ("name", "retry_on", "no_retry", "threads", "processes", "memory", "recycle_after", "soft_timeout")
 )
 _SLOTS: Final = 16
 _encode = msgspec.msgpack.Encoder().encode
@@ -179,6 +180,7 @@ class ClientTaskRunner(TaskRunner):
         if self.offers[worker].is_packed:
             body["packed"] = packed
             body["constrained"] = grant.is_constrained
+            body["takes_arguments"] = True
             if grant.is_unvalidated:
                 body["unvalidated"] = True
         else:
@@ -199,6 +201,10 @@ class ClientTaskRunner(TaskRunner):
             fields = {"task": self._name, "task_id": grant.id}
             _log.warning("task %s %s crashed: %s", self._name, grant.id, gone, extra=fields)
             raise RunInterrupted(RunReport(grant.token, "crashed", str(gone).encode(), had_others=True)) from None
+        except Error as error:
+            if error.facts.pop("has_arguments", False) is True:
+                error.facts["retry_arguments"] = given.pieces
+            raise
         return msgspec.Raw(result)
 
     def _take_progress(self, run: HeldRun, body: Body) -> None:
@@ -206,6 +212,15 @@ class ClientTaskRunner(TaskRunner):
             progress = decode(body, decoder_for(TaskProgress))
             context = TaskContext(on_progress=functools.partial(self._on_progress, run))
             context.progress(progress.done, progress.total, progress.message)
+
+    def _next_arguments(self, error: BaseException, packed: bytes) -> bytes:
+        if (arguments := error.facts.pop("retry_arguments", None) if isinstance(error, Error) else None) is None:
+            return b""
+        try:
+            split_arguments(arguments)
+        except (TypeError, ValueError, RecursionError) as misfit:
+            raise BadRequest(f"the arguments of the worker's retry cannot be read: {misfit}") from None
+        return within_limit(bytes(arguments))
 
     def _failure(self, grant: TaskGrant, error: BaseException, *, may_retry: bool) -> RunReport:
         is_final = isinstance(error, Error) and error.facts.pop("no_retry", False) is True

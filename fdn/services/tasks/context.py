@@ -1,11 +1,14 @@
 """What a running task knows of itself, and the two exceptions that it exchanges with fdn."""
 
 import time
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 from fdn.errors import BadRequest, Error
 from fdn.values.durations import Duration, to_seconds
+
+if TYPE_CHECKING:
+    from fdn.services.tasks.face.retries import RetryRule
 
 __all__ = (
     "RetryAfter",
@@ -15,25 +18,40 @@ __all__ = (
 
 
 class RetryAfter(Exception):
-    """A task raises it to choose the pause before its next run. The run counts towards `retries`.
+    """A task or a step raises it to ask for another run after a pause. The run counts towards `retries`.
+
+    It passes `retry_on`. It also passes `no_retry`, unless that names `RetryAfter` itself.
 
     Args:
         pause: A duration, or the value of the HTTP header `Retry-After`.
+        args: New values of the first parameters, for all later runs. The other parameters keep their values.
+        kwargs: New values of parameters by name, for all later runs.
 
     Attributes:
         pause_s: The pause in seconds.
 
     Raises:
-        BadRequest: `pause` is neither a duration nor an HTTP date.
+        BadRequest: `pause` is neither a duration nor an HTTP date, or an argument cannot be stored.
     """
 
-    def __init__(self, pause: Duration) -> None:
+    _arguments = b""  # encoded at once, so that they leave a worker process whole
+
+    def __init__(
+        self, pause: Duration, *, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None
+    ) -> None:
         from email.utils import mktime_tz, parsedate_tz
 
         if isinstance(pause, str) and (date := parsedate_tz(pause)) is not None:
             pause = mktime_tz(date) - time.time()
         self.pause_s = min(max(0.0, to_seconds("pause", pause, longest=None, required=True)), 3e9)
         super().__init__(self.pause_s)
+        if args is not None or kwargs is not None:
+            from fdn.services.tasks.values import pack_value
+
+            if not isinstance(args, tuple | list | None) or not isinstance(kwargs, Mapping | None):
+                raise BadRequest("RetryAfter takes a tuple as args=, and a dict as kwargs=", hint="pass args=(item,)")
+            named = None if kwargs is None else {str(key): it for key, it in kwargs.items()}
+            self._arguments = pack_value("the arguments of RetryAfter", (args, named))
 
     def __str__(self) -> str:
         return f"the task asks for a retry in {self.pause_s:g} s, which needs one of its retries="
@@ -74,7 +92,7 @@ class TaskContext:
         self.submitted_at = 0.0
         self.start_at = 0.0
         self._on_progress = on_progress
-        self._final: tuple[type[BaseException], ...] = (BaseException,)  # the errors after which no run follows
+        self._rule: RetryRule | None = None
 
     def __repr__(self) -> str:
         return f"<TaskContext {self.name} {self.id} attempt={self.attempt}>"

@@ -221,6 +221,7 @@ class RunReport(msgspec.Struct, array_like=True, gc=False):
         is_misfit: With `failed`: the arguments do not fit this node's function, which was not called.
         had_others: With `crashed`: the dead process may have run other tasks too, as a node does.
         id: The task's id, if the run has lasted so long that its node may have been taken for dead.
+        arguments: With `retry`: the stored arguments of the later runs, or empty. Version 0.4.0 ignores them.
     """
 
     token: int
@@ -246,6 +247,7 @@ class RunReport(msgspec.Struct, array_like=True, gc=False):
     is_misfit: bool = False
     had_others: bool = False
     id: str = ""
+    arguments: bytes = b""
 
 
 class ReportRuns(_Message, tag="report"):

@@ -93,6 +93,7 @@ class TasksPart(Part):
             clock=kernel.boottime,
             is_upgraded=self._takes_new_options,
             warnings=kernel.warnings,
+            takes_retry_arguments=lambda: self.may_use("0.5.0"),
         )
         self._definitions: dict[str, TaskDefinition] = {}
         self._runners: dict[str, TaskRunner] = {}

@@ -31,7 +31,7 @@ def pack_value(what: str, value: Any) -> bytes:
         raise BadRequest(
             f"{what} cannot be stored: {error}",
             hint="use plain values, dataclasses, Structs, pydantic models or arrays; pass a file or an fdn.Blob as "
-            "bytes, because an open file or a blob does not outlive its node",
+            "bytes, because an open file or a blob does not outlive its node; return None if no result is needed",
         ) from None
 
 

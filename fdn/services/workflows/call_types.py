@@ -39,6 +39,7 @@ class _StepOptions(TypedDict, total=False):
     retries: int
     backoff: Duration
     backoff_max: Duration
+    retry_on: _Errors
     no_retry: _Errors
     timeout: Duration | None
     processes: int | str
@@ -91,6 +92,7 @@ class _Step(Protocol):
         retries: Option = ...,
         backoff: Option = ...,
         backoff_max: Option = ...,
+        retry_on: Option = ...,
         no_retry: Option = ...,
         timeout: Option = ...,
         processes: Option = ...,
@@ -125,6 +127,7 @@ class _Step(Protocol):
         retries: Option = ...,
         backoff: Option = ...,
         backoff_max: Option = ...,
+        retry_on: Option = ...,
         no_retry: Option = ...,
         timeout: Option = ...,
         processes: Option = ...,

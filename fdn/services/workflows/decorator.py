@@ -7,6 +7,7 @@ from typing import Annotated, Any, Final, TypeVar, overload
 
 from fdn.declarations import AppContents
 from fdn.errors import BadRequest, ConfigError
+from fdn.services.tasks.face.celery_options import CELERY_FORMS
 from fdn.services.tasks.face.decorator import declare_with
 from fdn.services.tasks.face.definition import TaskDefinition, define_task
 from fdn.values.durations import Duration, refuse_months, to_seconds
@@ -47,6 +48,7 @@ def define_workflow(function: Callable[..., Any], **options: Any) -> TaskDefinit
     """
     if unknown := sorted(options.keys() - set(_OPTIONS)):
         hint = f"it takes {', '.join(_OPTIONS)}; pass retries= and processes= to flow.step"
+        hint = f"for a task, {form}" if (form := CELERY_FORMS.get(unknown[0])) else hint
         raise ConfigError(f"@app.workflow has no option {unknown[0]}=", hint=hint)
     timeout = options.pop("timeout", None)
     definition = dataclasses.replace(define_task(function, **options), is_workflow=True, limit_s=_limit_s(timeout))

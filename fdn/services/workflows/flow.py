@@ -16,7 +16,7 @@ from fdn.messages.changes import may_differ
 from fdn.messages.payloads import MISFITS, PLAIN, decoder_of
 from fdn.messages.validators import report_refusal
 from fdn.runner.values import own_copies
-from fdn.services.tasks.context import RetryAfter, TaskContext
+from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition, definition_of, is_limited_task, valid_task_name
 from fdn.services.tasks.face.submission import new_task
 from fdn.services.tasks.records import BEFORE, MARKER, NEVER, UPDATE, StepRow
@@ -28,8 +28,8 @@ from fdn.services.workflows.calls import Call, digests_of, tag_of
 from fdn.services.workflows.playing import Pass, Undo, is_broken_code
 from fdn.services.workflows.rehearsal import Rehearsal
 from fdn.services.workflows.shown import shown_arguments
-from fdn.services.workflows.step_errors import ErrorClasses, pack_error, pop_classes, unpack_error
-from fdn.services.workflows.steps import StepWorkers, define_step, step_signature
+from fdn.services.workflows.step_errors import ErrorClasses, pack_error, pop_classes, replaced_in, unpack_error
+from fdn.services.workflows.steps import StepWorkers, define_step, step_signature, with_replaced
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.units import format_size
 from fdn.warnings.kinds import Warn
@@ -120,11 +120,11 @@ class Flow:
             function: An `async def`, or a plain `def`, which runs on a thread.
             *args: The function's positional arguments.
             **options: The function's keyword arguments, and these options. `retries`, `backoff`, `backoff_max`,
-                `no_retry`, `timeout` and `processes` are those of `App.task`. `undo` is a function that gets the result
-                if the workflow fails or is cancelled. `undo_before` is a function that gets the step's stable key
-                instead, and also runs if the step has failed or was interrupted. `raises` lists the exception classes
-                that arrive as themselves. `name` replaces the function's name in the history. `kwargs` holds keyword
-                arguments whose names are those of options.
+                `retry_on`, `no_retry`, `timeout` and `processes` are those of `App.task`. `undo` is a function that
+                gets the result if the workflow fails or is cancelled. `undo_before` is a function that gets the step's
+                stable key instead, and also runs if the step has failed or was interrupted. `raises` lists the
+                exception classes that arrive as themselves. `name` replaces the function's name in the history.
+                `kwargs` holds keyword arguments whose names are those of options.
         """
         await self._replay.enter(function)
         chosen, policy, kwargs, undo_before, raises = _split(options) if options else _NO_OPTIONS
@@ -479,19 +479,28 @@ class Flow:
                     continue
                 attempt = msgspec.structs.replace(call.row, attempts=1 + (known.attempts if known else 0))
                 attempt.arguments = shown_arguments(values)
-                work = functools.partial(self._attempt, attempt, step, values, self._replay.undos.get(call), raises)
+                undo = self._replay.undos.get(call)
+                replaced = replaced_in(known.packed) if known else b""
+                work = functools.partial(self._attempt, attempt, step, values, undo, raises, replaced)
                 known = await self._replay.perform(attempt, work)
         finally:
             call.is_trying = False
         return known
 
     async def _attempt(
-        self, row: StepRow, step: TaskDefinition, values: dict[str, Any], undo: Undo | None, raises: ErrorClasses
+        self,
+        row: StepRow,
+        step: TaskDefinition,
+        values: dict[str, Any],
+        undo: Undo | None,
+        raises: ErrorClasses,
+        replaced: bytes,
     ) -> str:
         """Call a step's function once, and put the outcome into `row`. Return why the workflow must park."""
         loop = asyncio.get_running_loop()
         began, trouble = loop.time(), ""
         try:
+            values = with_replaced(step, values, replaced)
             result = await self._call(row, step, own_copies(values) if step.retries else values)
         except Exception as error:
             row.state, row.packed = "failed", pack_error(error, raises)
@@ -500,9 +509,9 @@ class Flow:
                     row.state, row.packed = "succeeded", b""
                 elif undo is not None:
                     trouble = f"the result of the step {row.name} cannot leave its worker, so its undo cannot run"
-            elif row.attempts <= step.retries and not isinstance(error, step.no_retry):
-                pause_s = error.pause_s if isinstance(error, RetryAfter) else step.pause_s(row.attempts - 1)
-                row.state, row.due_at = "waiting", max(pause_s, 1e-6)
+            elif step.retry_rule(row.attempts - 1).repeats(type(error)):
+                assert self._workers is not None  # only a rehearsal has none
+                self._workers.plan_retry(row, step, error, replaced, raises)
         else:
             _store(row, step, result, self._replay.warn)
             if row.state == "failed" and undo is not None:
@@ -576,6 +585,8 @@ def _split(options: dict[str, Any]) -> _Options:
     undo_before = _pop_function(options, "undo_before")
     raises = pop_classes(options, "raises")
     policy = {key: value for key, value in chosen.items() if key not in ("name", "undo")}
+    if retry_on := pop_classes(options, "retry_on"):
+        policy["retry_on"] = retry_on
     return chosen, policy, {**options.pop("kwargs", {}), **options}, undo_before, raises
 
 

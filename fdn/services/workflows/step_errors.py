@@ -10,7 +10,7 @@ from fdn.errors import BadRequest, RemoteError, from_wire, to_wire
 from fdn.messages.payloads import PLAIN
 from fdn.services.tasks.values import pack_value
 
-__all__ = ("ErrorClasses", "pack_error", "pop_classes", "unpack_error")
+__all__ = ("ErrorClasses", "pack_error", "pop_classes", "replaced_in", "unpack_error")
 
 ErrorClasses: TypeAlias = tuple[type[BaseException], ...]
 _VALUE_BYTES_MAX: Final = 16 * 1024
@@ -27,14 +27,24 @@ def pop_classes(options: dict[str, Any], key: str) -> ErrorClasses:
     return kinds
 
 
-def pack_error(error: BaseException, raises: ErrorClasses = ()) -> bytes:
-    """Return an error's wire form. An error of `raises` also keeps its storable arguments and public attributes."""
+def pack_error(error: BaseException, raises: ErrorClasses = (), replaced: bytes = b"") -> bytes:
+    """Return an error's wire form. An error of `raises` also keeps its storable arguments and public attributes.
+
+    `replaced` holds the arguments that `fdn.RetryAfter` has given to the step's later attempts.
+    """
     body = to_wire(error)
+    if replaced:
+        body["replaced"] = replaced
     if isinstance(error, raises):
         public = [(key, it) for key, it in vars(error).items() if not key.startswith("_")][:_ATTRIBUTES_MAX]
         body["args"] = _storable(error.args)
         body["attributes"] = {key: raw for key, it in public if (raw := _storable(it)) is not None}
     return msgspec.msgpack.encode(body)
+
+
+def replaced_in(packed: bytes) -> bytes:
+    """Return the `replaced` of the error of a step that waits for a retry."""
+    return bytes(PLAIN.decode(packed).get("replaced", b"")) if packed else b""
 
 
 def unpack_error(packed: bytes, raises: ErrorClasses = ()) -> BaseException:

@@ -6,22 +6,27 @@ import inspect
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from fdn.errors import BadRequest, from_wire, to_wire
+import msgspec
+
+from fdn.errors import BadRequest, Error, from_wire, to_wire
 from fdn.exits import contained
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
 from fdn.runner.lending import holding_var
 from fdn.runner.place import Place
 from fdn.runner.slots import Holding, Slots
-from fdn.services.tasks.context import TaskContext
+from fdn.services.tasks.context import RetryAfter, TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition, define_task
+from fdn.services.tasks.face.retries import replaced_values, stored_values, too_old_for_arguments, within_limit
 from fdn.services.tasks.face.signature import TaskSignature
+from fdn.services.tasks.records import StepRow
 from fdn.services.tasks.worker.execution import limits_of
+from fdn.services.workflows.step_errors import ErrorClasses, pack_error
 
 if TYPE_CHECKING:
     from fdn.services.tasks.worker.runner import RunnerHost
 
-__all__ = ("StepWorkers", "define_step", "name_of", "step_signature")
+__all__ = ("StepWorkers", "define_step", "name_of", "step_signature", "with_replaced")
 
 
 def define_step(function: Callable[..., Any], name: str, **options: Any) -> TaskDefinition:
@@ -75,6 +80,14 @@ def step_signature(name: str, function: Callable[..., Any], noun: str = "step") 
     return TaskSignature(name, function if is_plain else lambda *args, **kwargs: None, noun)
 
 
+def with_replaced(step: TaskDefinition, values: dict[str, Any], replaced: bytes) -> dict[str, Any]:
+    """Return a step's arguments, with the new values that `fdn.RetryAfter` has given in earlier attempts."""
+    if not replaced:
+        return values
+    signature = step_signature(step.name, step.function)
+    return values | signature.decoded(stored_values(signature, replaced))
+
+
 class StepWorkers:
     """The threads and worker processes of one workflow name on this node. They start at their first use."""
 
@@ -102,7 +115,7 @@ class StepWorkers:
             about = FunctionRun("step", step.name, context.id, context.attempt)
             if self._host.runner.hooks:
                 supplied = tuple(step_signature(step.name, step.function).supplied)
-                about._note(final=step.final_errors(context.attempt - 1), supplied=supplied)
+                about._note(rule=step.retry_rule(context.attempt - 1), supplied=supplied)
             return await contained(place.run(about, step.function, args, kwargs, limits))
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is None or task.cancelling():
@@ -116,6 +129,29 @@ class StepWorkers:
                 thread.add_done_callback(lambda _: self._blocked.pop(context.id, None))
                 if of_workflow is not None:  # the workflow keeps its share of the limits too
                     of_workflow.blocked = asyncio.gather(thread, of_workflow.blocked or thread)
+
+    def plan_retry(
+        self, row: StepRow, step: TaskDefinition, error: Exception, replaced: bytes, raises: ErrorClasses
+    ) -> None:
+        """Let a failed entry wait for its next attempt, unless that attempt's arguments cannot be stored.
+
+        Args:
+            replaced: The arguments that earlier errors have replaced, by parameter.
+        """
+        signature = step_signature(step.name, step.function)
+        try:
+            if values := replaced_values(signature, error):
+                if not self._host.takes_retry_arguments():
+                    raise too_old_for_arguments()
+                earlier = stored_values(signature, replaced) if replaced else {}
+                replaced = within_limit(msgspec.msgpack.encode(earlier | values))
+        except Error as refusal:
+            row.packed = pack_error(refusal)
+            return
+        if replaced:
+            row.packed = pack_error(error, raises, replaced)
+        pause_s = error.pause_s if isinstance(error, RetryAfter) else step.pause_s(row.attempts - 1)
+        row.state, row.due_at = "waiting", max(pause_s, 1e-6)
 
     async def close(self) -> None:
         """End the workers."""

@@ -21,6 +21,7 @@ PUBLIC_API = {
     "FunctionRun": "fdn.messages.interceptors",
     "Add": "fdn.consensus.machine.commands",
     "App": "fdn.app",
+    "AsyncResult": "fdn.services.tasks.face.delaying",
     "BadRequest": "fdn.errors",
     "Barrier": "fdn.coordination.locks.barrier",
     "Blob": "fdn.messages.blob",
@@ -150,6 +151,7 @@ PUBLIC_API = {
     "in_share": "fdn.services.config.declaring",
     "keep_trace": "fdn.messages.spans",
     "option": "fdn.services.config.declaring",
+    "shared_task": "fdn.services.tasks.face.decorator",
     "task_stub": "fdn.services.tasks.face.definition",
     "trace": "fdn.scopes.tracing",
 }

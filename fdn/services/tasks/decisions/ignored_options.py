@@ -30,7 +30,7 @@ def submitted_options(task: NewTask) -> dict[str, Any]:
         "priority": task.priority,
         "unique": is_derived or task.unique or None,
         "debounce": task.debounce_s,
-        "expires": task.expires_at or task.expires_s or None,
+        "expires": task.expires_s or task.expires_at or None,
     }
     return {name: value for name, value in options.items() if value is not None}
 

@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Callable
 from typing import Annotated, Any, Final, TypeVar, overload
 
-from fdn.declarations import AppContents, is_rerun
+from fdn.declarations import AppContents, is_rerun, shared_tasks
 from fdn.errors import ConfigError
 from fdn.services.tasks.face.definition import TaskDefinition, define_task, refuse_unknown_options
 from fdn.services.tasks.face.task_function import TaskFunction, add_delay, declaring_apps
@@ -12,6 +12,7 @@ from fdn.services.tasks.face.task_function import TaskFunction, add_delay, decla
 __all__ = (
     "declare_with",
     "options_of",
+    "shared_task",
     "task",
 )
 
@@ -28,12 +29,13 @@ def task(self: AppContents, function: Any = None, /, **options: Any) -> Any:
 
     A task runs at least once, and one result is stored. An `async def` runs on the event loop, and a plain `def` on
     a thread. The function may take `fdn.TaskContext`, `fdn.Context` and `fdn.Node` by annotation. The decorator
-    returns the function, which stays callable, and gains `delay` and `apply_async`.
+    returns the function, which stays callable, and gains `delay`, `apply_async` and `AsyncResult`.
 
     Args:
         function: The function, when the decorator has no parentheses.
         **options: `name` is the cluster-wide name, by default the function's. `retries` is the number of further
-            runs after an exception. `backoff` is the first pause, which doubles up to `backoff_max`. `no_retry`
+            runs after an exception. `backoff` is the first pause, which doubles up to `backoff_max`. `retry_on`
+            lists the only exceptions that are retried, besides `fdn.RetryAfter`. `no_retry`
             lists the exceptions that fail the task at once. `timeout` ends a run; a thread ends only when it next
             runs Python code. `priority` is the default of `submit`. `concurrency` limits the running tasks in the
             whole cluster, for each value of the parameter `per` if that is set. `rate` limits their starts, such
@@ -54,6 +56,26 @@ def task(self: AppContents, function: Any = None, /, **options: Any) -> Any:
     return declare_with(self, define_task, function, options)
 
 
+@overload
+def shared_task(function: H, /) -> TaskFunction[H]: ...
+@overload
+def shared_task(**options: Any) -> Callable[[H], TaskFunction[H]]: ...
+def shared_task(function: Any = None, /, **options: Any) -> Any:
+    """Declare a task without an app, as a reusable package must.
+
+    Each node with an app runs the shared tasks that its process has imported before the node's start.
+
+    Args:
+        function: The function, when the decorator has no parentheses.
+        **options: The options of `App.task`.
+
+    Raises:
+        ConfigError: An option is invalid, or another shared task has the name.
+    """
+    refuse_unknown_options("@fdn.shared_task", options)
+    return declare_with(shared_tasks, define_task, function, options)
+
+
 def declare_with(
     app: AppContents, define: Callable[..., TaskDefinition], function: Any, options: dict[str, Any]
 ) -> Any:
@@ -64,9 +86,8 @@ def declare_with(
         app._check_unused(f"the task {task.name}")
         known = app.tasks.get(task.name)
         if known is not None and not is_rerun(known.function, function):
-            raise ConfigError(
-                f"the app {app.name!r} declares the task {task.name!r} twice", hint="give one of them a name="
-            )
+            hint = f"give one of them a name=: {known.origin}, or {task.origin}"
+            raise ConfigError(f"the app {app.name!r} declares the task {task.name!r} twice", hint=hint)
         app.tasks[task.name] = dataclasses.replace(task, app=app.name).marked()
         vars(function)[_OPTIONS] = options
         add_delay(function, task.name)

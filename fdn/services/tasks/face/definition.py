@@ -16,7 +16,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError, Error
+from fdn.services.tasks.face.celery_options import CELERY_FORMS
 from fdn.services.tasks.face.parameters import outline_parameters
+from fdn.services.tasks.face.retries import RetryRule
 from fdn.services.tasks.face.task_function import TaskFunction, add_delay
 from fdn.services.tasks.records import HEADER, QueuePolicy
 from fdn.services.tasks.schedules import first_due
@@ -81,6 +83,7 @@ class TaskDefinition:
     soft_timeout_s: float = 0.0
     app: str = ""
     limit_s: float = 0.0
+    retry_on: tuple[type[BaseException], ...] = (BaseException,)
 
     @functools.cached_property
     def signature(self) -> "TaskSignature":
@@ -145,9 +148,9 @@ class TaskDefinition:
             shape=self.signature.shape(),
         )
 
-    def final_errors(self, errors: int) -> tuple[type[BaseException], ...]:
-        """Return the exceptions after which no retry follows, given the number of earlier errors."""
-        return self.no_retry if errors < self.retries else (BaseException,)
+    def retry_rule(self, errors: int) -> RetryRule:
+        """Return the rule for the error of a run, given the number of earlier errors."""
+        return RetryRule(errors < self.retries, self.retry_on, self.no_retry)
 
     def pause_s(self, errors: int) -> float:
         """Return the pause after a run that has raised, given the number of earlier errors."""
@@ -161,6 +164,7 @@ def define_task(
     retries: int = 0,
     backoff: Duration = "1s",
     backoff_max: Duration = "1h",
+    retry_on: type[BaseException] | Sequence[type[BaseException]] | None = None,
     no_retry: type[BaseException] | Sequence[type[BaseException]] = (),
     timeout: Duration | None = None,
     priority: int = 0,
@@ -201,7 +205,8 @@ def define_task(
         is_limit = key != "retries"
         if not (count is None and is_limit) and (type(count) is not int or count < is_limit):
             raise ConfigError(f"task {name} has {key}={count!r}", hint=f"expected a whole number, {is_limit:d} or more")
-    skipped = tuple(no_retry) if isinstance(no_retry, list | tuple | set | frozenset) else (no_retry,)
+    skipped = _as_tuple(no_retry)
+    chosen = _as_tuple(BaseException if retry_on is None else retry_on)
     has_lanes = key_rate is not None or ordered or fair
     soft_timeout_s = 0.0 if soft_timeout is None else _seconds("soft_timeout", soft_timeout, 0.001)
     misfits = {
@@ -214,9 +219,9 @@ def define_task(
         "soft_timeout= must be shorter than timeout=": pool.timeout is not None and soft_timeout_s >= pool.timeout,
         "slots= excludes threads= and processes=, which set the number": slots and (threads or processes),
         "threads= is for a plain def": threads and inspect.iscoroutinefunction(function),
-        "no_retry= takes exception classes": not all(
-            isinstance(it, type) and issubclass(it, BaseException) for it in skipped
-        ),
+        "no_retry= takes exception classes": not all(map(_is_error_class, skipped)),
+        "retry_on= takes exception classes": not all(map(_is_error_class, chosen)),
+        "retry_on= needs retries=, whose default is 0": retry_on is not None and not retries,
     }
     if misfit := next((text for text, is_found in misfits.items() if is_found), None):
         raise ConfigError(f"task {name}: {misfit}", hint="correct the options of @app.task")
@@ -252,6 +257,7 @@ def define_task(
         retries=retries,
         backoff_s=_seconds("backoff", backoff, 0.0),
         backoff_max_s=_seconds("backoff_max", backoff_max, 0.0),
+        retry_on=chosen,
         no_retry=skipped,
         slots=slots,
         pool=pool,
@@ -286,7 +292,7 @@ def refuse_unknown_options(owner: str, options: Iterable[str]) -> None:
     if unknown := [it for it in options if it not in known]:
         near = difflib.get_close_matches(unknown[0], known, n=1)
         hint = f"did you mean {near[0]}=?" if near else f"it takes {', '.join(known)}"
-        raise ConfigError(f"{owner} has no option {unknown[0]}=", hint=hint)
+        raise ConfigError(f"{owner} has no option {unknown[0]}=", hint=CELERY_FORMS.get(unknown[0], hint))
 
 
 def read_timing(cron: str, timezone: str, every: Duration | None, owner: str = "the schedule") -> QueuePolicy:
@@ -407,6 +413,14 @@ def _read_rate(key: str, rate: str | float | None) -> tuple[str, float, float]:
     if re.fullmatch(r"[\d\s.,]*M", unit):
         _note(f"{key}={rate!r} counts minutes; write m for minutes, or 30d for a month")
     return rate.strip() if isinstance(rate, str) else f"{rate:g}/s", starts, period_s
+
+
+def _as_tuple(classes: Any) -> tuple[Any, ...]:
+    return tuple(classes) if isinstance(classes, list | tuple | set | frozenset) else (classes,)
+
+
+def _is_error_class(kind: object) -> bool:
+    return isinstance(kind, type) and issubclass(kind, BaseException)
 
 
 def _is_header(key: object) -> bool:

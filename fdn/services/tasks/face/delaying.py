@@ -23,11 +23,13 @@ from fdn.port import Port
 from fdn.runner.clock import outside_the_loop
 from fdn.runner.current import current_node, current_run_var
 from fdn.services.tasks.face.api import stand_ins, store_task
-from fdn.services.tasks.face.definition import define_task, definition_of
-from fdn.services.tasks.face.submission import new_task, valid_arguments
-from fdn.services.tasks.face.task_function import ApplyOptions
+from fdn.services.tasks.face.celery_options import CELERY_FORMS
+from fdn.services.tasks.face.definition import TaskDefinition, define_task, definition_of
+from fdn.services.tasks.face.sending import TaskSender
+from fdn.services.tasks.face.submission import new_task, valid_arguments, valid_task_id
+from fdn.services.tasks.face.task_function import ApplyOptions, declaring_apps
 from fdn.services.tasks.face.task_run import TaskRun
-from fdn.services.tasks.requests import NewTask
+from fdn.services.tasks.requests import GetTask, NewTask
 from fdn.sync.blocking import run_at_once
 from fdn.transports.offload import OnDemandExecutor
 from fdn.values.durations import Duration, refuse_months, to_seconds
@@ -37,29 +39,39 @@ from fdn.warnings.work import DELAY_UNCONFIRMED
 if TYPE_CHECKING:
     from fdn.node import Node
 
-__all__ = ("AsyncResult", "apply_async")
+__all__ = ("AsyncResult", "apply_async", "handle_of")
 
 _log = logging.getLogger(__name__)
 _R = TypeVar("_R")
 # A wait for a result may be long. It must neither fill the program's default executor, nor delay the process's exit.
 _WAITERS: Final = OnDemandExecutor("fdn-result", 256, daemon=True)
 _STATES: Final = {"running": "STARTED", "succeeded": "SUCCESS", "failed": "FAILURE", "cancelled": "REVOKED"}
+# These keywords of Celery's `get` tune its polling and its broker, and change no result.
+_WITHOUT_EFFECT: Final = frozenset(("interval", "no_ack", "follow_parents", "disable_sync_subtasks"))
 
 
 class AsyncResult(Generic[_R]):
     """The handle that `delay` and `apply_async` return. Any thread may use it, also after a fork.
 
+    `fdn.AsyncResult(id)` finds a task of any name, and `add.AsyncResult(id)` a task of the function `add`.
+    For an id that no stored task has, each use of the handle raises `fdn.NotFound`.
+
+    Args:
+        id: The task's id.
+
     Attributes:
         id: The task's id.
     """
 
-    def __init__(self, function: Callable[..., Any], id: str) -> None:
-        self.id = id
-        self._function = function
-        self._node_id = ""  # of the submitting node, because a process may run nodes of several clusters
+    def __init__(self, id: str | int | uuid.UUID) -> None:
+        self.id: str = valid_task_id(id)
+        self._task: Callable[..., Any] | str = ""  # the function or the name; empty until the cluster has told it
+        node = current_node()
+        self._node_id = "" if node is None else node.node_id  # a process may run nodes of several clusters
         self._eager_run: TaskRun[_R] | None = None
         self._storing: asyncio.Task[None] | None = None
         self._is_awaited = False
+        self._is_stored = False  # by this handle's own submission
 
     def __repr__(self) -> str:
         return f"<AsyncResult {self.id}>"
@@ -67,12 +79,27 @@ class AsyncResult(Generic[_R]):
     def __str__(self) -> str:
         return self.id
 
+    @property
+    def task_id(self) -> str:
+        """Celery's other name for `id`."""
+        return self.id
+
     @overload
-    def get(self, timeout: Duration | None = None, propagate: Literal[True] = True) -> _R: ...
+    def get(self, timeout: Duration | None = None, propagate: Literal[True] = True, **options: Any) -> _R: ...
     @overload
-    def get(self, timeout: Duration | None = None, propagate: bool = True) -> _R | Exception: ...
-    def get(self, timeout: Duration | None = None, propagate: bool = True) -> _R | Exception:
-        """Blocking form of `fdn.TaskRun.result`. With `propagate=False`, return the task's error instead of raising."""
+    def get(self, timeout: Duration | None = None, propagate: bool = True, **options: Any) -> _R | Exception: ...
+    def get(self, timeout: Duration | None = None, propagate: bool = True, **options: Any) -> _R | Exception:
+        """Blocking form of `fdn.TaskRun.result`.
+
+        Args:
+            timeout: The longest wait. None sets no limit.
+            propagate: False returns the task's error instead of raising it.
+            **options: Celery's `interval`, `no_ack`, `follow_parents` and `disable_sync_subtasks` have no effect.
+        """
+        for key in sorted(options.keys() - _WITHOUT_EFFECT):
+            if key not in CELERY_FORMS or options[key] is not None:
+                hint = CELERY_FORMS.get(key, "it takes timeout and propagate")
+                raise BadRequest(f"a task's get has no option {key}=", hint=hint)
         run = self._run()
         try:
             return run_at_once(lambda: run.result(timeout))
@@ -88,7 +115,23 @@ class AsyncResult(Generic[_R]):
         if self._storing is not None:
             self._is_awaited = True
             await asyncio.shield(self._storing)
-        return await TaskRun[_R](node._port, self._function, self.id).result(timeout)
+        return await (await self._run_at(node._port)).result(timeout)
+
+    def revoke(
+        self,
+        connection: object = None,
+        terminate: bool = False,
+        signal: object = None,
+        wait: bool = False,
+        timeout: object = None,
+    ) -> None:
+        """Cancel the task, and return when that is stored. As in Celery, only `terminate=True` stops a running task.
+
+        The other parameters are Celery's, and have no effect.
+        """
+        run = self._run()
+        if terminate or run_at_once(run.status) != "running":
+            run_at_once(run.cancel)
 
     @property
     def state(self) -> str:
@@ -120,18 +163,30 @@ class AsyncResult(Generic[_R]):
     def _run(self) -> TaskRun[_R]:
         if self._eager_run is not None:
             return self._eager_run
+        if stand_ins and not self._is_stored:
+            return stand_ins[-1].find(self._task, self.id)
         if _node_of_loop(self._node_id) is not None:
-            raise Error("a task's handle cannot block the loop of its own node", hint="write `await handle.aget()`")
+            hint = "write `await handle.aget()`, or use node.tasks.run(task, handle.id)"
+            raise Error("a task's handle cannot block the loop of its own node", hint=hint)
         if self._storing is not None:
             if not self._storing.done():
                 asyncio.run_coroutine_threadsafe(_wait_for(self._storing), self._storing.get_loop()).result()
             self._storing.result()
-        return TaskRun(_blocking_port(self._node_id), self._function, self.id)
+        port = _blocking_port(self._node_id)
+        return run_at_once(lambda: self._run_at(port))
+
+    async def _run_at(self, port: Port) -> TaskRun[_R]:
+        if not self._task:
+            name = (await TaskSender.of(port).ask(GetTask(self.id))).name
+            known = (app := declaring_apps.get(name)) and app.tasks.get(name)
+            self._task = known.function if known else name  # the function gives the result its type
+        return TaskRun(port, self._task, self.id)
 
     async def _store(self, port: Port, name: str, new: NewTask) -> None:
-        run = await store_task(port, self._function, name, new, has_id=True)
+        run = await store_task(port, self._task, name, new, has_id=True)
         self.id = run.id  # `unique` may have merged the submission into another task
         self._eager_run = run if stand_ins else None
+        self._is_stored = True
 
 
 def apply_async(
@@ -144,21 +199,18 @@ def apply_async(
     """
     if unknown := sorted(options.keys() - ApplyOptions.__optional_keys__):
         hint = f"it takes {', '.join(ApplyOptions.__annotations__)}; pass the function's keywords as kwargs={{...}}"
-        raise BadRequest(f"{name}.apply_async has no option {unknown[0]}=", hint=hint)
+        raise BadRequest(f"{name}.apply_async has no option {unknown[0]}=", hint=CELERY_FORMS.get(unknown[0], hint))
     if (workflows := sys.modules.get("fdn.services.workflows.scheduler")) and workflows.owner_var.get() is not None:
         raise BadRequest(f"each replay of a workflow would submit {name} again", hint="use flow.child, or a step")
-    try:
-        definition = definition_of(function)[1]
-    except BadRequest:  # a script's function has reached a worker process without its definition
-        definition = define_task(function, name=name)
+    definition = _definition(function, name)
     node = None if stand_ins else _node_of_loop()
     port = stand_ins[-1] if stand_ins else _blocking_port() if node is None else node._port
-    chosen = _submit_options(options, port.wall())
+    chosen, expires_s = _submit_options(options, port.wall())
     warn = port.warnings.warn_or_refuse
     new = new_task(name, definition, valid_arguments(args), kwargs, port.wall, True, warn, **chosen)
-    handle = AsyncResult[Any](function, new.id)
-    if (submitter := current_node()) is not None:
-        handle._node_id = submitter.node_id
+    new.expires_s = expires_s or new.expires_s  # `expires_at` overrides it, but only the duration shows a repetition
+    handle = AsyncResult[Any](new.id)
+    handle._task = function
     if node is None:
         run_at_once(lambda: handle._store(port, name, new))
     else:
@@ -166,8 +218,28 @@ def apply_async(
     return handle
 
 
-def _submit_options(options: ApplyOptions, now: float) -> dict[str, Any]:
-    """Translate Celery's options. There, `countdown` overrides `eta`, and `expires` counts from the call."""
+def handle_of(function: Callable[..., Any], name: str, task_id: str | int | uuid.UUID) -> AsyncResult[Any]:
+    """Return the handle that `apply_async` has returned for this id."""
+    _definition(function, name)
+    handle = AsyncResult[Any](task_id)
+    handle._task = function
+    return handle
+
+
+def _definition(function: Callable[..., Any], name: str) -> TaskDefinition | None:
+    try:
+        return definition_of(function)[1]
+    except BadRequest:  # a script's function has reached a worker process without its definition
+        return define_task(function, name=name)
+
+
+def _submit_options(options: ApplyOptions, now: float) -> tuple[dict[str, Any], float]:
+    """Translate Celery's options. There, `countdown` overrides `eta`, and `expires` counts from the call.
+
+    Returns:
+        The options of `submit`, and the seconds of an `expires` that has become a time, or 0.
+    """
+    expires_s = 0.0
     after = options.get("countdown") or None
     at = None if after else _in_utc(options.get("eta"))
     expires = _in_utc(options.get("expires"))
@@ -175,11 +247,13 @@ def _submit_options(options: ApplyOptions, now: float) -> dict[str, Any]:
         refuse_months("expires", expires)
         expires = to_seconds("expires", expires, required=True)
         if after or at or expires <= 0:
+            expires_s = min(max(0.001, expires), 1e9)
             expires = datetime.datetime.fromtimestamp(now + expires, datetime.UTC)
     if (task_id := options.get("task_id")) in (None, ""):
         # Programs keep Celery's ids in UUID columns. Like fdn's other ids, these sort by time.
         task_id = uuid.UUID(f"{wall_ms():012x}{random_bytes(10).hex()}", version=4)
-    return {"id": task_id, "after": after, "at": at, "expires": expires, "priority": options.get("priority")}
+    chosen = {"id": task_id, "after": after, "at": at, "expires": expires, "priority": options.get("priority")}
+    return chosen, expires_s
 
 
 def _in_utc(moment: Any) -> Any:

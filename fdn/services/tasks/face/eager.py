@@ -18,7 +18,8 @@ import types
 from collections.abc import Callable
 from typing import Any
 
-from fdn.errors import Error
+from fdn.declarations import AppContents, shared_tasks
+from fdn.errors import Cancelled, Error, NotFound
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import PLAIN
 from fdn.port import Port
@@ -27,13 +28,15 @@ from fdn.runner.surroundings import call_surrounded, wraps_async
 from fdn.scopes.context import Context, scope_var
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.face.api import submit
-from fdn.services.tasks.face.definition import TaskDefinition
+from fdn.services.tasks.face.definition import TaskDefinition, definition_of
+from fdn.services.tasks.face.retries import next_arguments
 from fdn.services.tasks.face.task_function import declaring_apps
 from fdn.services.tasks.face.task_run import TaskRun
 from fdn.services.tasks.requests import NewTask, TaskState
 from fdn.services.tasks.values import pack_value
 from fdn.sync.blocking import call_blocking, run_at_once
 from fdn.values.durations import Duration
+from fdn.warnings.log import WarningLog
 
 __all__ = ("EagerPort", "EagerTask")
 
@@ -78,6 +81,13 @@ class _EagerRun(TaskRun[Any]):
     async def status(self) -> TaskState:
         return self.task.state
 
+    async def cancel(self) -> bool:
+        if self.task.state != "waiting":
+            return False
+        self.task.state = "cancelled"
+        self.task.error = Cancelled(f"task {self.name} {self.id} was cancelled")
+        return True
+
     async def result(self, timeout: Duration | None = None) -> Any:
         if self.task.error is not None:
             raise self.task.error
@@ -89,8 +99,8 @@ class _EagerRun(TaskRun[Any]):
 class EagerPort(Port):
     """Takes all submissions of the process in the cluster's place, and refuses every other request."""
 
-    def __init__(self, propagates: bool) -> None:
-        super().__init__()
+    def __init__(self, propagates: bool, warnings: WarningLog | None = None) -> None:
+        super().__init__(warnings)
         self.tasks: list[EagerTask] = []
         self._propagates = propagates
 
@@ -106,6 +116,16 @@ class EagerPort(Port):
     @property
     def timeout_s(self) -> float:
         return math.inf
+
+    def find(self, function: Callable[..., Any] | str, task_id: str) -> TaskRun[Any]:
+        """Return the handle of the last submission with an id. An empty `function` stands for all names."""
+        name = function and definition_of(function)[0]
+        for task in reversed(self.tasks):
+            if task.id == task_id and name in ("", task.name):
+                run = _EagerRun(self, task.name, task_id)
+                run.task = task
+                return run
+        raise NotFound(f"no task has the id {task_id!r}", hint="eager_tasks knows only the submissions of its block")
 
     def store(self, function: Callable[..., Any] | str, new: NewTask) -> TaskRun[Any]:
         """List a submission, and run it. A known id runs again, because one block may span many tests."""
@@ -126,6 +146,8 @@ class EagerPort(Port):
         definition = run._definition
         if definition is None or not (definition.app or definition.limits.queue_of):  # a name, or a stub
             definition = app and app.tasks.get(run.name)
+        if app is shared_tasks:
+            app = AppContents._newest()
         if definition is not None and not definition.is_workflow:
             _off_loop(functools.partial(self._run, task, definition, new, Runner(app.interceptors if app else ())))
         return run
@@ -146,21 +168,23 @@ class EagerPort(Port):
     def _call(self, task: EagerTask, definition: TaskDefinition, new: NewTask, runner: Runner) -> Any:
         """Return the result of the first attempt that succeeds."""
         signature = definition.signature
+        packed = new.packed
         while True:
             context = TaskContext(task.id, task.name, task.attempts + 1)
             context.priority = task.priority
-            context._final = definition.final_errors(task.attempts)
+            context._rule = rule = definition.retry_rule(task.attempts)
             task.attempts += 1
-            values = signature.read(new.packed)
+            values = signature.read(packed)
             values |= {key: self._supply(kind, context, new) for key, kind in signature.supplied.items()}
             about = FunctionRun("task", task.name, task.id, task.attempts)
-            about._note(final=context._final, supplied=tuple(signature.supplied))
+            about._note(rule=rule, supplied=tuple(signature.supplied))
             call = (runner.hooks, about, definition.function, *signature.call_with(values))
             try:
                 return _await_call(*call) if wraps_async(definition.function) else call_surrounded(*call)
             except Exception as error:
-                if isinstance(error, context._final):
+                if not rule.repeats(type(error)):
                     raise
+                packed = next_arguments(definition, error, packed) or packed
 
     def _supply(self, kind: type, context: TaskContext, new: NewTask) -> object:
         """Return the value of a supplied parameter. The stand-in for a node has only `submit`."""

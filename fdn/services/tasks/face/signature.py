@@ -60,8 +60,9 @@ class TaskSignature:
         self.supplied = {key: kind for key in parameters if (kind := _supplied_kind(hints.get(key))) is not None}
         self.stored = self._whole.replace(parameters=[it for it in parameters.values() if it.name not in self.supplied])
         self._hints = hints
-        self._decoders = {key: self._decoder(key, hints.get(key, Any)) for key in self.stored.parameters}
-        self._checking = {key: self._decoder(key, hints.get(key, Any), checks=True) for key in self._decoders}
+        kinds = {key: _with_default(hints.get(key, Any), it.default) for key, it in self.stored.parameters.items()}
+        self._decoders = {key: self._decoder(key, kind) for key, kind in kinds.items()}
+        self._checking = {key: self._decoder(key, kind, checks=True) for key, kind in kinds.items()}
         self._is_positional = all(it.kind <= it.POSITIONAL_OR_KEYWORD for it in self.stored.parameters.values())
         is_positional = all(it.kind <= it.POSITIONAL_OR_KEYWORD for it in parameters.values())
         self._places = tuple(parameters) if is_positional else None
@@ -107,7 +108,14 @@ class TaskSignature:
         if warn is not None and self.is_judged:
             return judged(warn, self._title, functools.partial(self.read, packed, checks=checks))
         args, kwargs = split_arguments(packed)
-        values = self.bind(args, kwargs)
+        return self.decoded(self.bind(args, kwargs), checks=checks)
+
+    def decoded(self, values: dict[str, Any], *, checks: bool = False) -> dict[str, Any]:
+        """Replace each encoded argument in `values` by its value with the annotated type, and return `values`.
+
+        Raises:
+            BadRequest: An argument does not fit.
+        """
         decoders = self._checking if checks else self._decoders
         for key, raw in values.items():
             decode = decoders[key].decode
@@ -180,6 +188,12 @@ class TaskSignature:
 
     def _misfit(self, cause: str) -> BadRequest:
         return BadRequest(f"the arguments do not fit {self._title}: {cause}", hint=f"it takes {self.stored}")
+
+
+def _with_default(kind: Any, default: Any) -> Any:
+    """Let `name: str = None` take the None that its default shows."""
+    is_plain = (typing.get_origin(kind) or kind) in (str, bytes, int, float, bool, list, tuple, set, dict)
+    return kind | None if default is None and is_plain else kind
 
 
 def _is_text(kind: Any) -> bool:

@@ -15,8 +15,8 @@ from fdn.parts import resolve
 from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
+    from fdn.services.tasks.face import delaying
     from fdn.services.tasks.face.call_types import TakesSupplied
-    from fdn.services.tasks.face.delaying import AsyncResult
 
 __all__ = ("ApplyOptions", "TaskFunction", "add_delay", "declaring_apps")
 
@@ -44,15 +44,15 @@ class _Delay(Protocol):
     @overload
     def __get__(
         self, task: "TakesSupplied[Coroutine[Any, Any, _R]]", kind: object, /
-    ) -> "Callable[..., AsyncResult[_R]]": ...
+    ) -> "Callable[..., delaying.AsyncResult[_R]]": ...
     @overload
-    def __get__(self, task: "TakesSupplied[_R]", kind: object, /) -> "Callable[..., AsyncResult[_R]]": ...
+    def __get__(self, task: "TakesSupplied[_R]", kind: object, /) -> "Callable[..., delaying.AsyncResult[_R]]": ...
     @overload
     def __get__(
         self, task: Callable[_P, Coroutine[Any, Any, _R]], kind: object, /
-    ) -> "Callable[_P, AsyncResult[_R]]": ...
+    ) -> "Callable[_P, delaying.AsyncResult[_R]]": ...
     @overload
-    def __get__(self, task: Callable[_P, _R], kind: object, /) -> "Callable[_P, AsyncResult[_R]]": ...
+    def __get__(self, task: Callable[_P, _R], kind: object, /) -> "Callable[_P, delaying.AsyncResult[_R]]": ...
 
 
 class TaskFunction(Protocol[_F_co]):
@@ -75,14 +75,23 @@ class TaskFunction(Protocol[_F_co]):
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
         **options: Unpack[ApplyOptions],
-    ) -> "AsyncResult[_R]": ...
+    ) -> "delaying.AsyncResult[_R]": ...
     @overload
     def apply_async(
         self: "TaskFunction[Callable[..., _R]]",
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
         **options: Unpack[ApplyOptions],
-    ) -> "AsyncResult[_R]": ...
+    ) -> "delaying.AsyncResult[_R]": ...
+
+    @overload
+    def AsyncResult(
+        self: "TaskFunction[Callable[..., Coroutine[Any, Any, _R]]]", task_id: str | int | uuid.UUID
+    ) -> "delaying.AsyncResult[_R]": ...
+    @overload
+    def AsyncResult(
+        self: "TaskFunction[Callable[..., _R]]", task_id: str | int | uuid.UUID
+    ) -> "delaying.AsyncResult[_R]": ...
 
     def delay_on_commit(self, /, *args: Any, **kwargs: Any) -> None: ...
 
@@ -107,11 +116,15 @@ class _TaskMethods:
         submit = resolve("fdn.services.tasks.face.delaying:apply_async")
         return submit(self._function, self._name, args or (), kwargs or {}, options)
 
+    def AsyncResult(self, task_id: str | int | uuid.UUID) -> Any:  # noqa: N802
+        """Return the handle of a stored task of this function."""
+        return resolve("fdn.services.tasks.face.delaying:handle_of")(self._function, self._name, task_id)
+
 
 def add_delay(function: Callable[..., Any], name: str) -> None:
     """Give a task's function its methods. An attribute that the program has set itself stays."""
     methods = _TaskMethods(function, name)
-    for key in ("delay", "apply_async", "delay_on_commit"):
+    for key in ("delay", "apply_async", "delay_on_commit", "AsyncResult"):
         # `functools.wraps` may have copied the method of another task.
         if key not in vars(function) or isinstance(getattr(vars(function)[key], "__self__", None), _TaskMethods):
             setattr(function, key, getattr(methods, key))

@@ -45,6 +45,7 @@ class RunnerHost:
         quarantine: Admits one task at a time that is suspected of crashes, so that a crash names its cause.
         clock: Returns monotonic seconds that include a sleep of the machine.
         is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
+        takes_retry_arguments: Returns whether every node reads the new arguments of a retry, as version 0.5.0 does.
         worker: The client that has declared a runner's options, as the rules name it; or empty.
     """
 
@@ -63,6 +64,7 @@ class RunnerHost:
     is_upgraded: Callable[[], bool] = lambda: True
     warnings: WarningLog = dataclasses.field(default_factory=WarningLog)
     worker: str = ""
+    takes_retry_arguments: Callable[[], bool] = lambda: True
 
     @functools.cached_property
     def slots(self) -> Slots | None:

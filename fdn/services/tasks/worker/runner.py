@@ -36,6 +36,7 @@ from fdn.scopes.context import Context, Scope, new_span, new_trace, scope_var
 from fdn.services.tasks import messages
 from fdn.services.tasks.context import RetryAfter, TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition
+from fdn.services.tasks.face.retries import next_arguments, too_old_for_arguments
 from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, PULL_WAIT_S, PullAnswer, RunReport, TaskGrant
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, StoredFile, TaskProgress
 from fdn.services.tasks.values import chunks_of, file_of, joined, pack_value, too_large
@@ -474,7 +475,7 @@ class TaskRunner:
             self._meter.failed(began, scope, "", error)
             if isinstance(error, BadRequest) and (has_returned or error.facts.get("bad_result")):
                 error.facts["unstored_result_of"] = grant.id
-            return self._failure(grant, error, may_retry=is_called)
+            return self._raised(grant, error, packed) if is_called else self._failure(grant, error, may_retry=False)
         finally:
             self.run_s += self._loop.time() - began
         self._meter.done(began, scope, "")
@@ -506,7 +507,7 @@ class TaskRunner:
     def _about(self, grant: TaskGrant) -> FunctionRun:
         about = FunctionRun(self._kind, self._name, grant.id, grant.runs + 1)
         if self._host.runner.hooks:
-            about._note(final=self._definition.final_errors(grant.errors), supplied=tuple(self._signature.supplied))
+            about._note(rule=self._definition.retry_rule(grant.errors), supplied=tuple(self._signature.supplied))
         return about
 
     def _new_context(self, run: HeldRun) -> TaskContext:
@@ -516,7 +517,7 @@ class TaskRunner:
         context.priority = grant.priority
         context.submitted_at = grant.submitted_at
         context.start_at = grant.start_at
-        context._final = definition.final_errors(grant.errors)
+        context._rule = definition.retry_rule(grant.errors)
         return mark_running(context, self._name, grant.id)
 
     def _supply(self, run: HeldRun, scope: Scope, kind: type) -> object:
@@ -538,6 +539,20 @@ class TaskRunner:
             )
         return host.supplied[kind]
 
+    def _raised(self, grant: TaskGrant, error: BaseException, packed: bytes) -> RunReport:
+        """Report the function's error. A task whose new arguments cannot be stored must not repeat the old ones."""
+        try:
+            if (arguments := self._next_arguments(error, packed)) and not self._host.takes_retry_arguments():
+                raise too_old_for_arguments()
+        except Error as refusal:
+            return self._failure(grant, refusal, may_retry=False)
+        report = self._failure(grant, error, may_retry=True)
+        report.arguments = arguments if report.outcome == "retry" else b""
+        return report
+
+    def _next_arguments(self, error: BaseException, packed: bytes) -> bytes:
+        return next_arguments(self._definition, error, packed)
+
     def _failure(self, grant: TaskGrant, error: BaseException, *, may_retry: bool) -> RunReport:
         definition, fields = self._definition, {"task": self._name, "task_id": grant.id}
         if isinstance(error, WorkerDied) and definition.pool.processes:
@@ -550,12 +565,7 @@ class TaskRunner:
             body["traceback"] = tail.decode(errors="ignore")
         packed = _encode(body)
         is_unsendable = isinstance(error, BadRequest) and error.facts.get("bad_result")  # the function has succeeded
-        if (
-            may_retry
-            and not is_unsendable
-            and grant.errors < definition.retries
-            and not isinstance(error, definition.no_retry)
-        ):
+        if may_retry and not is_unsendable and definition.retry_rule(grant.errors).repeats(type(error)):
             pause_s = definition.pause_s(grant.errors) * (1 + _JITTER * self._host.rng.random())
             pause_s = error.pause_s if isinstance(error, RetryAfter) else pause_s
             kind = type(error).__name__

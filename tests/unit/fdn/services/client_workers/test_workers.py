@@ -424,7 +424,7 @@ async def test_a_client_works_with_every_option_that_needs_no_process():
         {"retries": 1, "backoff": minute, "backoff_max": "1h", "no_retry": KeyError, "priority": 1, "keep": minute},
         {"timeout": minute, "soft_timeout": 30, "expires": minute, "threads": 2, "rate": "9/s", "shared": "api"},
         {"per": "header:tenant", "concurrency": 1, "key_rate": "9/s", "ordered": True, "fair": True, "slots": 2},
-        {"unique": ("n", "header:tenant"), "debounce": 1},
+        {"unique": ("n", "header:tenant"), "debounce": 1, "retries": 1, "retry_on": OSError},
         {"cron": "0 3 * * *", "timezone": "Europe/Berlin"},
         {"every": minute},
     ]

@@ -1,0 +1,109 @@
+"""Which errors repeat a task or a step, and the new arguments that `fdn.RetryAfter` gives to the next run."""
+
+import inspect
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from fdn.errors import BadRequest, Conflict
+from fdn.services.tasks.arguments import split_arguments
+from fdn.services.tasks.context import RetryAfter
+from fdn.services.tasks.requests import STEP_BYTES_MAX
+from fdn.values.units import format_size
+
+if TYPE_CHECKING:
+    from fdn.services.tasks.face.definition import TaskDefinition
+    from fdn.services.tasks.face.signature import TaskSignature
+
+__all__ = ("RetryRule", "next_arguments", "replaced_values", "stored_values", "too_old_for_arguments", "within_limit")
+
+_decode_request: Final = msgspec.msgpack.Decoder(tuple[list[msgspec.Raw] | None, dict[str, msgspec.Raw] | None]).decode
+_decode_values: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
+_VARIADIC: Final[dict[object, Any]] = {
+    inspect.Parameter.VAR_POSITIONAL: tuple[msgspec.Raw, ...],
+    inspect.Parameter.VAR_KEYWORD: dict[str, msgspec.Raw],
+}
+
+
+class RetryRule(NamedTuple):
+    """Decides whether another run follows an error. It travels to worker processes, so it holds only classes."""
+
+    has_retries: bool = False
+    retry_on: tuple[type[BaseException], ...] = (BaseException,)
+    no_retry: tuple[type[BaseException], ...] = ()
+
+    def repeats(self, kind: type[BaseException]) -> bool:
+        """Return whether a run that raises this class is repeated."""
+        if issubclass(kind, RetryAfter):  # a request is no error, so a base such as `Exception` does not exclude it
+            is_chosen = not any(issubclass(it, RetryAfter) and issubclass(kind, it) for it in self.no_retry)
+        else:
+            is_chosen = issubclass(kind, self.retry_on) and not issubclass(kind, self.no_retry)
+        return self.has_retries and is_chosen
+
+
+def replaced_values(signature: "TaskSignature", error: BaseException) -> dict[str, Any]:
+    """Return the encoded arguments that an error gives to the next run, by parameter.
+
+    Raises:
+        BadRequest: An argument does not fit the function.
+    """
+    if not isinstance(error, RetryAfter) or not error._arguments:
+        return {}
+    args, kwargs = _decode_request(error._arguments)
+    values = _bound(signature, args or (), kwargs or {})
+    for it in signature.stored.parameters.values():
+        if it.kind is it.VAR_POSITIONAL and args is not None:
+            values.setdefault(it.name, ())
+        elif it.kind is it.VAR_KEYWORD and kwargs is not None:
+            values.setdefault(it.name, {})
+    signature.decoded(dict(values), checks=True)
+    return values
+
+
+def stored_values(signature: "TaskSignature", packed: bytes) -> dict[str, Any]:
+    """Read a map of `replaced_values`. A parameter that changed code has removed gets no value."""
+    kinds = {key: _VARIADIC.get(it.kind) for key, it in signature.stored.parameters.items()}
+    known = ((key, raw) for key, raw in _decode_values(packed).items() if key in kinds)
+    return {key: msgspec.msgpack.decode(raw, type=kinds[key]) if kinds[key] else raw for key, raw in known}
+
+
+def next_arguments(definition: "TaskDefinition", error: BaseException, packed: bytes) -> bytes:
+    """Return the stored arguments of a task's next run, or empty bytes if `packed` stays.
+
+    Raises:
+        BadRequest: The new arguments do not fit, are too large, or change the parameter of `per`.
+    """
+    signature, per = definition.signature, definition.limits.per
+    if not (replaced := replaced_values(signature, error)):
+        return b""
+    values = _bound(signature, *split_arguments(packed))
+    if per in replaced:
+        old, new = (signature.decoded({per: it[per]})[per] if per in it else None for it in (values, replaced))
+        if new != (old if per in values else signature.stored.parameters[per].default):
+            hint = "submit a new task for the other key"
+            raise BadRequest(f"RetryAfter changes {per}, which is the per= of task {definition.name}", hint=hint)
+    call = inspect.BoundArguments(signature.stored, values | replaced)
+    return within_limit(msgspec.msgpack.encode((call.args, call.kwargs)))
+
+
+def within_limit(packed: bytes) -> bytes:
+    """Return the arguments of a retry, or raise `BadRequest` if they are too large."""
+    if len(packed) > STEP_BYTES_MAX:
+        text = f"the arguments after RetryAfter have {format_size(len(packed))}, over {format_size(STEP_BYTES_MAX)}"
+        raise BadRequest(text, hint="submit a new task with them")
+    return packed
+
+
+def too_old_for_arguments() -> Conflict:
+    """Return the refusal of new arguments, which a node of version 0.4.0 would ignore."""
+    hint = "upgrade all nodes, and run `fdn upgrade confirm`"
+    return Conflict("RetryAfter with new arguments needs the confirmed upgrade to version 0.5.0", hint=hint)
+
+
+def _bound(signature: "TaskSignature", args: Any, kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    try:
+        return dict(signature.stored.bind_partial(*args, **kwargs).arguments)
+    except TypeError as error:
+        hint = f"the function takes {signature.stored}"
+        raise BadRequest(f"the arguments of RetryAfter do not fit: {error}", hint=hint) from None
