@@ -47,7 +47,7 @@ While you write it: `fdn run $package.app:app --reload`. The tests: `python -m p
 | `$package/greeter.py`, `$package/counter.py` | the services |
 | `$package/app.py` | the app: what a node of it serves, and does by itself |
 | `fdn.toml` | settings of nodes and commands that are started here |
-| `tests/` | whole nodes in one process, on a virtual clock |
+| `tests/` | whole nodes in one process, on a virtual clock, as strict as `fdn.toml` |
 
 `fdn new service NAME` adds a service.
 """,
@@ -174,6 +174,13 @@ async def report(node: fdn.Node) -> None:
     _log.info("%d names are known here", known)
     await node.publish("$name.known", {"node": node.name, "names": known})
 ''',
+    "tests/conftest.py": """from pathlib import Path
+
+from fdn.testing import follow_project
+
+# The tests refuse what the running project refuses.
+follow_project(Path(__file__).parent.parent / "fdn.toml")
+""",
     "tests/test_$package.py": """import fdn
 import pytest
 from fdn.testing import Cluster, virtual

@@ -49,11 +49,11 @@ def report_changes(warn: Warn, place: str, value: Any, kind: kinds.Type | None, 
         kind: The description of the receiver's annotation, or None if the sender does not know it.
         is_reply: Whether a model's public form is meant.
     """
-    found: dict[WarningKind, str] = {}
+    found: dict[str, tuple[WarningKind, str]] = {}
     with contextlib.suppress(Exception):  # the encoder reports a value that cannot be sent
         for warning, detail in _changes(value, kind, is_reply):
-            found.setdefault(warning, detail)
-    for warning, detail in found.items():
+            found.setdefault(warning.id, (warning, detail))
+    for warning, detail in found.values():
         warn(warning, place, detail)
 
 
@@ -105,7 +105,7 @@ def _changes(value: Any, kind: Any, is_reply: bool) -> Iterator[tuple[WarningKin
     parts: Iterable[tuple[Any, Any]] = ()
     if isinstance(value, datetime.datetime) and value.tzinfo is not None:
         if value.utcoffset():
-            yield OFFSET_LOST, "a datetime loses its offset, and arrives in UTC"
+            yield OFFSET_LOST.in_doubt, "a datetime loses its offset, and arrives in UTC"
     elif is_untyped and (fields or is_model_instance(value) or isinstance(value, (*_TEXTS, enum.Enum))):
         if not isinstance(value, str | int):  # such an enum equals its value
             form = "text" if isinstance(value, _TEXTS) else "a plain value"
@@ -115,6 +115,8 @@ def _changes(value: Any, kind: Any, is_reply: bool) -> Iterator[tuple[WarningKin
         if is_own and not is_reply and (detail := _model_change(value)):
             yield MODEL_CHANGES, detail
         parts = [(dump_model(value), None)]
+        if is_own and not is_reply and (detail := _shifted_fields(value)):
+            yield OFFSET_LOST, detail
     elif isinstance(value, dict):
         key_kind: Any = kind if is_untyped else getattr(kind, "key_type", None)
         yield from _changes([*value], kinds.ListType(key_kind), is_reply)
@@ -136,5 +138,34 @@ def _model_change(model: Any) -> str:
     except ValueError:
         return f"{cls.__name__} refuses its own serialised form"
     own = vars(model)  # a database row lacks the fields that a commit has expired
-    names = [it for it in cls.model_fields if it not in own or not are_equal(own[it], vars(copy).get(it))]
+    names = [it for it in cls.model_fields if it not in own or not _is_kept(own[it], vars(copy).get(it))]
     return f"{', '.join(f'{cls.__name__}.{it}' for it in names)} does not arrive equal" if names else ""
+
+
+def _is_kept(sent: Any, arrived: Any) -> bool:
+    """Return whether a field arrives equal, except for tuples and sets that arrive as lists."""
+    if are_equal(sent, arrived):
+        return True
+    if is_model_instance(sent) and type(arrived) is type(sent):
+        return _is_kept(vars(sent), vars(arrived)) and _is_kept(sent.model_extra, arrived.model_extra)
+    if isinstance(sent, dict) and isinstance(arrived, dict):
+        return sent.keys() == arrived.keys() and all(_is_kept(it, arrived[key]) for key, it in sent.items())
+    if isinstance(sent, set | frozenset) and isinstance(arrived, list):
+        return len(sent) == len(arrived) and all(type(it) in SCALARS and it in sent for it in arrived)
+    if isinstance(sent, list | tuple) and isinstance(arrived, list | tuple):
+        return len(sent) == len(arrived) and all(map(_is_kept, sent, arrived))
+    return False
+
+
+def _shifted_fields(model: Any) -> str:
+    """Describe the computed fields that get another value when the model's times arrive in UTC."""
+    cls: Any = type(model)
+    if not cls.model_computed_fields:
+        return ""
+    times = {key: it for key, it in vars(model).items() if isinstance(it, datetime.datetime) and it.utcoffset()}
+    moved = model.model_copy(update={key: it.astimezone(datetime.UTC) for key, it in times.items()})
+    for name in cls.model_computed_fields if times else ():
+        before, arriving, after = (getattr(it, name) for it in (model, moved, model))
+        if are_equal(before, after) and not are_equal(before, arriving):  # a field may also follow the clock
+            return f"a datetime loses its offset, so {cls.__name__}.{name} gets another value"
+    return ""

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from fdn.testing.fault_proxy import FaultProxy
     from fdn.testing.node_process import NodeProcess, eventually, first_line
     from fdn.testing.processes import ProcessCluster
+    from fdn.testing.project import follow_project
     from fdn.testing.relay import Fault, Traffic
     from fdn.testing.replays import replay
     from fdn.testing.trials import under_faults
@@ -27,6 +28,7 @@ __all__ = (
     "eager_tasks",
     "eventually",
     "first_line",
+    "follow_project",
     "replay",
     "under_faults",
     "until",
@@ -43,6 +45,7 @@ _HOMES: Final = {
     "eager_tasks": "eager",
     "eventually": "node_process",
     "first_line": "node_process",
+    "follow_project": "project",
     "replay": "replays",
     "under_faults": "trials",
     "until": "clock",

@@ -26,6 +26,7 @@ from fdn.testing.disk import Files, SimulatedDisk
 from fdn.testing.hardware import Hardware, Which
 from fdn.testing.machine import SimulatedMachine
 from fdn.testing.nemesis import TRIAL, Nemesis
+from fdn.testing.project import strictness
 from fdn.transports.keys import Keys
 from fdn.transports.limits import Limits
 from fdn.transports.memory import MemoryTransport
@@ -89,7 +90,7 @@ class Cluster(Hardware):
         self._clients: list[Client] = []
         self._count = count
         self._apps: tuple[App, ...] = (app,) if isinstance(app, App) else tuple(app)
-        self._settings = settings
+        self._settings = settings if "settings" in settings else strictness | settings
         self._made = 0
         self._starts = 0
         self._skipped_s = 0.0

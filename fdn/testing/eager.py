@@ -4,6 +4,8 @@ import contextlib
 
 from fdn.services.tasks.face.api import stand_ins
 from fdn.services.tasks.face.eager import EagerPort, EagerTask
+from fdn.testing.project import strictness
+from fdn.warnings.log import WarningLog
 
 __all__ = ("eager_tasks",)
 
@@ -20,7 +22,8 @@ class eager_tasks(contextlib.ContextDecorator):  # noqa: N801
 
     def start(self) -> list[EagerTask]:
         """Begin the block. Without `stop`, it lasts until the process ends, which suits the settings of tests."""
-        self._port = EagerPort(self._propagate)
+        warnings = WarningLog(is_strict=strictness.get("strict", False), off=strictness.get("warnings_off", ()))
+        self._port = EagerPort(self._propagate, warnings)
         stand_ins.append(self._port)
         return self._port.tasks
 

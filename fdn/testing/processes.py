@@ -18,6 +18,7 @@ from fdn.hosting.processes.views import is_whole
 from fdn.messages.record_acks import KNOWS
 from fdn.testing.fault_proxy import FaultProxy
 from fdn.testing.node_process import LaunchPlan, NodeProcess, audible_interrupts, eventually, tail_of
+from fdn.testing.project import strictness
 from fdn.testing.relay import Traffic
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
@@ -354,6 +355,9 @@ def _own_environment(home: Path) -> dict[str, str]:
     kept = {key: value for key, value in os.environ.items() if not key.startswith("FDN_") and key != "NO_COLOR"}
     # What this process can import, its tests' apps among them, the nodes can.
     path = os.pathsep.join(os.path.abspath(entry) for entry in sys.path)
+    if strictness:
+        kept["FDN_STRICT"] = str(strictness["strict"]).lower()
+        kept["FDN_WARNINGS_OFF"] = ",".join(strictness["warnings_off"])
     return kept | {"XDG_CONFIG_HOME": str(home / "config"), "PYTHONPATH": path}
 
 

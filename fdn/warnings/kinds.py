@@ -33,6 +33,11 @@ class WarningKind(NamedTuple):
     remedy: str
     is_refused: bool = False
 
+    @property
+    def in_doubt(self) -> "WarningKind":
+        """This kind for a use that may be harmless, which `strict` lets pass."""
+        return self._replace(is_refused=False)
+
     def line(self, sentence: str) -> str:
         """Return the text of one occurrence."""
         return f"{sentence}; {self.remedy} [fdn warning {self.id}]"

@@ -86,7 +86,7 @@ class WarningLog:
         sentence = _sentence(place, detail)
         place = _plain(place)
         with self._lock:
-            places = self._seen.setdefault(kind, {})
+            places = self._seen.setdefault(kind.in_doubt, {})
             if place not in places and len(places) >= PLACES_MAX:
                 place = _FURTHER_PLACES
                 sentence += f" (this warning has over {PLACES_MAX} places, and the log omits the others)"

@@ -28,7 +28,8 @@ __all__ = (
 LOOP_ACKNOWLEDGES: Final = WarningKind(
     id="loop_acknowledges",
     harm="An exception or `break` has left a loop over a subscription, and a new loop begins. "
-    "The new loop acknowledges the last event, although its handling may have failed.",
+    "The new loop acknowledges the last event, although its handling may have failed. "
+    "A `break` is harmless, so `strict` refuses only a new loop inside an `except` block.",
     remedy="call mark_handled() before the new loop; after an error, call mark_failed(error) on a durable "
     "subscription, or let the error leave the subscription's block",
     is_refused=True,
@@ -98,7 +99,8 @@ JOBLIB_IGNORES_THREADS: Final = WarningKind(
 MAP_IGNORES_OPTIONS: Final = WarningKind(
     id="map_ignores_options",
     harm="`map`, an executor or joblib runs a task's function without storing a task. "
-    "Options such as `rate`, `concurrency` and `retries` do not apply.",
+    "Options such as `rate`, `concurrency` and `retries` do not apply. "
+    "`strict` refuses only the limits on starts and on runs at once.",
     remedy="submit the task, or pass a function without these options",
     is_refused=True,
 )

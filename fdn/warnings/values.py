@@ -26,15 +26,17 @@ TYPE_LOST: Final = WarningKind(
 OFFSET_LOST: Final = WarningKind(
     id="offset_lost",
     harm="A `datetime` with an offset arrives as the same instant in UTC, with another hour and perhaps another day. "
-    "`strict` refuses only a task's submission.",
+    "That may be harmless, so `strict` refuses only a task's submission in which a model's computed field changes.",
     remedy="send value.isoformat(), whose offset the annotation datetime keeps, or send value.astimezone(datetime.UTC)",
     is_refused=True,
 )
 MODEL_CHANGES: Final = WarningKind(
     id="model_changes",
     harm="A pydantic model in an argument, a key or a step's result does not arrive equal. A field is excluded, "
-    "a serializer rewrites it, or a validator converts it again. `strict` refuses only a task's submission.",
-    remedy='use SecretStr instead of exclude=True, give a serializer when_used="json", and make validators idempotent',
+    "a serializer rewrites it, a validator converts it again, or its annotation is `Any`. "
+    "`strict` refuses only a task's submission.",
+    remedy='annotate the field, use SecretStr instead of exclude=True, give a serializer when_used="json", '
+    "and make validators idempotent",
     is_refused=True,
 )
 VALIDATOR_RESULT_UNUSED: Final = WarningKind(

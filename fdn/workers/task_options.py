@@ -1,13 +1,16 @@
 """The options of a task that hold only for stored tasks, and so not for maps and executors."""
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 from fdn.warnings.log import WarningLog
 from fdn.warnings.state import MAP_IGNORES_OPTIONS
 from fdn.workers.limits import PoolLimits
 
 __all__ = ("ignored_options", "warn_of_options")
+
+# These options concern a stored task's wait, or only a run that goes wrong. A map may be right without them.
+_IN_DOUBT: Final = frozenset(("fair", "unique", "debounce", "expires", "retries", "soft_timeout", "timeout", "memory"))
 
 
 def ignored_options(task: Any, pool: PoolLimits) -> list[str]:
@@ -31,7 +34,8 @@ def ignored_options(task: Any, pool: PoolLimits) -> list[str]:
 
 
 def warn_of_options(warnings: WarningLog, name: str, ignored: Sequence[str]) -> None:
-    """Warn of a task's ignored options, before its first call. Raises `BadRequest` under `strict`."""
+    """Warn of a task's ignored options, before its first call. Under `strict`, a limit raises `BadRequest`."""
     if ignored:
         options = ", ".join(f"{it}=" for it in ignored)
-        warnings.warn_or_refuse(MAP_IGNORES_OPTIONS, f"task {name}", f"a map or executor ignores {options}")
+        kind = MAP_IGNORES_OPTIONS.in_doubt if _IN_DOUBT.issuperset(ignored) else MAP_IGNORES_OPTIONS
+        warnings.warn_or_refuse(kind, f"task {name}", f"a map or executor ignores {options}")

@@ -10,6 +10,15 @@ import pytest
 # A name without `[CASE]` stands for all cases.
 DIFFERENCES = {
     "ae4fae5b": {
+        "`strict` refused a correct program: a new loop after one that no error has ended. That only warns.": [
+            "test_blocking_warnings.py::test_blocking_nodes_and_clients_are_told",
+            "test_message_warnings.py::test_a_new_loop_after_an_unhandled_event[True]",
+            "test_state_warnings.py::test_a_new_loop_tells_that_it_acknowledges[True-False]",
+            "test_state_warnings.py::test_a_new_loop_tells_that_it_acknowledges[True-True]",
+        ],
+        "`strict` refused a correct program: a map of a task with `retries`. That only warns.": [
+            "test_state_warnings.py::test_a_map_tells_of_the_options_that_it_ignores[option2-True]",
+        ],
         "The test compares the version of the release's C library with that of today's product.": [
             "test_c_library.py::test_the_library_has_fdns_version_and_exports_exactly_its_headers_functions",
         ],

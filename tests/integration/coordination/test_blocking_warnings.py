@@ -26,8 +26,13 @@ def test_blocking_nodes_and_clients_are_told(node, caplog):
         for number, face in enumerate((node, client), 1):
             with face.subscribe("s.>", durable=f"g{number}") as events:
                 next(iter(events))
-                with pytest.raises(fdn.BadRequest, match="loop_acknowledges"):
-                    iter(events)
+                iter(events)
+                assert caplog.text.count("[fdn warning loop_acknowledges]") == number
+                try:
+                    raise ConnectionError("the handling has failed")
+                except ConnectionError:
+                    with pytest.raises(fdn.BadRequest, match="loop_acknowledges"):
+                        iter(events)
             with pytest.raises(fdn.Conflict, match="event_id_reused"):
                 face.publish("s.shipped", 1, id="7")
             face.kv.put("k", "1", ttl="1h")

@@ -41,8 +41,11 @@ async def test_a_new_loop_tells_that_it_acknowledges(is_client, strict, caplog):
             await first_of(events)
             events.mark_handled()
             await first_of(events)
-            with warns(caplog, "loop_acknowledges", strict):
-                assert await first_of(events) == 2
+            try:
+                raise ConnectionError("the handling of event 1 has failed")
+            except ConnectionError:
+                with warns(caplog, "loop_acknowledges", strict):
+                    assert await first_of(events) == 2
             assert not strict or await first_of(events) == 1
 
 
@@ -99,7 +102,7 @@ async def test_an_update_tells_that_it_ends_an_expiry(is_client, caplog):
 @pytest.mark.parametrize("option", [{"rate": "1/s"}, {"concurrency": 1}, {"retries": 2}, {"slots": 1}])
 @virtual
 async def test_a_map_tells_of_the_options_that_it_ignores(option, strict, caplog):
-    app, runs = fdn.App(), []
+    app, runs, refuses = fdn.App(), [], strict and "retries" not in option
 
     @app.task(timeout=5)
     async def free(number: int) -> int:
@@ -111,12 +114,12 @@ async def test_a_map_tells_of_the_options_that_it_ignores(option, strict, caplog
 
     async with Cluster(1, app=app, strict=strict) as cluster:
         assert [it async for it in cluster[0].map("free", [1])] == [1]
-        with warns(caplog, "map_ignores_options", strict):
+        with warns(caplog, "map_ignores_options", refuses):
             assert [it async for it in cluster[0].map("limited", [1])] == [None]
-        for local in (False, True) if strict else ():
+        for local in (False, True) if refuses else ():
             with warns(caplog, "map_ignores_options", strict):
                 await asyncio.wrap_future(cluster[0].executor(local=local).submit(limited, 1))
-        assert runs == ([] if strict else [1])
+        assert runs == ([] if refuses else [1])
 
 
 @faces

@@ -4,6 +4,7 @@ import asyncio
 import concurrent.futures
 import functools
 import inspect
+import sys
 import threading
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
@@ -59,7 +60,8 @@ class BlockingDurableSubscription(Generic[T]):
         self._do(lambda: self._subscription.__aexit__(kind, error, traceback))
 
     def __iter__(self) -> Self:
-        self._do(self._subscription.__aiter__)
+        is_after_error = isinstance(sys.exception(), Exception)  # in this thread, and not in the node's
+        self._do(lambda: self._subscription._begin_loop(is_after_error))
         return self
 
     def __next__(self) -> DurableEvent[T]:

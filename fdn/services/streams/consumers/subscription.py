@@ -10,6 +10,7 @@ import contextlib
 import contextvars
 import itertools
 import logging
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Sized
 from typing import Any, Final, Generic, Self, TypeVar
 
@@ -139,15 +140,20 @@ class DurableSubscription(Generic[T]):
         await self.close()
 
     def __aiter__(self) -> Self:
+        self._begin_loop(isinstance(sys.exception(), Exception))
+        return self
+
+    def _begin_loop(self, is_after_error: bool) -> None:
+        """Report an event that the new loop would acknowledge. Without an error, that may be harmless."""
         if any(it is None or it is asyncio.current_task() or _has_returned(it) for it in self._reading):
             place = f"the loop over the durable group {self.durable}"
             detail = "a new loop acknowledges the event at which the last loop was left"
+            kind = LOOP_ACKNOWLEDGES if is_after_error else LOOP_ACKNOWLEDGES.in_doubt
             try:
-                self._port.warnings.warn_or_refuse(LOOP_ACKNOWLEDGES, place, detail)
+                self._port.warnings.warn_or_refuse(kind, place, detail)
             except BadRequest as refusal:
                 self.mark_failed(refusal)  # or a program that catches every error would be refused for ever
                 raise
-        return self
 
     async def __anext__(self) -> DurableEvent[T]:
         if self._handler is not None:

@@ -95,9 +95,12 @@ async def test_a_new_loop_after_an_unhandled_event(strict, caplog):
                 await anext(aiter(events))
                 events.mark_handled()
                 await anext(aiter(events))
-                with reported(caplog, "loop_acknowledges", strict):
+                try:
+                    raise ConnectionError("the handling has failed")
+                except ConnectionError:
+                    with reported(caplog, "loop_acknowledges", strict):
+                        aiter(events)
                     aiter(events)
-                aiter(events)
                 caplog.clear()
 
 

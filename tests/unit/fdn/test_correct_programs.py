@@ -1,0 +1,257 @@
+"""For each warning that `strict` refuses, the nearest correct program gets neither a refusal nor a warning."""
+
+import asyncio
+import datetime
+import math
+import uuid
+from typing import Annotated, Any
+
+import pydantic
+import pytest
+
+import fdn
+from fdn.config_file import load
+from fdn.testing import Cluster, ProcessCluster, eager_tasks, follow_project, virtual
+from fdn.warnings.kinds import AREAS, kinds_of
+
+ZONED = datetime.datetime.fromisoformat("2030-01-01T00:30+01:00")
+app = fdn.App("correct")
+app.stream("orders", "orders.>", keep="1h")
+neighbour = fdn.App("neighbour")
+neighbour.stream("orders", "refunds.>", keep=3600)
+
+
+class Note(pydantic.BaseModel):
+    extra: Any = None
+    notes: "list[Note]" = []
+
+
+class Visit(pydantic.BaseModel):
+    at: datetime.datetime
+
+    @pydantic.computed_field
+    def day(self) -> int:
+        return self.at.day
+
+
+@app.task(timeout=5, priority=1, keep="1h")
+async def take(
+    key: uuid.UUID | None = None,
+    at: datetime.datetime | None = None,
+    note: Note | None = None,
+    visit: Visit | None = None,
+    code: Annotated[str, pydantic.AfterValidator(str.upper)] = "",
+    name: str = None,  # noqa: RUF013
+) -> None: ...
+
+
+@app.task(per="user", ordered=True, priority=2)
+async def book_seat(user: str, anything=None) -> None: ...
+
+
+@app.task(unique=True, expires="1h", retries=3)
+async def refresh(page: int) -> int:
+    return page
+
+
+@app.service("total")
+async def total(first: int, second: int = 0) -> int:
+    return first + second
+
+
+@app.actor("clock")
+class Clock:
+    state: int
+    me: fdn.ActorContext
+
+    async def wind(self, label: str) -> None:
+        self.me.alarm(self.ring, "same", after="1d")
+        self.me.alarm(self.ring, label, after="1d", name="latest")
+
+    async def ring(self, label: str) -> None: ...
+
+
+async def twice(request):
+    await request()
+    await request()
+
+
+async def alarm_replaced(face, cluster):
+    for label in "ab":
+        await face.actor(Clock, "a").wind(label)
+
+
+async def ephemeral_key_made_permanent(face, cluster):
+    await face.kv.put("k", "0", ephemeral=True)
+    await face.kv.update("k", int, lambda it: it + 1)
+    await face.kv.cas("k", "2", expected="1", ephemeral=True)
+    await face.kv.update("k", int, abs, ttl=math.inf)
+
+
+async def event_id_reused(face, cluster):
+    await twice(lambda: face.publish("orders.paid", 1, id="paid-7"))
+    await face.publish("orders.sent", 1, id="sent-7")
+
+
+async def joblib_ignores_threads(face, cluster):
+    joblib = pytest.importorskip("joblib")
+    with joblib.parallel_config(backend := cluster[0].joblib(local=True), inner_max_num_threads=1):
+        await asyncio.to_thread(backend.start_call)
+
+
+async def loop_acknowledges(face, cluster):
+    for subject, options in (("jobs", {"queue": "workers"}), ("orders.new", {"durable": "workers"})):
+        async with await face.subscribe(subject, **options) as events:
+            for number in range(2):
+                await cluster[0].publish(subject, number, delivery="at_least_once" if "queue" in options else None)
+                async for _ in events:
+                    events.mark_handled()
+                    break
+
+
+async def map_ignores_options(face, cluster):
+    assert [it async for it in cluster[0].map("take", [None])] == [None]
+
+
+async def merge_ignores_option(face, cluster):
+    for after, priority in (("1h", 2), ("1d", 1)):
+        await face.submit(refresh, 1, after=after, priority=priority)
+
+
+async def message_option_ignored(face, cluster):
+    async def typed(number: int) -> None: ...
+
+    await cluster[0].subscribe("numbers", typed, payload=int)
+    with fdn.deadline(1):
+        await face.publish("numbers", 1)
+    await face.publish("numbers", 1, delivery="at_least_once")
+
+
+async def model_changes(face, cluster):
+    await face.submit(take, note=Note(extra={"size": (1, 2), "tags": {"a", "b"}}, notes=[Note(extra=[(1, 2)])]))
+
+
+async def offset_lost(face, cluster):
+    for at in (ZONED.isoformat(), ZONED.astimezone(datetime.UTC)):
+        await face.submit(take, None, at, visit=Visit(at=ZONED.astimezone(datetime.UTC)))
+
+
+async def priority_ignored(face, cluster):
+    await face.submit(book_seat, "ann", priority=2)
+
+
+async def put_without_value(face, cluster):
+    await face.kv.txn(then=[{"op": "put", "key": "a", "value": ""}])
+
+
+async def signal_id_reused(face, cluster):
+    run = await face.submit("order")
+    await twice(lambda: run.signal("paid", {"cents": 1}, id="payment-1"))
+
+
+async def stream_option_replaced(face, cluster):
+    await cluster.start("", neighbour)
+    await cluster.advance(5)
+    await face.publish("refunds.new", 1)
+
+
+async def task_id_reused(face, cluster):
+    for _ in range(2):
+        await face.submit(take, id="once", after="1h", expires="2h", priority=3)
+        await cluster.advance(5)
+
+
+async def txn_ignores_field(face, cluster):
+    await face.kv.txn([{"key": "a", "modified": 0, "value": None}], [{"op": "delete", "key": "a", "limit": 0}])
+
+
+async def type_lost(face, cluster):
+    await face.submit(take, uuid.uuid4(), name=None)
+    await face.submit(book_seat, "ann", {"pair": (1, 2), "at": ZONED.astimezone(datetime.UTC)})
+
+
+async def unknown_argument(face, cluster):
+    for payload in ({"first": 3}, {"first": 1, "second": 2}, [1, 2]):
+        assert await face.call("total", payload) == 3
+
+
+async def validator_result_unused(face, cluster):
+    await face.submit(take, code="A")
+
+
+async def wrong_plain_type(face, cluster):
+    async def scale(factor: float, limit: int = None) -> None: ...  # noqa: RUF013
+
+    await cluster.client().serve("scale", scale)
+    await face.call("scale", [1, None])
+
+
+@pytest.mark.parametrize("is_client", [False, True])
+@pytest.mark.parametrize("kind", [it.id for area in AREAS for it in kinds_of(area) if it.is_refused])
+@virtual
+async def test_the_nearest_correct_program_is_left_alone(kind, is_client, caplog):
+    async with Cluster(1, app=app, strict=True) as cluster:
+        await globals()[kind](cluster.client() if is_client else cluster[0], cluster)
+        await cluster.advance(1)
+    assert "fdn warning" not in caplog.text
+    assert "strict refuses" not in caplog.text
+
+
+@virtual
+async def test_strict_only_warns_of_a_use_that_may_be_harmless(caplog):
+    async with Cluster(1, app=app, strict=True) as cluster:
+        for face in (cluster[0], cluster.client()):
+            await face.submit(take, None, ZONED, visit=Visit(at=ZONED.replace(hour=12)))
+            await face.submit("take", None, ZONED)
+            await face.submit(book_seat, "ann", ZONED)
+            with pytest.raises(fdn.BadRequest, match=r"Visit.day gets another value.*strict refuses offset_lost"):
+                await face.submit(take, visit=Visit(at=ZONED))
+            with pytest.raises(fdn.BadRequest, match=r"Note.extra does not arrive equal.*annotate the field"):
+                await face.submit(take, note=Note(extra=(uuid.uuid4(),)))
+            for subject, options in (("jobs", {"queue": "a"}), ("orders.new", {"durable": f"g{id(face)}"})):
+                async with await face.subscribe(subject, **options) as events:
+                    for number in range(2):
+                        await face.publish(subject, number, delivery="at_least_once" if "queue" in options else None)
+                        async for _ in events:
+                            break
+        assert [it async for it in cluster[0].map("refresh", [1])] == [1]
+    for kind in ("offset_lost", "loop_acknowledges", "map_ignores_options"):
+        assert f"[fdn warning {kind}]" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("text", "variable", "refuses"),
+    [
+        (None, "true", False),
+        ("strict = true", None, True),
+        ("strict = true", "false", False),
+        ('strict = true\nwarnings_off = ["type_lost"]', None, False),
+        ("", None, False),
+    ],
+)
+@virtual
+async def test_tests_that_follow_a_project_give_its_verdict(text, variable, refuses, tmp_path, monkeypatch, request):
+    async def is_refused(submit):
+        try:
+            await submit(book_seat, "ann", uuid.uuid4())
+        except fdn.BadRequest:
+            return True
+        return False
+
+    async def delay(task, *args):
+        with eager_tasks():
+            task.delay(*args)
+
+    request.addfinalizer(lambda: follow_project(None))
+    monkeypatch.delenv("FDN_STRICT", raising=False)
+    if variable:
+        monkeypatch.setenv("FDN_STRICT", variable)
+    if text is not None:
+        (tmp_path / "fdn.toml").write_text(text)
+        follow_project(tmp_path / "fdn.toml")
+    async with Cluster(1, app=app) as cluster:
+        assert [await is_refused(it) for it in (delay, cluster[0].submit, cluster.client().submit)] == [refuses] * 3
+        assert not await is_refused((await cluster.start(strict=False)).submit)
+    with ProcessCluster() as processes:
+        settings = load(env=processes.environment, files=[]).settings
+        assert (settings.strict and not settings.warnings_off) == refuses
