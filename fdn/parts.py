@@ -342,6 +342,8 @@ PARTS: Final = [
                 "decisions.misfits.": "parking",
                 "face.": "call_types decorator.declare_with decorator.options_of signature.TaskSignature",
                 "face.definition.": "TaskDefinition define_task definition_of is_limited_task valid_task_name",
+                "face.celery_options.": "CELERY_FORMS",
+                "face.retries.": "next_arguments replaced_values stored_values too_old_for_arguments within_limit",
                 "face.submission.": "new_task new_task_id read_call valid_task_id",
                 "worker.": "execution held_runs runner running",
             }.items()

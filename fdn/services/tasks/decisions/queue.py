@@ -260,12 +260,12 @@ class TaskQueue:
         elif not (report.is_misfit and self._parks_misfit(record, report, now)):
             record.runs, record.errors, record.error = record.runs + 1, record.errors + 1, report.packed
             self.errors_in_a_row, self.last_error = self.errors_in_a_row + 1, report.packed
+            if report.arguments:
+                record.first_arguments = record.first_arguments or self._digest_of(record)
+                self.ledger.files.delete(record.file)
+                self._put_arguments(record, report.arguments, now)
             if report.outcome == "retry":
                 self.ledger.tally("retried")
-                if report.arguments:
-                    record.first_arguments = record.first_arguments or self._digest_of(record)
-                    self.ledger.files.delete(record.file)
-                    self._put_arguments(record, report.arguments, now)
                 self._keys.keep(record)
                 now = self.ledger.moment(now)
                 self._release(record, "waiting", now, now + report.pause_s)
@@ -574,7 +574,7 @@ class TaskQueue:
                 raise BadRequest(f"file {file.id} is incomplete or taken", hint="upload each task's file before it")
 
     def _is_repetition(self, known: TaskRecord | NewTask, task: NewTask) -> bool:
-        """Whether a submission has the arguments of the task with its id, or those that were replaced first."""
+        """Whether a submission has the arguments of the task with its id, or those that a debounce has replaced."""
         if has_arguments(known, task, self.policy):
             return True
         if any(it.file and not self.ledger.files.is_complete(it.file) for it in (known, task) if type(it) is NewTask):
