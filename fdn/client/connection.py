@@ -28,6 +28,7 @@ from fdn.client.parts import FEATURE
 from fdn.client.signals import Signal
 from fdn.errors import ConfigError, Denied, Error, Unreachable, VersionMismatch, may_have_run, to_wire
 from fdn.messages.allowances import Allowances
+from fdn.values.dtypes import FEATURE as DTYPES
 
 __all__ = (
     "ATTEMPT_S_MAX",
@@ -464,7 +465,7 @@ class ClientConnection:
             "channel": link.name,
             "epoch": self._epoch,
             "role": "client",
-            "features": [FEATURE, CHUNKS, "handled", "begun", "marks", _FLOWS, _RUNS["events"]],
+            "features": [FEATURE, CHUNKS, DTYPES, "handled", "begun", "marks", _FLOWS, _RUNS["events"]],
         }
         if link.former is not None:
             hello["former"] = link.former

@@ -10,6 +10,7 @@ import msgpack
 
 from fdn.client.unpacking import unpack
 from fdn.values.arrays import rebuild
+from fdn.values.dtypes import is_extended
 
 __all__ = ("FEATURE", "on_ext", "put_back")
 
@@ -21,13 +22,20 @@ _EXTENSION_BYTES: Final = 4
 
 
 def on_ext(code: int, data: bytes) -> Any:
-    """The `ext_hook` of everything that comes in. What is no array that may be received stays what it was."""
+    """The `ext_hook` of everything that comes in. What is no array that may be received stays what it was.
+
+    Raises:
+        ValueError: An array of text or of structures is malformed.
+    """
     if code == _ARRAY:
         try:
             match msgpack.unpackb(data):
                 case [dtype, shape, order, bytes(inside)]:
                     return rebuild(dtype, shape, order, inside)
-        except (ValueError, TypeError, ImportError, msgpack.UnpackException):
+        except ValueError:
+            if is_extended(data):
+                raise
+        except (TypeError, ImportError, msgpack.UnpackException):
             pass  # leave it to the reader: the rest of the message is good
     return msgpack.ExtType(code, data)
 

@@ -31,10 +31,12 @@ from fdn.messages.latest import LATEST
 from fdn.messages.offers import Interest
 from fdn.messages.payloads import encode
 from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.data.outlets import needs_dtypes
 from fdn.runtime.links.sessions import Session
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import EVENT_RUNS
+from fdn.values.dtypes import FEATURE as DTYPES
 
 __all__ = ("ClientSubscriptions", "Wanted")
 
@@ -246,6 +248,8 @@ class ClientSubscriptions:
         reports = subscription.queue and HANDLED in session.hello.features
         queue, meters = subscription._queue, self._events.recorder.tables["event.in"]
         takes_runs = EVENT_RUNS in session.hello.features
+        # An event that the client cannot read travels alone, so that its refusal costs no other event.
+        is_unreadable = None if DTYPES in session.hello.features else needs_dtypes
         is_waiting = False  # for room, with an event that has left the queue
         window = self._windows[session, number]
         patience = _Patience(queue, window, self._loop)
@@ -254,6 +258,8 @@ class ClientSubscriptions:
             if len(bodies) == 1 or queue.items or missed or is_waiting:
                 return False
             if (size := sum(map(len, bodies))) > _RUN_BYTES_MAX or window.is_closed:
+                return False
+            if is_unreadable and any(map(is_unreadable, bodies)):
                 return False
             if not outlet.try_send(Envelope(_RUN, subject, number, 0, {MetaKey.ORIGIN: self._node}, encode(bodies))):
                 return False
@@ -281,7 +287,8 @@ class ClientSubscriptions:
             envelope = Envelope(Kind.EVENT, event.subject, number, 0, meta, event.payload)
             room, count = _RUN_BYTES_MAX - len(event.payload), 1
             may_run = takes_runs and len(meta) == 1 and type(event.payload) is msgspec.Raw
-            if may_run and (bodies := queue.take_run(event.subject, event.origin, room)):
+            may_run = may_run and not (is_unreadable and is_unreadable(event.payload))
+            if may_run and (bodies := queue.take_run(event.subject, event.origin, room, is_unreadable)):
                 envelope = Envelope(_RUN, event.subject, number, 0, meta, encode([event.payload, *bodies]))
                 meters[event.subject].untimed += len(bodies)
                 count += len(bodies)

@@ -210,14 +210,21 @@ class EventQueue:
         assert type(item) is Dropped
         return Gap(item.count)
 
-    def take_run(self, subject: str, origin: str, bytes_max: int) -> list[msgspec.Raw]:
-        """Take the next events that have this subject and origin and no meta. Return their bodies."""
+    def take_run(
+        self, subject: str, origin: str, bytes_max: int, ends_run: Callable[[msgspec.Raw], bool] | None = None
+    ) -> list[msgspec.Raw]:
+        """Take the next events that have this subject and origin and no meta. Return their bodies.
+
+        A body for which `ends_run` is true stays in the queue.
+        """
         bodies: list[msgspec.Raw] = []
         while self.items and type(item := self.items[0]) is Delivery and len(bodies) < _RUN_EVENTS_MAX:
             envelope = item.envelope
             bytes_max -= len(envelope.body)
             is_plain = envelope.meta is None and not item.deadline_at and item.receipt is None
             if bytes_max < 0 or not is_plain or envelope.to != subject or item.origin != origin:
+                break
+            if ends_run is not None and ends_run(envelope.body):
                 break
             bodies.append(envelope.body)
             self.take()

@@ -25,7 +25,7 @@ from fdn.transports.borrowed import can_change
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY, EXT_BUFFER, Buffer, Parcel, claim, index_of
 from fdn.values.arrays import is_array, rebuild
 
-__all__ = ("TooLarge", "contiguous", "encode_rest", "on_ext", "pack", "unpack", "with_own_buffers")
+__all__ = ("TooLarge", "contiguous", "encode_rest", "on_ext", "on_ext_writable", "pack", "unpack", "with_own_buffers")
 
 _ATTACHMENTS_MAX: Final = 60  # of one payload; what is beyond stays inside. The wire allows 64.
 _LOOKED_AT_MAX: Final = 4096  # values of one payload looked at for parts, so that a million numbers cost no time
@@ -118,6 +118,12 @@ def on_ext(code: int, data: memoryview, take: Callable[[int], Buffer] = _NOTHING
     if code == EXT_BLOB:
         return Blob(unpack_reference(data))
     return msgspec.msgpack.Ext(code, bytes(data))
+
+
+def on_ext_writable(code: int, data: memoryview) -> Any:
+    """Do `on_ext` for data that its reader owns: each array is a writable copy."""
+    value = on_ext(code, data)
+    return value.copy("K") if code == EXT_ARRAY else value
 
 
 def contiguous(value: Any) -> Any:

@@ -14,7 +14,7 @@ import msgspec
 
 from fdn.messages.models import dump_model, is_model
 from fdn.transports.parcel import EXT_ARRAY
-from fdn.values.arrays import describe, is_array, plain_scalar
+from fdn.values.arrays import describe, is_array, own_octets, plain_scalar
 from fdn.values.unset_marks import UnsetKey
 
 __all__ = ("are_equal", "array_ext", "encode_fields", "encode_inline", "to_encodable")
@@ -39,7 +39,7 @@ def to_encodable(value: Any) -> Any:
     if type(value) is UnsetKey:
         return msgspec.Raw(value.packed)
     if is_array(value):
-        return array_ext(value, bytes)
+        return array_ext(value)
     if type(value) is array.array:
         return value.tobytes()
     if is_model(type(value)):
@@ -49,13 +49,16 @@ def to_encodable(value: Any) -> Any:
     for base, convert in _BASES.items():
         if isinstance(value, base):
             return convert(value)
-    raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
+    is_table = hasattr(type(value), "__arrow_c_stream__")  # pandas, pyarrow and polars
+    advice = "; send its Arrow IPC stream, as the manual shows under 'Data frames'" if is_table else ""
+    raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported{advice}")
 
 
-def array_ext(value: Any, place: Callable[[memoryview], bytes | int]) -> msgspec.msgpack.Ext:
-    """Return a numpy array as an extension. `place` returns its bytes, or the index of their attachment."""
+def array_ext(value: Any, attach: Callable[[memoryview], int] | None = None) -> msgspec.msgpack.Ext:
+    """Return a numpy array as an extension with its bytes, or with the index that `attach` gives them."""
     dtype, shape, order, octets = describe(value)
-    return msgspec.msgpack.Ext(EXT_ARRAY, encode_inline((dtype, shape, order, place(octets))))
+    data = own_octets(octets, value.dtype) if attach is None else attach(octets)
+    return msgspec.msgpack.Ext(EXT_ARRAY, encode_inline((dtype, shape, order, data)))
 
 
 def are_equal(one: Any, other: Any) -> bool:

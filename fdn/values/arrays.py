@@ -4,33 +4,30 @@ numpy is imported when the first array is sent or taken, and never by a process 
 """
 
 import math
-import re
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from fdn.values.dtypes import is_structure, read_dtype, used_octets, write_dtype
+
 if TYPE_CHECKING:
     import numpy
 
-__all__ = ("describe", "is_array", "is_array_type", "plain_scalar", "rebuild")
+__all__ = ("describe", "is_array", "is_array_type", "own_octets", "plain_scalar", "rebuild")
 
 _DIMENSIONS_MAX: Final = 32
-# Numbers, truth values and times. Above all no objects, whose octets would be pointers.
-_DTYPE: Final = re.compile(
-    r"[|<>](?:b1|[iu][1248]|f[248]|c8|c16|[mM]8(?:\[(?:Y|M|W|D|h|m|s|ms|us|ns|ps|fs|as)\])?)", re.ASCII
-)
 
 
 def is_array(value: object) -> bool:
     """Whether `value` is an array that can be sent. Subclasses that mean more (masked arrays) are not."""
     numpy = sys.modules.get("numpy")
-    return numpy is not None and type(value) in (numpy.ndarray, numpy.memmap)
+    return numpy is not None and type(value) in (numpy.ndarray, numpy.memmap, numpy.recarray)
 
 
 def is_array_type(kind: object) -> bool:
     """Whether a class is that of arrays."""
     numpy = sys.modules.get("numpy")
-    return numpy is not None and kind is numpy.ndarray
+    return numpy is not None and (kind is numpy.ndarray or kind is numpy.recarray)
 
 
 def plain_scalar(value: object) -> Any:
@@ -51,15 +48,29 @@ def describe(array: "numpy.ndarray[Any, Any]") -> tuple[str, tuple[int, ...], st
     """
     import numpy
 
-    dtype = array.dtype.str
-    if not _DTYPE.fullmatch(dtype):
-        raise TypeError(f"arrays of dtype {array.dtype} cannot be sent; convert it to numbers, truth values or times")
+    dtype = write_dtype(array.dtype, is_record_array=type(array) is numpy.recarray)
     if not array.flags.forc:
         array = numpy.array(array, order="C")
+        _clear_gaps(array.reshape(-1).view(numpy.uint8), array.dtype)
         array.flags.writeable = False
     order = "C" if array.flags.c_contiguous else "F"
     flat = numpy.asarray(array).reshape(-1, order="F" if order == "F" else "C")
     return dtype, array.shape, order, numpy.ascontiguousarray(flat).view(numpy.uint8).data
+
+
+def own_octets(octets: memoryview, dtype: Any) -> bytes:
+    """Copy the octets of an array, with zeros between the fields of a structure, so that equal arrays encode alike."""
+    if not is_structure(dtype):
+        return bytes(octets)
+    copy = sys.modules["numpy"].array(octets)
+    _clear_gaps(copy, dtype)
+    return bytes(copy)
+
+
+def _clear_gaps(octets: Any, dtype: Any) -> None:
+    """Numpy copies only the fields of a structure, and leaves former contents of the memory between them."""
+    if is_structure(dtype) and len(octets) and not (mask := used_octets(dtype)).all():
+        octets.reshape(-1, dtype.itemsize)[...] &= mask
 
 
 def rebuild(dtype: object, shape: object, order: object, data: bytes | memoryview) -> "numpy.ndarray[Any, Any]":
@@ -68,18 +79,17 @@ def rebuild(dtype: object, shape: object, order: object, data: bytes | memoryvie
     Raises:
         ValueError: This does not describe an array of that size, or not one that may be received.
     """
-    if not isinstance(dtype, str) or not _DTYPE.fullmatch(dtype) or order not in ("C", "F"):
-        raise ValueError(f"an array of dtype {dtype!r:.40} and order {order!r:.40}")
+    if order not in ("C", "F"):
+        raise ValueError(f"an array of order {order!r:.40}")
     if not isinstance(shape, Sequence) or len(shape) > _DIMENSIONS_MAX:
         raise ValueError(f"an array of shape {shape!r:.80}")
     if not all(type(length) is int and 0 <= length < 1 << 48 for length in shape):
         raise ValueError(f"an array of shape {shape!r:.80}")
     import numpy
 
-    kind = numpy.dtype(dtype)
+    kind, is_record_array = read_dtype(dtype)
     if math.prod(shape) * kind.itemsize != len(data):
-        raise ValueError(f"an array of dtype {dtype} and shape {tuple(shape)} in {len(data)} octets")
-    if not data:
-        return numpy.empty(tuple(shape), kind)  # numpy knows no empty buffer
-    flat: numpy.ndarray[Any, Any] = numpy.frombuffer(memoryview(data).toreadonly(), kind)
-    return flat.reshape(tuple(shape), order="F" if order == "F" else "C")
+        raise ValueError(f"an array of dtype {dtype!s:.80} and shape {tuple(shape)} in {len(data)} octets")
+    flat = numpy.frombuffer(memoryview(data).toreadonly(), kind) if data else numpy.empty(0, kind)
+    array: numpy.ndarray[Any, Any] = flat.reshape(tuple(shape), order="F" if order == "F" else "C")
+    return array.view(numpy.recarray) if is_record_array else array

@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import http.client
 import io
+import random
 import sys
 import types
 from collections.abc import Callable, Iterator
@@ -15,6 +16,7 @@ import fdn
 import fdn.sync
 from fdn.cli.root import run
 from tools.sim import values_oracle as oracle
+from tools.sim.values_arrays import draw_array, is_same_array
 from tools.sim.values_types import TypeDrawer
 
 __all__ = ("Borders", "ValueCase", "ValueFault")
@@ -60,6 +62,20 @@ class Vault:
 
     async def get(self) -> Any:
         received.append(self.state)
+        return self.state
+
+async def mirror(arrays: list[numpy.ndarray]) -> list[numpy.ndarray]:
+    return arrays
+
+class Shelf:
+    state: list[numpy.ndarray]
+
+    async def put(self, arrays: list[numpy.ndarray]) -> None:
+        self.state = arrays
+
+    async def rewrite(self) -> list[numpy.ndarray]:
+        for array in self.state:
+            array[...] = array.copy()
         return self.state
 """
 _SECRET: Final = "not to be shown"
@@ -124,6 +140,8 @@ class ValueCase:
         self._has_models = any(it in self.source for it in ("pydantic.BaseModel", "pydantic.dataclasses"))
         self._validates = self._returns and self.drawer.adds("validator")
         self._hides = self._returns and self.drawer.adds("hidden_state")
+        rng = random.Random(f"arrays {seed}")
+        self._arrays = [draw_array(rng) for _ in range(_SAMPLES)] if self.drawer.adds("array", 0.6) else []
         self.path = f"/v1/calls/echo{seed}"
 
     def declare(self, app: fdn.App) -> bool:
@@ -136,6 +154,10 @@ class ValueCase:
                 app.service(f"check{self.seed}")(self._module.check)
             if self._hides:
                 app.actor(f"vault{self.seed}")(self._module.Vault)
+            if self._arrays:
+                app.service(f"mirror{self.seed}")(self._module.mirror)
+                app.task(name=f"store{self.seed}")(self._module.mirror)
+                app.actor(f"shelf{self.seed}")(self._module.Shelf)
         except fdn.ConfigError as error:
             try:
                 msgspec.msgpack.Decoder(self._module.T)
@@ -161,6 +183,8 @@ class ValueCase:
         self._mutate(borders)
         if self._validates:
             self._validate(client)
+        if self._arrays:
+            self._send_arrays(borders)
         if self._returns:
             with self._at("storage"):
                 if self._hides:
@@ -175,6 +199,10 @@ class ValueCase:
 
     def reload(self, borders: Borders) -> None:
         """Read what `cross` has stored, from a node that has started again."""
+        if self._arrays:
+            with self._at("reload"):
+                self._compare_arrays("reload", borders.client.tasks.run(f"store{self.seed}", "a").result(timeout=30))
+                self._compare_arrays("reload", borders.client.actor(self._module.Shelf, "a").rewrite())
         if not self._returns or any(it.border == "storage" for it in self.faults):
             return
         with self._at("reload"):
@@ -196,6 +224,23 @@ class ValueCase:
                 read = borders.client.tasks.run(stub, "python").result(timeout=30)
                 borders.client.submit(stub, read).result(timeout=30)
                 self._compare("stub", self._values[0], self._module.received[-1])
+
+    def _send_arrays(self, borders: Borders) -> None:
+        """Arrays take no part in the drawn type, because JSON keeps no dtype."""
+        client = borders.client
+        with self._at("python"):
+            self._compare_arrays("python", client.call(f"mirror{self.seed}", self._arrays))
+        if borders.has_relay:
+            with self._at("typescript"):
+                self._compare_arrays("typescript", client.call("relay", self._arrays))
+        with self._at("storage"):
+            client.actor(self._module.Shelf, "a").put(self._arrays)
+            self._compare_arrays("storage", client.submit(f"store{self.seed}", self._arrays, id="a").result(timeout=30))
+
+    def _compare_arrays(self, border: str, arrived: list[Any]) -> None:
+        for sent, twin in zip(self._arrays, arrived, strict=True):
+            if not is_same_array(sent, twin):
+                self._fault("changed", border, f"{sent.dtype!s:.300} in {sent.shape} arrives as {twin!r:.300}")
 
     def _validate(self, client: fdn.sync.Client) -> None:
         """A validator refuses a parameter's wrong value, and never sees an unset field."""

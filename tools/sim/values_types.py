@@ -16,7 +16,7 @@ _SHAPES: Final = (
     *("bound", "pydantic_bound", "default", "alias", "closed", "recursion", "one_way", "base64"),
 )
 # These have their own generator, so that they add to the type of a seed, and do not replace it.
-_EXTRAS: Final = ("unset", "validator", "serializer", "dataclass_alias", "hidden_state")
+_EXTRAS: Final = ("unset", "validator", "serializer", "dataclass_alias", "hidden_state", "array")
 FEATURES: Final = (*_SHAPES, *_EXTRAS)
 _RECORDS: Final = FEATURES[:6]
 _PYDANTIC: Final = ("model", "pydantic_dataclass")
@@ -26,7 +26,7 @@ _ALIASES: Final = ("firstName", "first-name", "class", "$ref", "__proto__", "1st
 _HEAD: Final = """\
 import dataclasses, datetime, decimal, enum, uuid
 from typing import Annotated, Any, Literal, NamedTuple, NotRequired, Union
-import msgspec, pydantic
+import msgspec, numpy, pydantic
 from typing_extensions import TypedDict
 def lower_only(text):
     if text != text.lower():  # raises for None, a default that pydantic does not validate

@@ -5,19 +5,24 @@ follow.
 """
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Collection
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
+
+import msgspec
 
 from fdn.errors import BadRequest, Unreachable
 from fdn.runtime.links.link import Link
 from fdn.runtime.loops.pausing import pause
 from fdn.transports.errors import OversizedEnvelope
-from fdn.transports.parcel import Parcel
+from fdn.transports.parcel import EXT_ARRAY, Parcel
 from fdn.transports.transport import ATTACHMENTS, CHUNKS, Listener
 from fdn.transports.wire.envelope import Envelope
 from fdn.values.backoff import Backoff
+from fdn.values.dtypes import FEATURE as DTYPES
+from fdn.values.dtypes import find_extended, is_extended
 
-__all__ = ("ClientOutlet", "LinkOutlet", "Outlet", "does_not_fit_frame", "send_to_client")
+__all__ = ("ClientOutlet", "LinkOutlet", "Outlet", "does_not_fit_frame", "needs_dtypes", "send_to_client")
 
 _BACKOFF: Final = Backoff(0.002, 0.1)  # before a client whose queue was full is tried again
 _PATIENCE_S: Final = 30.0  # a client that reads nothing for this long counts as gone, even if connected
@@ -145,12 +150,32 @@ def does_not_fit_frame(error: OversizedEnvelope, node: str) -> BadRequest:
     )
 
 
+def needs_dtypes(body: Any) -> bool:
+    """Return whether a body holds an array of text or of structures."""
+    packed = body.body if type(body) is Parcel else body
+    if type(packed) is not msgspec.Raw or not find_extended(packed):
+        return False
+    found = []
+
+    def on_ext(code: int, data: memoryview) -> None:
+        found.append(code == EXT_ARRAY and is_extended(data))
+
+    with contextlib.suppress(ValueError, TypeError, RecursionError):  # the receiver reports a malformed body
+        msgspec.msgpack.decode(packed, ext_hook=on_ext)
+    return any(found)
+
+
 def send_to_client(listener: Listener, source: bytes, features: Collection[str], envelope: Envelope) -> bool:
     """Send an envelope on the connection of a client, in the form that it understands. See `Listener.send`.
 
     Raises:
-        BadRequest: It is larger than a client can be sent.
+        BadRequest: It is larger than a client can be sent, or holds an array that this client cannot read.
     """
+    if DTYPES not in features and needs_dtypes(envelope.body):  # the client would hand it on as an unknown extension
+        raise BadRequest(
+            "a client cannot read an array of text or of structures",
+            hint="upgrade the receiving client to fdn 0.5 or later, or send each field as an array of numbers",
+        )
     if type(envelope.body) is Parcel and ATTACHMENTS not in features:
         fields = (envelope.kind, envelope.to, envelope.id, envelope.deadline_ms, envelope.meta)
         envelope = Envelope(*fields, envelope.body.inline())

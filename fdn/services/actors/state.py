@@ -16,14 +16,14 @@ import msgspec.inspect
 
 from fdn.errors import BadRequest, Corrupt, VersionMismatch
 from fdn.messages import descriptions
-from fdn.messages.attachments import on_ext
+from fdn.messages.attachments import on_ext, on_ext_writable
 from fdn.messages.completion import completing
 from fdn.messages.decodability import undecodable_class
 from fdn.messages.encoding import to_encodable
 from fdn.messages.models import adapter_of, decodable, is_model, load_stored, schemas_in
 from fdn.messages.payloads import MISFITS, PLAIN, decoder_for
 from fdn.services.actors.messages import pack
-from fdn.services.actors.type_notes import SCALARS, TypeNote, describe, drop_outdated, restore
+from fdn.services.actors.type_notes import SCALARS, TypeNote, decode_writable, describe, drop_outdated, restore
 from fdn.values.annotations import hints_of
 from fdn.values.unset_marks import with_unset_keys
 
@@ -103,7 +103,7 @@ class StateCodec:
         try:
             for old in range(version, self._version):
                 if old in self._migrations:
-                    stored, notes.undeclared = _pack(self._migrations[old](PLAIN.decode(stored)), actor), {}
+                    stored, notes.undeclared = _pack(self._migrations[old](decode_writable(stored)), actor), {}
             state = LoadedState(_decoder(self._kind).decode(stored), notes=notes)
         except Exception as error:
             message = f"the state of actor {actor} has version {version}, and version {self._version} cannot read it"
@@ -226,7 +226,7 @@ def _decoder(kind: Any) -> "msgspec.msgpack.Decoder[Any]":
             decoder_for(kind)
     except TypeError:
         decoder_for(kind)  # raises with the reason
-    return completing(msgspec.msgpack.Decoder(decodable(kind), ext_hook=on_ext, dec_hook=_load_custom))
+    return completing(msgspec.msgpack.Decoder(decodable(kind), ext_hook=on_ext_writable, dec_hook=_load_custom))
 
 
 def _load_custom(kind: Any, value: Any) -> Any:

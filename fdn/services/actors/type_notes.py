@@ -18,6 +18,7 @@ import msgspec
 import msgspec.inspect
 
 from fdn.coordination.key_value.results import PLAIN_TYPES
+from fdn.messages.attachments import on_ext_writable
 from fdn.messages.descriptions import bare_type, type_at
 from fdn.messages.encoding import are_equal, encode_fields
 from fdn.messages.models import load_stored, revealed, stand_in_for
@@ -26,7 +27,7 @@ from fdn.messages.unset_fields import is_model_instance
 from fdn.services.actors.messages import pack
 from fdn.values.unset_marks import SCALARS, copy_marks
 
-__all__ = ("SCALARS", "TypeNote", "describe", "drop_outdated", "restore")
+__all__ = ("SCALARS", "TypeNote", "decode_writable", "describe", "drop_outdated", "restore")
 
 _UNFIT: Final = (TypeError, ValueError, OverflowError, RuntimeError)
 _TEXTS: Final = (decimal.Decimal, uuid.UUID, datetime.datetime, datetime.date, datetime.time, datetime.timedelta)
@@ -38,6 +39,8 @@ _KINDS: Final[dict[str, Any]] = {
 _NAMES: Final = {kind: name for name, kind in _KINDS.items()}
 _ZONE: Final = "zone"
 _ABSENT: Final = object()
+
+decode_writable: Final = msgspec.msgpack.Decoder(ext_hook=on_ext_writable).decode
 
 
 class HeldField(msgspec.Struct, array_like=True):
@@ -287,7 +290,7 @@ def _held(model: Any, name: str) -> HeldField | None:
 
 
 def _released(held: HeldField, model: Any, name: str) -> Any:
-    value = PLAIN.decode(held.packed)
+    value = decode_writable(held.packed)
     if held.is_typed:
         copy_marks(held.packed, value)
         value = load_stored(_field_type(model, name), value)

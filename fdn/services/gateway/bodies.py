@@ -106,6 +106,8 @@ def _loses_number(value: Any) -> bool:
         value = msgspec.structs.asdict(value)
     if type(value) in (dict, list):
         return any(map(_loses_number, value.values() if type(value) is dict else value))
+    if is_array(value) and value.dtype.names:
+        return any(_loses_number(value[name]) for name in value.dtype.names)
     if is_array(value):
         return value.dtype.kind == "f" and not sys.modules["numpy"].isfinite(value).all()
     return type(value) is float and not math.isfinite(value)

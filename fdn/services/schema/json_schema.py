@@ -4,7 +4,6 @@ import inspect
 import json
 import math
 import re
-import sys
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -15,6 +14,7 @@ from fdn.messages.descriptions import Constrained, RecordType, alias_paths, desc
 from fdn.messages.models import is_model, is_path
 from fdn.services.schema import forms
 from fdn.services.schema.forms import REF, Schema
+from fdn.values.arrays import is_array_type
 
 __all__ = ("REF", "Schema", "TypeDescriber", "needed", "references", "renamed", "summary_of")
 
@@ -173,7 +173,7 @@ class _SchemaWriter:
                 return self.describer.adopt(*schema_of(model, is_result=self._is_result))
             case kinds.CustomType() if is_path(kind.cls):
                 return {"type": "string"}
-            case kinds.CustomType() if _is_array(kind.cls):
+            case kinds.CustomType() if is_array_type(getattr(kind.cls, "__origin__", kind.cls)):
                 return {"type": "array", "items": {}, "x-array": True}
         return self._named(kind) if isinstance(kind, kinds.EnumType | RecordType) else {}
 
@@ -199,10 +199,6 @@ class _SchemaWriter:
         schema: Schema = {"type": "object", "properties": fields, "required": required, **closed}
         aliases = {path[0]: name for name, path in alias_paths(kind) if len(path) == 1}
         return schema | {"x-aliases": aliases} if aliases else schema
-
-
-def _is_array(cls: Any) -> bool:
-    return getattr(cls, "__origin__", cls) is getattr(sys.modules.get("numpy"), "ndarray", None)
 
 
 def _lengths(kind: kinds.Type, noun: str) -> Schema:

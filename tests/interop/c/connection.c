@@ -199,8 +199,9 @@ static void greet(connection *to)
     mp_str(&body, "epoch");
     mp_uint(&body, to->epoch);
     mp_str(&body, "features");
-    mp_array(&body, 3);
+    mp_array(&body, 4);
     mp_str(&body, "attachments");
+    mp_str(&body, "dtypes");
     mp_str(&body, "flows");
     mp_str(&body, "marks");
     mp_str(&body, "role");

@@ -1,3 +1,4 @@
+import json
 import subprocess
 import sys
 from typing import Any
@@ -5,7 +6,32 @@ from typing import Any
 import numpy
 import pytest
 
-from fdn.values.arrays import describe, is_array, is_array_type, plain_scalar, rebuild
+from fdn.values.arrays import describe, is_array, is_array_type, own_octets, plain_scalar, rebuild
+
+POINT = numpy.dtype([("flag", "?"), ("at", ">f8", (2,))], align=True)
+DTYPES = [
+    "<U3",
+    ">U1",
+    "S5",
+    "V3",
+    [("id", "<i4"), ("name", "U4"), ("when", ">M8[ms]"), ("", "S2")],
+    POINT,
+    [("größe", "u1"), ("path", POINT, (2, 3)), ("end", POINT)],
+    {"names": ["b", "a"], "formats": ["<u2", ">u4"], "offsets": [9, 1], "itemsize": 16, "titles": ["Bee", None]},
+    {"names": ["whole", "low"], "formats": ["<u4", "<u2"], "offsets": [0, 0]},
+]
+
+
+def structure(*fields, itemsize=8, **more):
+    return "needs fdn 0.5: " + json.dumps({"fields": fields, "itemsize": itemsize, **more})
+
+
+def field(dtype="<i4", name="a", offset=0, **more):
+    return {"name": name, "dtype": dtype, "offset": offset, **more}
+
+
+def nested(depth):
+    return {"fields": [field(nested(depth - 1))], "itemsize": 4} if depth else "<i4"
 
 
 def there_and_back(array: Any) -> Any:
@@ -49,10 +75,54 @@ def test_what_arrives_cannot_be_written_to():
         back[0] = 1
 
 
-@pytest.mark.parametrize("array", [numpy.array([object()]), numpy.array(["text"]), numpy.zeros(2, [("a", "i4")])])
-def test_what_is_no_plain_number_cannot_be_sent(array: Any):
+@pytest.mark.parametrize("dtype", DTYPES, ids=str)
+@pytest.mark.parametrize("kind", [numpy.ndarray, numpy.recarray])
+def test_text_and_structures_keep_their_layout_and_are_not_copied(dtype, kind):
+    array = numpy.ones((4, 3), dtype).view(kind if numpy.dtype(dtype).names else numpy.ndarray)
+    for sent in (array, array.T, array[1], array[::2, 1:], array[:0], array[0, 0, ...]):
+        back = there_and_back(sent)
+        assert (type(back), back.dtype, back.shape) == (type(sent), sent.dtype, sent.shape)
+        assert (back.dtype.fields, back.dtype.isalignedstruct) == (sent.dtype.fields, sent.dtype.isalignedstruct)
+        assert numpy.array_equal(back, sent)
+        assert numpy.shares_memory(back, sent) == (sent.flags.forc and sent.size > 0)
+
+
+def test_a_copy_has_zeros_between_its_fields():
+    rows = numpy.array([(1, b"secret", 2)] * 4, [("a", "u1"), ("key", "S6"), ("b", "u1")])[["a", "b"]]
+    assert own_octets(describe(rows)[3], rows.dtype) == b"\1\0\0\0\0\0\0\2" * 4
+    assert bytes(describe(rows[::2])[3]) == b"\1\0\0\0\0\0\0\2" * 2
+
+
+@pytest.mark.parametrize(
+    "dtype", ["O", [("a", "O")], [("a", [("b", "O", 2)])], [("a", "M8[25s]")], [("a", "i4", 0)], [], [((7, "a"), "i4")]]
+)
+def test_objects_and_other_types_without_a_wire_form_cannot_be_sent(dtype):
     with pytest.raises(TypeError, match="cannot be sent"):
-        describe(array)
+        describe(numpy.zeros(2, dtype))
+
+
+@pytest.mark.parametrize(
+    "dtype",
+    [
+        *(f"needs fdn 0.5: {it}" for it in ("|O", "<U0", "<U1073741826", "i4,O", "{", "{}", '{"a":' * 5000, "")),
+        *(structure(field(it)) for it in ("|O", "O8", "<i4,|O", "(2,)<i4", ["<i4", 2], None, nested(16))),
+        *(structure(field(offset=it)) for it in (-1, 5, 2**31 - 1, 2**70, "0", None)),
+        *(structure(field(shape=it)) for it in ([3], [0], [-1, -1], [2**32, 2**32], [1] * 33, "2", [True], None)),
+        *(structure(field(), itemsize=it) for it in (0, -8, 2**32 + 8, 8.0, None)),
+        structure(field(), field(offset=4)),
+        structure(field(name=1)),
+        structure(field(title=["a"])),
+        structure(field(title="a")),
+        structure(field(offset=1), aligned=True),
+        structure(field(name="a" * 2**20)),
+        structure(7),
+    ],
+    ids=lambda it: it[15:80],
+)
+def test_a_broken_description_is_refused(dtype):
+    with pytest.raises(ValueError, match="an array of dtype") as refusal:
+        rebuild(dtype, [1], "C", bytes(8))
+    assert len(str(refusal.value)) < 400
 
 
 @pytest.mark.parametrize(

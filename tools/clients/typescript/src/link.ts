@@ -26,7 +26,7 @@ const BATCH_MAX = 512;
 const BATCH_BYTES = 64 * 1024; // a larger body travels as an attachment
 const BACKLOG_MAX = 4096; // envelopes that wait for credit, from which senders wait
 const BACKLOG_BYTES_MAX = 8 * 2 ** 20;
-const FEATURES = ["attachments", "begun", "flows", "marks"];
+const FEATURES = ["attachments", "begun", "dtypes", "flows", "marks"];
 const ATTACHED_BODY = Uint8Array.of(0xd5, 3, 0, 0);
 // libzmq may abort its process if a socket with heartbeats has a limit on its receive queue.
 const HEARTBEATS = { heartbeatInterval: 1000, heartbeatTimeout: 5000, receiveHighWaterMark: 0 };

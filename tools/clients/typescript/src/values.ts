@@ -10,6 +10,7 @@ const BUFFER = 1;
 const ARRAY = 2;
 const BODY = 3;
 const DEPTH_MAX = 100;
+const EXTENDED = "needs fdn 0.5: "; // on the wire, it precedes the dtype of text and of structures
 
 const TYPED = {
   "|i1": Int8Array,
@@ -26,7 +27,10 @@ const TYPED = {
 
 export type TypedArray = InstanceType<(typeof TYPED)[keyof typeof TYPED]>;
 
-/** A numpy array that no typed array can hold, such as a matrix. `dtype` is numpy's type string, such as `<f4`. */
+/**
+ * A numpy array that no typed array can hold, such as a matrix. `dtype` is numpy's type string, such as `<f4` or `<U8`,
+ * or the JSON that describes the fields of a structured array.
+ */
 export class NdArray {
   constructor(
     readonly dtype: string,
@@ -107,7 +111,10 @@ function prepareObject(value: object, inner: (item: unknown) => unknown, found: 
         ? refuse("an invalid Date")
         : new Date(time);
   }
-  if (value instanceof NdArray) return new ExtData(ARRAY, encode([value.dtype, value.shape, value.order, value.data]));
+  if (value instanceof NdArray) {
+    const dtype = /^(\{|.[SUV])/.test(value.dtype) ? EXTENDED + value.dtype : value.dtype;
+    return new ExtData(ARRAY, encode([dtype, value.shape, value.order, value.data]));
+  }
   if (types.isMap(value)) {
     found.hasMap = true;
     const keyOf = (key: unknown) => (isKey(key) ? inner(key) : refuse("a Map with an object as key"));
@@ -147,7 +154,8 @@ function revive(type: number, data: Buffer, left: (Uint8Array | undefined)[]): u
   if (type === BUFFER) return new Uint8Array(take(left, data.readUInt16BE()));
   if (type !== ARRAY) return new ExtData(type, new Uint8Array(data));
   type Fields = [dtype: string, shape: number[], order: "C" | "F", data: Uint8Array | number];
-  const [dtype, shape, order, held] = new Reader(data, () => undefined).whole() as Fields;
+  const [written, shape, order, held] = new Reader(data, () => undefined).whole() as Fields;
+  const dtype = written.startsWith(EXTENDED) ? written.slice(EXTENDED.length) : written;
   const bytes = new Uint8Array(typeof held === "number" ? take(left, held) : held);
   if (shape.length !== 1 || !Object.hasOwn(TYPED, dtype)) return new NdArray(dtype, shape, bytes, order);
   return new TYPED[dtype as keyof typeof TYPED](bytes.buffer);

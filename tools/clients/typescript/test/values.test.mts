@@ -28,6 +28,8 @@ test("a value arrives as itself", () => {
     Float32Array.of(0.5, 2, 3).subarray(1),
     BigInt64Array.of(-1n),
     new NdArray("|i1", [2, 1], Uint8Array.of(1, 2)),
+    new NdArray("|S2", [1], Uint8Array.of(104, 105)),
+    new NdArray('{"fields":[{"name":"a","dtype":"|u1","offset":0}],"itemsize":1}', [2], Uint8Array.of(1, 2)),
     {
       "\0n1": [{}],
       text: new Map<unknown, unknown>([
