@@ -52,8 +52,11 @@ class Permissions:
         if rule is not None and rule.effect == "allow":
             return None
         shown, said = what[:_WHAT_MAX], "this name has no key" if rule is None else f"the rule is `{rule}`"
-        if rule in DEFAULTS.values():
-            hint = f"`fdn acl set allow {name} {act} '{shown}'`, and then `fdn keys push`, would allow it"
+        if (
+            rule in DEFAULTS.values() and shown.isprintable()
+        ):  # the caller has chosen `what`, and an operator may paste it
+            quoted = shown.replace("'", "'\\''")
+            hint = f"`fdn acl set allow {name} {act} '{quoted}'`, and then `fdn keys push`, would allow it"
         else:
             hint = f"`fdn acl ls {name}` lists its permissions"
         why = f"{name!r} may not {act} {shown!r}: {said}"

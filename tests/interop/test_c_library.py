@@ -80,6 +80,18 @@ def test_the_library_has_fdns_version_and_exports_exactly_its_headers_functions(
     assert shell("pkg-config --modversion .local/lib/pkgconfig/fdn.pc", home, home).strip() == fdn.__version__
 
 
+def test_the_package_files_name_the_folders_and_the_compatible_versions(home: Path, tmp_path: Path) -> None:
+    for variable, file in (("libdir", "libfdn.so"), ("includedir", "fdn.h")):
+        folder = shell(f"pkg-config --variable={variable} .local/lib/pkgconfig/fdn.pc", home, home).strip()
+        assert (home / folder / file).exists()
+    lines = ["cmake_minimum_required(VERSION 3.18)", "project(probe NONE)"]
+    for version in ("0.1", "0.4", "9.0", ""):
+        lines += [f"find_package(fdn {version} QUIET)", f'message(STATUS "found {version}: ${{fdn_FOUND}}")']
+    (tmp_path / "CMakeLists.txt").write_text("\n".join(lines))
+    printed = shell("cmake . -DCMAKE_PREFIX_PATH=$HOME/.local", tmp_path, home)
+    assert re.findall(r"found (.*)", printed) == ["0.1: 0", "0.4: 1", "9.0: 0", ": 1"]
+
+
 def test_a_plain_copy_builds_and_bounds_its_queue(home: Path, tmp_path: Path) -> None:
     shell(f"cp -r '{HERE}/c' copy && rm copy/{{peer,handlers,say}}.c", tmp_path, home)
     shell(f"cc $CFLAGS -DFDN_QUEUE_BYTES_MAX=1 -Icopy copy/*.c '{HERE}/programs/program.c' -lzmq", tmp_path, home)
