@@ -5,12 +5,12 @@ import decimal
 import json
 import math
 import re
-import sys
 from collections.abc import Sequence
 from typing import Any, Final
 
 import click
 
+from fdn.cli.input_files import read_stdin
 from fdn.cli.output import note
 
 __all__ = ("fields_of", "is_field", "protect_values", "value_bytes")
@@ -51,7 +51,7 @@ def protect_values(command: click.Command, words: Sequence[str]) -> list[str]:
 
 def value_bytes(value: str) -> bytes:
     """Return an argument as UTF-8, keeping undecodable bytes as they are. `-` reads standard input."""
-    return sys.stdin.buffer.read() if value == "-" else value.encode(errors="surrogateescape")
+    return read_stdin() if value == "-" else value.encode(errors="surrogateescape")
 
 
 def is_field(word: str) -> bool:

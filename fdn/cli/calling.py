@@ -4,13 +4,11 @@ A result is printed as one line of JSON, so that a streamed reply is NDJSON, ite
 at a terminal gets it spread over lines.
 """
 
-import contextlib
 import json
 import os
 import shlex
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import click
@@ -19,6 +17,7 @@ from fdn.cli.arguments import fields_of, is_field
 from fdn.cli.completing import complete_targets
 from fdn.cli.connection import connected
 from fdn.cli.decimals import read_float, with_digits
+from fdn.cli.input_files import lines_of, opened, read_all, text_of
 from fdn.cli.options import Invocation, stacked
 from fdn.cli.output import Output, Printer, jsonable, write_raw
 from fdn.errors import Error
@@ -180,18 +179,10 @@ def items_of(source: str) -> Iterator[Any]:
     """The values of NDJSON in a file, or on standard input, each as soon as it is read. Empty lines do not count.
 
     Raises:
-        click.BadParameter: The file cannot be read, or a line is not JSON.
+        click.UsageError: The file cannot be read, or a line is not JSON.
     """
-    with contextlib.ExitStack() as held:
-        if source == _STDIN:
-            lines = sys.stdin.buffer
-        else:
-            try:
-                lines = held.enter_context(Path(source).open("rb"))
-            except OSError as error:
-                reason = error.strerror or error
-                raise click.BadParameter(f"{source} cannot be read: {reason}", param_hint="--items") from None
-        for number, line in enumerate((it for read in lines for it in read.splitlines()), start=1):
+    with opened(source, "--items") as stream:
+        for number, line in lines_of(stream, "the items"):
             if line.strip():
                 yield _json(line, f"line {number} of the items", "--items")
 
@@ -219,33 +210,30 @@ def read_body(body: str | None, raw: bool = False) -> Any:
         raw: Take the bytes as they are.
 
     Raises:
-        click.BadParameter: It cannot be read, or is not JSON.
+        click.UsageError: It cannot be read, or is not JSON.
     """
     if body is None:
         return None
-    content, where = _read(body)
-    return content if raw else _json(content, where, "BODY")
+    if body != _STDIN and not body.startswith("@"):
+        content = body.encode("utf-8", "surrogateescape")
+        return content if raw else _json(content, "BODY", "BODY")
+    where = "standard input" if body == _STDIN else body[1:]
+    with opened("./-" if body == "@-" else body.removeprefix("@"), "BODY") as stream:
+        content = read_all(stream, where)
+    if raw:
+        return content
+    try:
+        text = text_of(content, where)
+    except click.UsageError as error:
+        raise click.BadParameter(f"{error.message}; --bytes sends a BODY as it is", param_hint="BODY") from None
+    return _json(text, where, "BODY")
 
 
-def _json(content: bytes, where: str, hint: str) -> Any:
+def _json(content: str | bytes, where: str, hint: str) -> Any:
     try:
         return json.loads(content, parse_float=read_float)
     except UnicodeDecodeError:
         raise click.BadParameter(f"{where} is not UTF-8; --bytes sends a BODY as it is", param_hint=hint) from None
     except (ValueError, RecursionError) as error:
         quotes = " (a string needs quotes of its own: '\"text\"')" if where == "BODY" else ""
-        if b"\0" in content:
-            quotes = "; --bytes sends a BODY as it is"
         raise click.BadParameter(f"{where} is not JSON: {error}{quotes}", param_hint=hint) from None
-
-
-def _read(body: str) -> tuple[bytes, str]:
-    if body == _STDIN:
-        return sys.stdin.buffer.read(), "standard input"
-    if not body.startswith("@"):
-        return body.encode("utf-8", "surrogateescape"), "BODY"
-    path = Path(body[1:])
-    try:
-        return path.read_bytes(), str(path)
-    except OSError as error:
-        raise click.BadParameter(f"{path} cannot be read: {error.strerror or error}", param_hint="BODY") from None

@@ -17,6 +17,7 @@ from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options, output_options
 from fdn.cli.output import note, printable
 from fdn.errors import NotFound
+from fdn.values.text import decode
 
 __all__ = ("command",)
 
@@ -118,7 +119,7 @@ def frames(invocation: Invocation, /, frames: str, raw: bool, name: str | None) 
     from fdn.cli.frames import explain_frame
 
     content = read_body(frames, raw=True)
-    told = [explain_frame(frame) for frame in ([content] if raw else _frames(content.decode("utf-8", "replace"), name))]
+    told = [explain_frame(frame) for frame in ([content] if raw else _frames(decode(content), name))]
     if invocation.is_json:
         invocation.emit([_plain(frame) for frame in told])
     else:

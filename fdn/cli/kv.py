@@ -2,7 +2,6 @@
 
 import json
 import re
-import sys
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -11,6 +10,7 @@ import click
 from fdn.cli.arguments import value_bytes
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
+from fdn.cli.input_files import read_stdin, text_of
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, Output, Printer, note, printable, write_raw
 from fdn.coordination.key_value.cursor import continued, revision_of
@@ -208,8 +208,8 @@ def txn(invocation: Invocation, /, transaction: str) -> None:
     hold, the operations of `then` are done, else those of `otherwise`; an `op` is `put`, `delete` or `get`.
     """
     try:
-        given = json.loads(sys.stdin.read() if transaction == "-" else transaction)
-    except ValueError as error:
+        given = json.loads(text_of(read_stdin(), "standard input") if transaction == "-" else transaction)
+    except (ValueError, RecursionError) as error:
         raise BadRequest(f"the transaction is not JSON: {error}") from error
     if not isinstance(given, dict):
         raise BadRequest(

@@ -4,11 +4,12 @@ Rules are settings of a node, so a restore cannot put them in force. It names th
 """
 
 from collections.abc import AsyncIterator
-from pathlib import Path
 
 from fdn.coordination.backup import RowsBackup
+from fdn.errors import ConfigError
 from fdn.runtime.parts.backup_hooks import BackupRecord
 from fdn.transports.offload import offload
+from fdn.values.text_files import read_text
 
 __all__ = ("AlertsBackup",)
 
@@ -37,9 +38,9 @@ class AlertsBackup(RowsBackup):
         rules = [(key, text) for key in ("rules", "patterns") for text in getattr(settings, key)]
         if settings.rules_file:
             try:
-                rules.append(("rules_file", await offload(lambda: Path(settings.rules_file).expanduser().read_text())))
-            except (OSError, ValueError) as error:
-                rules.append(("rules_file", f"# {settings.rules_file} cannot be read: {error}"))
+                rules.append(("rules_file", await offload(lambda: read_text(settings.rules_file))))
+            except ConfigError as error:
+                rules.append(("rules_file", f"# {error.message}"))
         return rules
 
     async def _rules(self) -> list[tuple[str, str]]:

@@ -44,6 +44,7 @@ _LENGTH: Final = struct.Struct(">I")
 _LAST: Final = 1 << 31  # in a block's length
 _STORED_BYTES_MAX: Final = BLOCK_BYTES + 4096
 _RECORD_BYTES_MAX: Final = 128 * 1024 * 1024
+_PASSPHRASE_BYTES_MAX: Final = 64 * 1024 * 1024
 _CHECK_BYTES: Final = 16
 _SCRYPT: Final = {"n": 2**15, "r": 8, "p": 3}  # 32 MiB
 _MANIFEST: Final = "backup"  # the part of the last record
@@ -56,14 +57,17 @@ def read_passphrase(path: str) -> bytes:
     """Return the content of a file, without the line ending.
 
     Raises:
-        ConfigError: The file cannot be read, or is empty.
+        ConfigError: The file cannot be read, is empty, or is too large.
     """
     hint = "an existing backup needs its own passphrase; for a new backup, store the output of `openssl rand -hex 32`"
     try:
-        passphrase = Path(path).expanduser().read_bytes().rstrip(b"\r\n")
+        with Path(path).expanduser().open("rb") as file:
+            content = file.read(_PASSPHRASE_BYTES_MAX + 1)
     except OSError as error:
         raise ConfigError(f"the passphrase file {path} cannot be read: {error.strerror}", hint=hint) from None
-    if not passphrase.strip():
+    if len(content) > _PASSPHRASE_BYTES_MAX:
+        raise ConfigError(f"the passphrase file {path} has more than 64 MiB", hint=hint)
+    if not (passphrase := content.rstrip(b"\r\n")).strip():
         raise ConfigError(f"the passphrase file {path} is empty", hint=hint)
     return passphrase
 

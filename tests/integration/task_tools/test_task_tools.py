@@ -1,5 +1,6 @@
 """People and other languages submit, see and steer the tasks of a real node."""
 
+import itertools
 import json
 import subprocess
 
@@ -96,6 +97,30 @@ def test_cancelling_many_needs_a_confirmation(task):
     assert task("cancel", "--name", "nobody", "--yes") == "3 tasks cancelled\n"
     task("forget", "nobody", "--yes")
     task("stats", "nobody", status=4)
+
+
+def test_submit_many_stores_the_same_tasks_for_each_saved_form(task, client, tmp_path):
+    names = ["Ada", "José €", 'say "hi", then go', "007"]
+    lines = ["Ada", '["José €"]', '"say ""hi"", then go"', "007", ""]
+    for encoding, end in itertools.product(("utf-8", "utf-8-sig", "utf-16", "cp1252"), ("\n", "\r\n", "\r")):
+        (tmp_path / "list").write_bytes(end.join(lines).encode(encoding))
+        group = f"{encoding}-{end.encode().hex()}"
+        task("submit-many", "text", group, str(tmp_path / "list"))
+        assert client.tasks.group("text", group).results(timeout=60) == names
+
+
+def test_submit_many_stores_nothing_of_a_list_with_a_bad_line(task, client, tmp_path):
+    (tmp_path / "list").write_text('["Ada"]\n' * 1199 + '["Ada",\n')
+    assert "line 1200 of" in task("submit-many", "unchecked", "late", str(tmp_path / "list"), status=2)
+    assert client.tasks.list("unchecked") == []
+
+
+def test_submit_many_counts_the_tasks_that_it_has_stored_before_an_error(task, client, tmp_path):
+    client.tasks.submit("halted", ["other"], id="half/500")
+    (tmp_path / "list").write_text("Ada\n" * 501)
+    assert "the first 500 of 501 tasks" in task("submit-many", "halted", "half", str(tmp_path / "list"), status=8)
+    task("cancel", "--name", "halted", "--yes")
+    task("forget", "halted", "--yes")
 
 
 def test_commands_pause_schedule_and_group(task, tmp_path):

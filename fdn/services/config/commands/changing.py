@@ -10,6 +10,7 @@ from typing import Any, Final
 import click
 
 from fdn.cli.examples import examples
+from fdn.cli.input_files import read_stdin
 from fdn.cli.options import Invocation, cluster_options, duration
 from fdn.cli.output import note, printable
 from fdn.errors import BadRequest, ConfigError, Conflict, Error, NotFound
@@ -245,7 +246,7 @@ def _from_stdin(place: int) -> str:
     """Read one value. Empty input is refused, so that a failed command before the pipe erases no secret."""
     if sys.stdin.isatty():
         return str(click.prompt(f"value {place}", hide_input=True, err=True))
-    text = decode(sys.stdin.buffer.read()).removesuffix("\n")
+    text = decode(read_stdin()).removesuffix("\n")
     try:
         check_encoding(text)
     except ValueError as error:

@@ -18,6 +18,7 @@ from fdn.cli.confirmation import confirm
 from fdn.cli.connection import connected, members_of
 from fdn.cli.examples import examples
 from fdn.cli.gathered import clock, echo
+from fdn.cli.input_files import read_all
 from fdn.cli.moment_options import moment_option, wall_time
 from fdn.cli.options import Invocation, long_duration, output_options, stacked, target_options
 from fdn.cli.output import Column, jsonable, note, printable
@@ -384,7 +385,7 @@ def submit(
     Each VALUE is one positional argument, and each NAME=VALUE is one keyword argument. A value is JSON if it parses as
     JSON, and else text. A parameter of the type `str` gets a number as text.
     """
-    first = [] if file is None else [file.read()]
+    first = [] if file is None else [read_all(file, "--file")]
     with connected(invocation, reconnect=wait) as client:
         args, kwargs = arguments_of(client, name, words, first)
         task = client.tasks.submit(name, args, kwargs, id=task_id, **order)
@@ -425,16 +426,16 @@ def _is_scalar(word: str) -> bool:
     return re.fullmatch(r"-?\d[\d.eE+-]*|true|false", word) is not None
 
 
-def value_of(word: str) -> Any:
-    """Read a positional argument as JSON, or else as text."""
+def value_of(word: str, tell: Callable[[str], None] = note) -> Any:
+    """Read a positional argument as JSON, or else as text. `tell` gets the note on a number that changes."""
     try:
         value = json.loads(word, parse_constant=str)
     except (ValueError, RecursionError) as error:
         if word.startswith(("{", "[")):
-            raise click.UsageError(f"{word!r} is not JSON: {error}; write text as '\"text\"'") from None
+            raise click.UsageError(f"{word!r:.200} is not JSON: {error}; write text as '\"text\"'") from None
         return word
     if isinstance(value, float) and repr(value) != word.strip():
-        note(f"note: {word} is sent as the number {value!r}; write '\"{word}\"' to send text")
+        tell(f"note: {word} is sent as the number {value!r}; write '\"{word}\"' to send text")
     return value
 
 

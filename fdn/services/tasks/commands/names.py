@@ -1,17 +1,19 @@
 """The subcommands of `fdn task` for many tasks of one name: pauses, stored schedules and groups."""
 
+import itertools
 import json
-import re
-from collections.abc import Iterator, Sequence
-from typing import Any, TextIO
+import sys
+from collections.abc import Sequence
+from typing import Any, BinaryIO
 
 import click
 
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
+from fdn.cli.input_files import PAYLOAD_BYTES_MAX, spooled
 from fdn.cli.options import Invocation, long_duration, output_options, target_options
 from fdn.cli.output import Column, note
-from fdn.errors import NotFound
+from fdn.errors import Error, NotFound
 from fdn.port import plain
 from fdn.services.tasks.commands import (
     arguments_of,
@@ -20,9 +22,8 @@ from fdn.services.tasks.commands import (
     note_if_no_node,
     text_parameters,
     time_text,
-    value_of,
 )
-from fdn.services.tasks.requests import STATES
+from fdn.services.tasks.requests import PAGE_MAX, STATES
 
 __all__ = ("group", "pause", "schedule", "schedules", "submit_many", "unschedule")
 
@@ -110,32 +111,36 @@ def schedules(invocation: Invocation, /, name: str) -> None:
 @target_options
 @click.argument("name")
 @click.argument("group_name", metavar="GROUP")
-@click.argument("file", type=click.File())
+@click.argument("file", type=click.File("rb"))
 @click.pass_obj
-def submit_many(invocation: Invocation, /, name: str, group_name: str, file: TextIO) -> None:
+def submit_many(invocation: Invocation, /, name: str, group_name: str, file: BinaryIO) -> None:
     """Store one task for each line of a file, as a group. Repeating the command is safe.
 
     A line is a JSON list of positional arguments, or one argument. Markdown's fences, and comments that begin with
-    `# ` or `// `, are skipped.
+    `# ` or `// `, are skipped. The file is UTF-8, UTF-16 or Windows-1252, and has at most 2 GiB. If a line is bad,
+    the command names it and stores nothing.
     """
+    from fdn.services.tasks.commands.argument_lines import calls_in
+
     if not group_name.strip():
         raise click.UsageError("GROUP is empty")
-    with connected(invocation) as client:
+    source = "standard input" if file is sys.stdin.buffer else file.name
+    with spooled(file, source, PAYLOAD_BYTES_MAX) as copy, connected(invocation) as client:
         takes_text = 0 in text_parameters(client, name).values()
-        lines = _argument_lines(file)
-        values = (it if takes_text and not it.startswith(("[", '"')) else value_of(it) for it in lines)
-        ids = client.tasks.submit_many(name, (it if isinstance(it, list) else [it] for it in values), group=group_name)
+        try:
+            count = sum(1 for _ in calls_in(copy, source, takes_text, note))
+        except click.UsageError as error:
+            raise click.UsageError(f"{error.message}. No task is stored.") from None
+        taken = itertools.count()
+        calls = (call for call, _ in zip(calls_in(copy, source, takes_text, lambda _: None), taken, strict=False))
+        try:
+            ids = client.tasks.submit_many(name, calls, group=group_name)
+        except (Error, KeyboardInterrupt):
+            if stored := max(next(taken) - 1, 0) // PAGE_MAX * PAGE_MAX:
+                note(f"note: at least the first {stored:,} of {count:,} tasks are stored; a repetition doubles none")
+            raise
         note_if_no_node(client, name)
     invocation.report(f"the group {group_name} has {len(ids):,} task{'s' * (len(ids) != 1)}", ids=ids)
-
-
-def _argument_lines(file: TextIO) -> Iterator[str]:
-    """Yield the lines with arguments. A text such as `#ff0000` is one."""
-    for number, line in enumerate((it.removeprefix("\ufeff").strip() for it in file), start=1):
-        if re.fullmatch(r"(#+|//)(\s.*)?|```\w*", line):
-            click.echo(f"note: line {number} is a comment or a fence; put it in double quotes to submit it", err=True)
-        elif line:
-            yield line
 
 
 @examples("fdn task group add sums", "fdn task group add sums --retry")
