@@ -17,7 +17,7 @@ from fdn.transports.parcel import EXT_ARRAY
 from fdn.values.arrays import describe, is_array, own_octets, plain_scalar
 from fdn.values.unset_marks import UnsetKey
 
-__all__ = ("are_equal", "array_ext", "encode_fields", "encode_inline", "to_encodable")
+__all__ = ("are_equal", "array_ext", "encode_fields", "encode_inline", "is_lazy_text", "to_encodable")
 
 # Each function returns the built-in value of a subclass instance, such as Django's `SafeString`.
 _BASES: Final[dict[type, Callable[[Any], Any]]] = {
@@ -49,9 +49,17 @@ def to_encodable(value: Any) -> Any:
     for base, convert in _BASES.items():
         if isinstance(value, base):
             return convert(value)
+    if is_lazy_text(value):
+        return str.__str__(str(value))
     is_table = hasattr(type(value), "__arrow_c_stream__")  # pandas, pyarrow and polars
     advice = "; send its Arrow IPC stream, as the manual shows under 'Data frames'" if is_table else ""
     raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported{advice}")
+
+
+def is_lazy_text(value: Any) -> bool:
+    """Return whether a value is a lazy text or URL of Django. A lazy value has the methods of its result's class."""
+    promise = getattr(sys.modules.get("django.utils.functional"), "Promise", ())
+    return isinstance(value, promise) and hasattr(value, "casefold")
 
 
 def array_ext(value: Any, attach: Callable[[memoryview], int] | None = None) -> msgspec.msgpack.Ext:

@@ -11,6 +11,7 @@ from fdn.errors import BadRequest
 from fdn.messages.changes import stored_changes
 from fdn.messages.completion import completing
 from fdn.messages.decodability import HINT, undecodable_class
+from fdn.messages.encoding import is_lazy_text
 from fdn.messages.models import decodable, dump_model, is_model, is_path, load_stored
 from fdn.values.arrays import plain_scalar
 from fdn.values.raw_values import bytes_of
@@ -82,8 +83,8 @@ def _cached_decoder(kind: Any) -> Callable[[bytes], Any]:
 def _to_encodable(value: Any) -> Any:
     if is_model(type(value)):
         return dump_model(value, for_json=True)
-    if is_path(type(value)):
-        return str(value)
+    if is_path(type(value)) or is_lazy_text(value):
+        return str.__str__(str(value))
     if (scalar := plain_scalar(value)) is None:
         raise TypeError(f"JSON cannot hold a {type(value).__name__}")
     return scalar

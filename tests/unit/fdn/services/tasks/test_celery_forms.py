@@ -141,3 +141,26 @@ def test_each_option_of_the_real_celery_has_a_form():
     inner |= {"replaced_task_nesting"}
     own = {*define_task.__kwdefaults__, *ApplyOptions.__annotations__}
     assert options - inner - own - CELERY_FORMS.keys() == set()
+
+
+@virtual
+async def test_djangos_lazy_text_travels_as_text(caplog):
+    lazy = pytest.importorskip("django.utils.functional").lazy
+    text, site = lazy(str.upper, str)("hi"), fdn.App("site")
+
+    async def echo(value):
+        return value
+
+    @site.workflow
+    async def relay(flow: fdn.Flow, value: dict[str, list[str]]):
+        return await flow.step(echo, value | {"own": text})
+
+    async with Cluster(1, app=site, strict=True) as cluster:
+        await cluster.client().serve("echo", echo)
+        for face in (cluster[0], cluster.client()):
+            assert await face.call("echo", text) == "HI"
+            assert await (await face.submit(relay, {"a": [text]})).result(30) == {"a": ["HI"], "own": "HI"}
+            await face.kv.update("k", list[str], lambda _: [text], default=[])
+            with pytest.raises(fdn.BadRequest, match="__proxy__"):
+                await face.call("echo", lazy(list, list)("hi"))
+    assert "fdn warning" not in caplog.text
