@@ -64,11 +64,11 @@ def wait_until_ready(worker):
 
 def test_the_project_passes_its_tests_on_celery(site):
     pytest.importorskip("celery")
-    assert "Ran 7 tests" in django("test", "--settings=mysite.testing")
+    assert "Ran 11 tests" in django("test", "--settings=mysite.testing")
 
 
 def test_the_moved_project_passes_the_same_tests(moved):
-    assert "Ran 7 tests" in django("test", "--settings=mysite.testing")
+    assert "Ran 11 tests" in django("test", "--settings=mysite.testing")
 
 
 def test_the_moved_project_runs_under_preloading_gunicorn(moved):
@@ -88,6 +88,9 @@ def test_the_moved_project_runs_under_preloading_gunicorn(moved):
             answers = [get("greet/Ann") for _ in range(4)]
             assert {it["text"] for it in answers} == {"Hello, Ann"}
             assert len({it["pid"] for it in answers}) > 1
+            for task_id, name in zip(get("welcome")["ids"], ("guest", "/mails"), strict=True):
+                done = {"state": "SUCCESS", "result": f"Hello, {name}"}
+                eventually("the status", lambda task_id=task_id, done=done: get(f"status/{task_id}") == done, 100)
             # A receiver in the views submits each receipt, from the worker process that runs `charge`.
             receipts = [f"receipt {get('buy/5')['order']}" for _ in range(3)]
             with fdn.sync.Client(moved, cluster="shop", timeout=60) as client:
@@ -95,9 +98,12 @@ def test_the_moved_project_runs_under_preloading_gunicorn(moved):
                 assert len(client.tasks.list("send", state="scheduled")) == 3
             assert get("mails")["texts"] == receipts
     assert "fdn warning" not in Path("log").read_text()
+    assert "does not run" not in Path("log").read_text()
 
 
-def test_a_worker_warns_of_views_that_it_cannot_import_and_goes_on(moved):
+def test_a_worker_names_the_views_and_the_tasks_that_it_lacks_and_goes_on(moved):
+    with Path("mails/tasks.py").open("a") as tasks:
+        tasks.write("import fdn\nown = fdn.App('mails')\n@own.task\ndef bounce(): ...\n")
     Path("shop/views.py").write_text("import only_on_web_machines\n")
     with start_worker(moved) as worker:
         wait_until_ready(worker)
@@ -105,3 +111,4 @@ def test_a_worker_warns_of_views_that_it_cannot_import_and_goes_on(moved):
             assert client.submit("greeting", "Ann").result(60) == "Hello, Ann"
     (warning,) = (it for it in Path("log").read_text().splitlines() if "django_import_failed" in it)
     assert "only_on_web_machines" in warning
+    assert Path("log").read_text().count("does not run mails.tasks.bounce, because") == 1

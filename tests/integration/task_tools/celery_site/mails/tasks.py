@@ -1,3 +1,5 @@
+"""A reusable app, which knows nothing of the project."""
+
 from celery import shared_task
 from django.apps import apps
 
@@ -11,6 +13,6 @@ def deliver(text):
     apps.get_model("mails.Mail").objects.create(text=text)
 
 
-@shared_task(autoretry_for=[Exception], max_retries=2)
+@shared_task(autoretry_for=[OSError], max_retries=2)
 def send(text):
     deliver(text)

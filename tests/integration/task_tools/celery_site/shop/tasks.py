@@ -1,9 +1,9 @@
-from celery import shared_task
+from mysite.celery import app
 
 from shop.models import Order
 
 
-@shared_task(time_limit=60)
+@app.task(time_limit=60)
 def charge(id):
     order = Order.objects.get(pk=id)
     order.is_paid = True

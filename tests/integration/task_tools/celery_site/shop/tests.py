@@ -47,3 +47,19 @@ class ShopTests(TestCase):
         with mock.patch("mails.tasks.deliver", side_effect=OSError) as deliver:
             assert send.delay("hi").failed()
         assert deliver.call_count == 3
+
+    def test_a_bug_is_not_retried(self):
+        with mock.patch("mails.tasks.deliver", side_effect=[ConnectionError, KeyError, None]) as deliver:
+            assert send.delay("hi").failed()
+        assert deliver.call_count == 2
+
+    def test_the_status_view_finds_tasks_with_lazy_arguments(self):
+        found = [self.client.get(f"/status/{it}").json() for it in self.client.get("/welcome").json()["ids"]]
+        assert found == [{"state": "SUCCESS", "result": f"Hello, {it}"} for it in ("guest", "/mails")]
+
+    def test_the_status_view_shows_a_failure(self):
+        assert self.client.get(f"/status/{charge.delay(404).id}").json() == {"state": "FAILURE", "result": None}
+
+    def test_a_task_finds_its_handle(self):
+        handle = greeting.AsyncResult(greeting.delay("Ann").task_id)
+        assert handle.get(timeout=5, interval=0.1, disable_sync_subtasks=False) == "Hello, Ann"
