@@ -170,6 +170,11 @@ def watch(invocation: Invocation, /, prefix: str, since: int) -> None:
                     raise  # no other node is left to ask
                 note(f"note: {lost.message}; looking for another node")
                 continue
+            except BadRequest as error:
+                if "skip" in wanted or reason_of(error) != "too_large":
+                    raise
+                wanted["skip"] = 0  # one revision exceeds a message, and comes in pages
+                continue
             if changes["compacted"]:
                 raise NotFound(
                     f"changes from revision {wanted['since']} on are not kept any more",
@@ -178,6 +183,9 @@ def watch(invocation: Invocation, /, prefix: str, since: int) -> None:
                 )
             since = changes["next"]
             wanted |= {"since": revision_of(since), "wait_s": min(_WAIT_S, invocation.timeout_s / 2)}
+            wanted.pop("skip", None)
+            if changes.get("skip"):
+                wanted["skip"] = changes["skip"]
             rows = [
                 {
                     "revision": it["revision"],

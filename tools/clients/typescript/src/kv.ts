@@ -107,7 +107,7 @@ export class Kv {
           timeout: Number.POSITIVE_INFINITY,
         });
       } catch (error) {
-        if ("skip" in page || !(error instanceof FdnError && error.details["reason"] === "too_large")) throw error;
+        if ("skip" in page || !(error instanceof FdnError && error.details.reason === "too_large")) throw error;
         page = { skip: 0 };
         continue;
       }
