@@ -12,7 +12,7 @@ import msgspec
 
 from fdn.client.serving import ClientJob, ServedName
 from fdn.client.verbs import END, Steps, resolved
-from fdn.errors import Cancelled, ConfigError, Error, from_wire, to_wire
+from fdn.errors import Cancelled, ConfigError, DeadlineExceeded, Error, from_wire, to_wire
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
 from fdn.parts import TASK_PREFIX
@@ -69,6 +69,8 @@ class TaskWorker(ServedName):
         self.wish["slots"] = slots_of(definition, TaskSettings())[0]
         self.wish["parameters"] = definition.policy().parameters
         self.wish["packed"] = True
+        if definition.pool.timeout is not None and not issubclass(DeadlineExceeded, definition.retry_on):
+            self.wish["retry_timeouts"] = False  # the node judges a timeout, and knows no class of this process
         self._client = client
         self._confirmed_at = -math.inf
         self._definition = definition

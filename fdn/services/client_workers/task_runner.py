@@ -44,6 +44,7 @@ class _WireOptions(msgspec.Struct):
 
     parameters: Annotated[list[str], msgspec.Meta(max_length=256)] = []
     packed: bool = False
+    retry_timeouts: bool = True
     slots: Annotated[int, msgspec.Meta(ge=1, le=10_000)] = _SLOTS
 
 
@@ -103,7 +104,8 @@ def read_offer(name: str, options: Mapping[str, Any], now: float) -> WorkerOffer
         parameters = [_ForeignParameter(key, kind) for key, kind in kinds.items() if not str(key).startswith(HEADER)]
         vars(elsewhere)["__signature__"] = inspect.Signature(parameters)
         chosen = {key: it for key, it in options.items() if key not in own}
-        definition = define_task(elsewhere, name=name, slots=wire.slots, **chosen)
+        final = () if wire.retry_timeouts else DeadlineExceeded
+        definition = define_task(elsewhere, name=name, slots=wire.slots, no_retry=final, **chosen)
         msgspec.msgpack.decode(_encode(policy := definition.policy()), type=type(policy))  # as the leader will
     except (TypeError, ValueError, AttributeError, OverflowError) as error:
         raise BadRequest(f"the options of task {name} cannot be read: {error}") from None

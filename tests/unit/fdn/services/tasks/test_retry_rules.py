@@ -86,6 +86,21 @@ async def test_only_chosen_errors_and_requests_are_retried(place, options, retri
     assert place == "client" or last == runs
 
 
+@pytest.mark.parametrize("place", ["task", "client", "step"])
+@pytest.mark.parametrize(("chosen", "count"), [(fdn.RetryAfter, 1), (fdn.DeadlineExceeded, 3)])
+@virtual
+async def test_a_timeout_is_retried_only_if_it_is_chosen(place, chosen, count):
+    runs = []
+
+    async def hang() -> None:
+        runs.append(1)
+        await asyncio.sleep(5)
+
+    async with running(place, hang, retries=2, retry_on=chosen, timeout=1) as outcome:
+        assert isinstance(await outcome(), fdn.DeadlineExceeded)
+    assert len(runs) == count
+
+
 @PLACES
 @pytest.mark.parametrize("size", [1, 50_000])
 @virtual
@@ -95,11 +110,11 @@ async def test_new_arguments_hold_for_all_later_runs(place, size):
     async def send(task: fdn.TaskContext, to: list[str], subject: str, *, key: uuid.UUID | None = None) -> str:
         runs.append((to, subject, key))
         if task.attempt == 1:
-            raise fdn.RetryAfter(60, args=[to[1:]])
+            raise fdn.RetryAfter(2, args=[to[1:]])
         if task.attempt == 2:
             raise OSError
         if task.attempt == 3:
-            raise fdn.RetryAfter(60, kwargs={"key": KEY})
+            raise fdn.RetryAfter(2, kwargs={"key": KEY})
         return subject
 
     rest = ["b" * size]
