@@ -298,7 +298,7 @@ def new_service(name: str, folder: Path, package: str = "") -> list[Path]:
     if taken is not None:
         raise Conflict(f"{folder / taken} is there already", hint="choose another name, or delete it")
     try:
-        text = (folder / app).read_text(encoding="utf-8")
+        text = (folder / app).read_text(encoding="utf-8-sig")
         files[app] = _with_service(text, f"{package}.{module}", f"{class_name}Service", name)
     except (OSError, SyntaxError, ValueError) as error:
         raise ConfigError(f"{folder / app} cannot be read: {error}", hint="name the package with --package") from error

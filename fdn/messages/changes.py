@@ -22,7 +22,7 @@ from fdn.messages.descriptions import bare_type, type_at
 from fdn.messages.encoding import are_equal, encode_inline
 from fdn.messages.models import dump_model
 from fdn.messages.payloads import decoder_for
-from fdn.messages.unset_fields import is_model_instance
+from fdn.messages.unset_fields import borrows_name, is_model_instance
 from fdn.values.unset_marks import SCALARS
 from fdn.warnings.kinds import Warn, WarningKind
 from fdn.warnings.values import MODEL_CHANGES, OFFSET_LOST, TYPE_LOST, UNSET_FIELDS_LOST
@@ -139,7 +139,9 @@ def _model_change(model: Any) -> str:
         return f"{cls.__name__} refuses its own serialised form"
     own = vars(model)  # a database row lacks the fields that a commit has expired
     names = [it for it in cls.model_fields if it not in own or not _is_kept(own[it], vars(copy).get(it))]
-    return f"{', '.join(f'{cls.__name__}.{it}' for it in names)} does not arrive equal" if names else ""
+    is_borrowed = any(borrows_name(cls, it) for it in names)
+    cause = ", because an alias is another field's name; rename that field" if is_borrowed else ""
+    return f"{', '.join(f'{cls.__name__}.{it}' for it in names)} does not arrive equal{cause}" if names else ""
 
 
 def _is_kept(sent: Any, arrived: Any) -> bool:

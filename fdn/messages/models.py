@@ -4,6 +4,7 @@ A model travels as the map of its fields, so a Struct, a dataclass or a dict can
 runs the model's validators.
 """
 
+import contextlib
 import functools
 import importlib
 import pathlib
@@ -15,7 +16,15 @@ from typing import Any, ClassVar, Final
 import msgspec
 import msgspec.inspect
 
-from fdn.messages.unset_fields import SEQUENCES, fields_by_key, forget_unset, is_model_instance, without_defaults
+from fdn.messages.unset_fields import (
+    SEQUENCES,
+    borrows_name,
+    fields_by_key,
+    forget_unset,
+    is_model_instance,
+    with_sent_fields_set,
+    without_defaults,
+)
 from fdn.values.unset_marks import SCALARS, UnsetKey
 
 __all__ = (
@@ -109,7 +118,7 @@ def load_marked(kind: Any, value: Any) -> Any:
     if not is_model(kind):
         return load_model(kind, value)
     try:
-        model = load_model(kind, without_defaults(_annotation_of(kind), value))
+        model = _model_validator(kind, reads_marks=True)(without_defaults(_annotation_of(kind), value))
     except ValueError:  # a union's own function, or another version of the class, may need an unset field
         model = load_model(kind, value)
     forget_unset(model, value)
@@ -145,16 +154,28 @@ def adapter_of(annotation: Any) -> Any:
         raise TypeError(str(error).partition("\n")[0]) from error
 
 
-def validator_of(annotation: Any) -> Callable[[Any], Any]:
+def validator_of(annotation: Any, *, reads_marks: bool = False) -> Callable[[Any], Any]:
     """Return the function by which pydantic validates a value. It raises `ValueError` with the place and the reason.
+
+    With `reads_marks`, a model's own validators see the `model_fields_set` of its sender.
 
     Raises:
         TypeError: pydantic refuses the annotation.
     """
     pydantic = sys.modules["pydantic"]
     adapter = adapter_of(annotation)
+    schemas: list[Mapping[str, Any]] = []
+    with contextlib.suppress(pydantic.PydanticUserError):  # the first validation reports an unfinished class
+        schemas += schemas_in(adapter.core_schema)
+    if reads_marks and any(map(_sees_model, schemas)):
+        core = importlib.import_module("pydantic_core")
+        # An older pydantic lacks the keyword, and a pattern may need Python's `re`. The marks then apply afterwards.
+        with contextlib.suppress(TypeError, core.SchemaError):
+            adapter = core.SchemaValidator(with_sent_fields_set(dict(adapter.core_schema)), _use_prebuilt=False)
     knows_by_name = tuple(map(int, pydantic.VERSION.split(".")[:2])) >= (2, 11)
     run = functools.partial(adapter.validate_python, by_name=True) if knows_by_name else adapter.validate_python
+    if knows_by_name and (signs := [sign for it in schemas for sign in _name_signs(it.get("cls"))]):
+        run = functools.partial(_by_names_if_sent_so, run, signs)
     invalid = pydantic.ValidationError
 
     def validate(value: Any) -> Any:
@@ -177,9 +198,32 @@ def validator_of(annotation: Any) -> Callable[[Any], Any]:
     return validate
 
 
+def _sees_model(schema: Mapping[str, Any]) -> bool:
+    """Return whether a part of a core schema runs user code on a finished model."""
+    match schema:
+        case {"type": "function-after" | "function-wrap", "schema": {"type": "model"}}:
+            return True
+    return schema.get("type") == "model" and "post_init" in schema
+
+
+def _name_signs(model: Any) -> list[tuple[str, set[str]]]:
+    """Return the keys that show that a model with a borrowed name has travelled by names, each with all its names."""
+    fields = model.model_fields if is_model(model) else {}
+    aliases = [it.validation_alias for it in fields.values()]
+    return [(name, {*fields}) for name in fields if borrows_name(model, name) and name not in aliases]
+
+
+def _by_names_if_sent_so(run: Any, signs: list[tuple[str, set[str]]], value: Any, **options: Any) -> Any:
+    """Pydantic prefers an alias to a name, and so would give one field the value of another."""
+    maps = schemas_in(value)
+    if any(key in it and it.keys() <= names for it in maps for key, names in signs):
+        return run(value, by_alias=False, **options)
+    return run(value, **options)
+
+
 @functools.lru_cache(maxsize=1024)
-def _model_validator(kind: Any) -> Callable[[Any], Any]:
-    validate = validator_of(_annotation_of(kind))
+def _model_validator(kind: Any, *, reads_marks: bool = False) -> Callable[[Any], Any]:
+    validate = validator_of(_annotation_of(kind), reads_marks=reads_marks)
     if not getattr(kind, "model_config", {}).get("table"):
         return validate
 

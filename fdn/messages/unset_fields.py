@@ -17,10 +17,19 @@ import msgspec
 from fdn.values.annotations import resolved
 from fdn.values.unset_marks import SCALARS, is_unset
 
-__all__ = ("SEQUENCES", "fields_by_key", "forget_unset", "is_model_instance", "without_defaults")
+__all__ = (
+    "SEQUENCES",
+    "borrows_name",
+    "fields_by_key",
+    "forget_unset",
+    "is_model_instance",
+    "with_sent_fields_set",
+    "without_defaults",
+)
 
 SEQUENCES: Final = (list, tuple, collections.deque)
 _CONTAINERS: Final = frozenset((dict, list))
+_DATA: Final = ("default", "metadata", "expected", "members")  # the keys of a core schema that hold no schema
 _EMPTY: Final = (list, dict, set)  # the factories that always give an equal default
 
 
@@ -86,13 +95,44 @@ def forget_unset(loaded: Any, sent: Any) -> None:
             forget_unset(twin, item)
 
 
+def with_sent_fields_set(schema: Any) -> Any:
+    """Return a copy of a core schema whose models lose their marked keys before their own validators see them."""
+    if type(schema) in (list, tuple):
+        return type(schema)(map(with_sent_fields_set, schema))
+    if type(schema) is not dict:
+        return schema
+    is_node = isinstance(schema.get("type"), str)  # otherwise its keys are the names of fields
+    copy = {key: it if is_node and key in _DATA else with_sent_fields_set(it) for key, it in schema.items()}
+    if copy.get("type") != "model-fields":
+        return copy
+    aliases = {it.get("serialization_alias"): name for name, it in copy["fields"].items()}
+
+    def forget(sent: Any, validate: Callable[[Any], Any]) -> Any:
+        values, extra, given = validate(sent)
+        marked = filter(is_unset, sent) if type(sent) is dict else ()
+        return values, extra, given - {aliases.get(key, key) for key in marked}
+
+    return {"type": "function-wrap", "function": {"type": "no-info", "function": forget}, "schema": copy}
+
+
+def borrows_name(model: Any, name: str) -> bool:
+    """Return whether a field reads the name of another field as its alias."""
+    alias = model.model_fields[name].validation_alias
+    alias = getattr(alias, "choices", [alias])[0]
+    key = getattr(alias, "path", [alias])[0]
+    return key != name and key in model.model_fields
+
+
 @functools.lru_cache(maxsize=1024)
 def _plain_defaults(model: Any) -> dict[str, Any]:
-    """Return the defaults as they arrive, by key. A `Literal` is left out, because a union may need it as a tag."""
+    """Return the defaults as they arrive, by key. A `Literal` is left out, because a union may need it as a tag.
+
+    So is a field that would read another field's value in place of its default.
+    """
     found = {}
-    for key, (_, info) in fields_by_key(model).items():
+    for key, (name, info) in fields_by_key(model).items():
         default = info.default_factory() if info.default_factory in _EMPTY else info.default
-        if typing.get_origin(info.annotation) is not typing.Literal:
+        if typing.get_origin(info.annotation) is not typing.Literal and not borrows_name(model, name):
             with contextlib.suppress(TypeError, ValueError, OverflowError):  # such as the mark of a missing default
                 found[key] = msgspec.msgpack.decode(msgspec.msgpack.encode(default))
     return found

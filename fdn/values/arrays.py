@@ -58,13 +58,13 @@ def describe(array: "numpy.ndarray[Any, Any]") -> tuple[str, tuple[int, ...], st
     return dtype, array.shape, order, numpy.ascontiguousarray(flat).view(numpy.uint8).data
 
 
-def own_octets(octets: memoryview, dtype: Any) -> bytes:
+def own_octets(octets: memoryview, dtype: Any) -> bytes | bytearray:
     """Copy the octets of an array, with zeros between the fields of a structure, so that equal arrays encode alike."""
     if not is_structure(dtype):
         return bytes(octets)
-    copy = sys.modules["numpy"].array(octets)
-    _clear_gaps(copy, dtype)
-    return bytes(copy)
+    copy = bytearray(octets)
+    _clear_gaps(sys.modules["numpy"].asarray(memoryview(copy)), dtype)
+    return copy
 
 
 def _clear_gaps(octets: Any, dtype: Any) -> None:

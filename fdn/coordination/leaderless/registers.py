@@ -26,6 +26,7 @@ _FOR: Final = "for "
 _PAUSE_S: Final = 0.05  # before a replica is asked again
 _ATTEMPT_S: Final = 1.0  # without an answer
 _HAND_OVER_S: Final = 1.0
+_REPLICAS_MAX: Final = 1024  # each gets a task of its own, and the names of all
 _PAGE_BYTES: Final = 256 * 1024
 _PAGE_KEYS: Final = 2000
 
@@ -202,6 +203,9 @@ class Registers:
             Conflict: Others have named other replicas.
             BadRequest: There can be no such quorum, or the value is too large.
         """
+        if len(asked.replicas) > _REPLICAS_MAX:
+            message = f"registers {asked.name!r} have {len(asked.replicas):,} replicas"
+            raise BadRequest(message, hint=f"name at most {_REPLICAS_MAX:,}; three or five are usual")
         majority = len(asked.replicas) // 2 + 1
         try:
             quorum = Quorum(asked.replicas, asked.r or majority, asked.w or majority)

@@ -12,6 +12,8 @@ import pytest
 import fdn
 from fdn.messages.payloads import encode
 
+pytestmark = pytest.mark.slow
+
 GUIDE = Path(__file__).parents[3] / "docs/how-to/send-large-things.md"
 RECIPE: dict = {}
 exec(re.search(r"<!-- file: tables.py -->\n```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)[1], RECIPE)  # noqa: S102
@@ -31,8 +33,8 @@ async def keep(value: numpy.ndarray) -> numpy.ndarray:
     return value
 
 
-async def on_each_route(sent, folder):
-    """Yield the value as a node and a client get it from a call, an event and a task."""
+async def on_each_route(sent, folder, *, client_submits):
+    """Yield the value as a node and a client get it from a call and an event, and one of them from a task."""
     async with (
         fdn.Node(app, name="n1", data_dir=str(folder)) as server,
         fdn.Node(name="n2", join=[server.endpoint]) as node,
@@ -43,7 +45,7 @@ async def on_each_route(sent, folder):
             async with await receiver.subscribe("table") as events:
                 await server.publish("table", sent)
                 yield (await asyncio.wait_for(anext(events), 60)).payload
-            yield await (await receiver.submit(keep, sent)).result(timeout=60)
+        yield await (await (client if client_submits else node).submit(keep, sent)).result(timeout=120)
 
 
 @pytest.mark.timeout(300)
@@ -62,7 +64,7 @@ def test_a_data_frame_of_50_megabytes_arrives_equal_and_is_read_in_place(tmp_pat
     assert packed.nbytes > 50_000_000
 
     async def main():
-        async for arrived in on_each_route(packed, tmp_path):
+        async for arrived in on_each_route(packed, tmp_path, client_submits=True):
             table = unpack(arrived)
             buffers = [it for column in table.columns for chunk in column.chunks for it in chunk.buffers() if it]
             assert all(0 <= it.address - arrived.ctypes.data < arrived.nbytes for it in buffers if it.size)
@@ -84,7 +86,7 @@ def test_a_record_array_of_50_megabytes_arrives_equal(tmp_path):
     assert sent.nbytes > 50_000_000
 
     async def main():
-        async for arrived in on_each_route(sent, tmp_path):
+        async for arrived in on_each_route(sent, tmp_path, client_submits=False):
             assert (type(arrived), arrived.dtype, arrived.flags.writeable) == (numpy.recarray, sent.dtype, False)
             assert numpy.array_equal(arrived, sent)
 

@@ -5,6 +5,7 @@ import collections
 import datetime
 import decimal
 import importlib
+import io
 import math
 import re
 import sys
@@ -25,7 +26,7 @@ from fdn.messages.payloads import decode, decoder_of, encode, signature_of, wire
 from fdn.services.actors.state import LoadedState, StateCodec
 from fdn.services.gateway import bodies
 from fdn.services.schema.json_schema import TypeDescriber
-from fdn.services.tasks.commands.names import _argument_lines
+from fdn.services.tasks.commands.argument_lines import calls_in
 from fdn.services.tasks.decisions import granting
 from fdn.services.workflows.calls import digests_of
 from fdn.testing import Cluster, virtual
@@ -417,7 +418,7 @@ def test_tags_keep_their_values(tags):
 def test_ordinary_files_are_read_as_meant(tmp_path):
     (tmp_path / "items").write_bytes(b"1\r2\r\n\n3")
     assert [*items_of(str(tmp_path / "items"))] == [1, 2, 3]
-    assert [*_argument_lines(["```json\n", "# users\n", "#ff0000\n", "[1]\n", "```"])] == ["#ff0000", "[1]"]
+    assert [*calls_in(io.BytesIO(b"```json\n# users\n#ff0000\n[1]\n```"), "list", False, print)] == [["#ff0000"], [1]]
     assert named_sentence("rule", {"when": "", "severity": "CRITICAL"}).severity == "critical"
 
 

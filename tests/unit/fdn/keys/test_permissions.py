@@ -1,4 +1,5 @@
 import logging
+import shlex
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,12 @@ class Rig:
 @pytest.fixture
 def rig(tmp_path: Path) -> Rig:
     return Rig(tmp_path / "keys")
+
+
+def test_a_suggested_command_holds_no_control_character_and_no_loose_quote(rig: Rig):
+    assert rig.permissions.objection("shop-1", "publish", "a\x1b[2J\n").hint.isprintable()
+    command = rig.permissions.objection("shop-1", "publish", "a';id'").hint.split("`")[1]
+    assert shlex.split(command) == ["fdn", "acl", "set", "allow", "shop", "publish", "a';id'"]
 
 
 def test_a_denied_act_names_its_rule_and_is_noted_once(rig: Rig, caplog: pytest.LogCaptureFixture):

@@ -77,6 +77,8 @@ async def test_refuses_what_does_not_fit():
             await node.quorum("carts", THREE[:2]).read("a")
         with pytest.raises(BadRequest, match="r=4 of 3"):
             await node.quorum("carts", THREE, r=4).read("a")
+        with pytest.raises(BadRequest, match="15,000 replicas"):
+            await node.quorum("carts", [f"n{it}" for it in range(15_000)]).read("a")
         with pytest.raises(BadRequest, match="value_bytes_max"):
             await node.quorum("carts", THREE).write("a", bytes(101))
         with pytest.raises(NoQuorum) as failed:
