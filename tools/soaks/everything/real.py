@@ -48,6 +48,8 @@ _STORES: Final = ("state1", "state2", "state3")
 _WORKERS: Final = ("worker1", "worker2", "worker3")
 _WORKERS_APP: Final = "tools.soaks.everything.app:app"
 _SMALL_DISK: Final = "size=256m"
+# Without cached bytecode, a node's start on a saturated machine comes close to its time limit.
+_WITH_BYTECODE: Final = {"PYTHONDONTWRITEBYTECODE": ""}
 # At 20 times the rate, the logs must still span a few seconds: for a backup, and for a follower that is behind.
 _BUSY: Final = {"FDN_PARTITIONS__LOG_BYTES": "2MiB", "FDN_CONSENSUS__LOG_ENTRIES": "2500"}
 _SETTINGS: Final = """
@@ -205,7 +207,7 @@ def run_real(minutes: float, operations: int, scale: float, seed: int, *, has_ke
     Path("worker.toml").write_text(f"stateless = true{_SETTINGS}")
     record, caused, errors = LapRecord(), collections.Counter[str](), list[str]()
     hardware, kind_of_cluster = Hardware(Path.cwd()), KeyedCluster if has_keys else ProcessCluster
-    environment = ENVIRONMENT | hardware.environment | (_BUSY if operations else {})
+    environment = ENVIRONMENT | _WITH_BYTECODE | hardware.environment | (_BUSY if operations else {})
     with (
         _small_disk(Path("state3.data")) as small_disk,
         kind_of_cluster(Path.cwd(), faults=True, environment=environment) as cluster,
