@@ -4,7 +4,6 @@ import functools
 import os
 import time
 from collections.abc import Callable, Collection, Iterable
-from threading import get_ident
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.client.core import Core
@@ -100,8 +99,7 @@ class Driver:
 
     @staticmethod
     def _sender() -> object:
-        """Return the present thread or task."""
-        return get_ident()
+        """Return the present task or thread, as each client defines it."""
 
     def _set_up(self) -> None:
         """Make the wires, and the state with which this client waits."""

@@ -96,6 +96,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
     _BLOCKS = True
     _STREAM = ClientStream
     _SUBSCRIPTION = ClientSubscription
+    _sender = staticmethod(threading.get_ident)
 
     def _set_up(self) -> None:
         self._direct = self._direct_calls(Client)
