@@ -72,7 +72,7 @@ from fdn.transports.limits import Limits
 from fdn.transports.transport import Transport
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Identity
-from fdn.transports.wire.runs import EVENT_RUNS
+from fdn.transports.wire.runs import EVENT_RUNS, HEADER_RUNS
 from fdn.warnings.log import WarningLog
 
 if TYPE_CHECKING:
@@ -252,7 +252,7 @@ class Assembly:
             identity,
             agreed,
             credit,
-            features=(*DATA_FEATURES, HANDLED, MATCH, EVENT_RUNS, "subscription_end"),
+            features=(*DATA_FEATURES, HANDLED, MATCH, EVENT_RUNS, HEADER_RUNS, "subscription_end"),
             probe=self._sharing.checked_probe,
             sees=self._sharing.sees,
             bulk=settings.data.bulk_window_bytes,

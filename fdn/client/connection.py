@@ -46,6 +46,7 @@ __all__ = (
 
 CHANNELS: Final = ("coordination", "data", "events")
 SCOUT: Final = "scout"  # the name of the socket of `ClientConnection.make_scout`
+_HEADER_RUNS: Final = "header_runs"
 _RUNS: Final = {"data": "runs", "events": "event_runs"}  # the feature that allows runs, by channel
 _VERSIONS: Final = (1, 1)
 _ATTEMPT_S_LEAST: Final = 0.5
@@ -465,7 +466,7 @@ class ClientConnection:
             "channel": link.name,
             "epoch": self._epoch,
             "role": "client",
-            "features": [FEATURE, CHUNKS, DTYPES, "handled", "begun", "marks", _FLOWS, _RUNS["events"]],
+            "features": [FEATURE, CHUNKS, DTYPES, "handled", "begun", "marks", _FLOWS, _RUNS["events"], _HEADER_RUNS],
         }
         if link.former is not None:
             hello["former"] = link.former
@@ -528,6 +529,7 @@ class ClientConnection:
             link.matches = isinstance(features := body.get("features"), list) and "match" in features
             link.has_streams = isinstance(features, list) and "streams" in features
             link.outbox.takes_runs = isinstance(features, list) and _RUNS[link.name] in features
+            link.outbox.takes_header_runs = isinstance(features, list) and _HEADER_RUNS in features
             link.has_flows = isinstance(features, list) and _FLOWS in features
             link.ends_subscriptions = isinstance(features, list) and "subscription_end" in features
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))

@@ -318,6 +318,9 @@ class Core(Owner):
         if not headers and not wishes:
             self._outboxes["events"].put_plain(Kind.EVENT, subject, body, self._on_event_sent)
             return
+        if headers and not wishes:
+            self._outboxes["events"].put_with_headers(subject, body, headers, self._on_event_sent)
+            return
         meta = meta_of(headers, wishes)
         self._put("events", QueuedEnvelope(Kind.EVENT, subject, 0, body, meta=meta, on_sent=self._on_event_sent))
 

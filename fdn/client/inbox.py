@@ -242,8 +242,12 @@ class Inbox:
 
     def put_run(self, received: ReceivedEnvelope) -> int:
         """Queue the events of a RUN. Return the number of older events that had to make room."""
-        subject, origin, new = received.to, event_of(received).origin, tuple.__new__
-        events = [new(ClientEvent, (subject, payload, origin, 0, {}, False)) for payload in received.body]
+        shared = event_of(received)
+        subject, origin, headers, new = received.to, shared.origin, shared.headers, tuple.__new__
+        events = [new(ClientEvent, (subject, payload, origin, 0, {**headers}, False)) for payload in received.body]
+        if headers:
+            for event in events:
+                event._traced = received.meta
         if self._missed or len(self._waiting) + len(events) > _WAITING_MAX:
             return sum(not self.put(event) for event in events)
         self._waiting.extend(events)

@@ -3,6 +3,7 @@
 It outlives connections: what was not sent on one goes out on the next.
 
 Consecutive casts or events without meta share one entry. They leave as one RUN if the node takes runs (section 4.16).
+So do consecutive events whose meta holds only the same headers.
 
 A body above the node's frame limit leaves in chunks. It stays first in the queue until its last chunk has left.
 
@@ -19,7 +20,7 @@ from typing import Any, Final
 import msgpack
 
 from fdn.client.chunks import ChunkWriter, Frames, SizeLimits
-from fdn.client.codec import Kind, array, batch, envelope
+from fdn.client.codec import Kind, Meta, array, batch, envelope
 from fdn.client.signals import Signal
 from fdn.errors import Error, Overloaded
 from fdn.messages.latest import Series, series_of
@@ -118,6 +119,7 @@ class ClientOutbox:
         has_one_way: Whether a cast or an event was ever queued.
         is_held: Whether the messages that need credit wait as if there were none.
         takes_runs: Whether the connected node takes runs on this channel.
+        takes_header_runs: Whether it also takes runs of events with headers.
         superseded: The queued casts and events that a newer value with `latest=` has replaced.
         limits: The sizes of body that the connected node takes on this channel.
     """
@@ -130,11 +132,12 @@ class ClientOutbox:
         self._paid_count = self._paid_bytes = 0  # of the messages in `_paid` and `_rested`
         self._open: QueuedEnvelope | None = None  # the last entry, while further messages may join it
         self._open_room = 0  # bytes
+        self._open_headers_bytes = 0  # which each event repeats if its run is split
         self.room = Signal()
         self.line: collections.OrderedDict[Signal, None] = collections.OrderedDict()
         self.last_served: object = None
         self.has_one_way = False
-        self.takes_runs = False
+        self.takes_runs = self.takes_header_runs = False
         self.is_held = False
         self.superseded = 0
         self._latest: dict[Series, QueuedEnvelope] = {}  # the queued values that a newer one replaces
@@ -226,7 +229,7 @@ class ClientOutbox:
     def put_plain(self, kind: int, to: str, body: bytes, on_sent: Callable[[], object] | None = None) -> None:
         """Queue a cast or event without meta. A channel carries only one of the two kinds."""
         last, size = self._open, len(body)
-        if last is not None and last.to == to and size <= self._open_room and len(last.run) < _ENVELOPES_MAX:
+        if last and last.to == to and size <= self._open_room and len(last.run) < _ENVELOPES_MAX and not last.meta:
             last.run.append(body)
             self._open_room -= size
             self._paid_count += 1
@@ -234,6 +237,21 @@ class ClientOutbox:
         else:
             self.put(last := QueuedEnvelope(kind, to, 0, body, on_sent=on_sent))
             self._open, self._open_room = last, _RUN_BYTES_MAX - size
+
+    def put_with_headers(self, to: str, body: bytes, headers: Mapping[str, str], on_sent: Callable[[], object]) -> None:
+        """Queue an event whose meta holds only headers."""
+        last = self._open
+        size = len(body) + self._open_headers_bytes
+        if last and last.to == to and size <= self._open_room and last.meta and last.meta[Meta.HEADERS] == headers:
+            last.run.append(body)
+            self._open_room = self._open_room - size if len(last.run) < _ENVELOPES_MAX else 0
+            self._paid_count += 1
+            self._paid_bytes += len(body)
+        else:
+            self.put(last := QueuedEnvelope(Kind.EVENT, to, 0, body, meta={Meta.HEADERS: {**headers}}, on_sent=on_sent))
+            self._open = last
+            self._open_room = _RUN_BYTES_MAX - len(body)
+            self._open_headers_bytes = sum(map(len, (*headers, *headers.values())))
 
     def rest(self) -> None:
         """Keep back whatever would begin something new, until `go_on`, or for the next connection."""
@@ -344,7 +362,7 @@ class ClientOutbox:
             left_ms = each.left_ms(now)
             count += len(run)
             kind = each.kind
-            if len(run) > 1 and self.takes_runs:
+            if len(run) > 1 and self.takes_runs and (each.meta is None or self.takes_header_runs):
                 kind, run = Kind.RUN, [array(run)]
             for body in run:
                 packed = envelope(kind, each.to, each.number, left_ms, each.meta, body, pack)

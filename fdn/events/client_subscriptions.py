@@ -35,12 +35,13 @@ from fdn.runtime.data.outlets import needs_dtypes
 from fdn.runtime.links.sessions import Session
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
-from fdn.transports.wire.runs import EVENT_RUNS
+from fdn.transports.wire.runs import EVENT_RUNS, HEADER_RUNS
 from fdn.values.dtypes import FEATURE as DTYPES
 
 __all__ = ("ClientSubscriptions", "Wanted")
 
 _RUN: Final = int(Kind.RUN)  # looking up an enum member costs as much as making an envelope
+_HEADERS: Final = int(MetaKey.HEADERS)
 _RUN_BYTES_MAX: Final = 16 * 1024  # as in any batch to a client, because `answers_hwm` of them may wait
 _PATIENCE_S: Final = 2.0  # for which publishers wait for a client that takes nothing
 _BURST_S: Final = 30.0  # for which they wait for a client that does not catch up
@@ -250,18 +251,20 @@ class ClientSubscriptions:
         takes_runs = EVENT_RUNS in session.hello.features
         # An event that the client cannot read travels alone, so that its refusal costs no other event.
         is_unreadable = None if DTYPES in session.hello.features else needs_dtypes
+        takes_headers = takes_runs and HEADER_RUNS in session.hello.features
         is_waiting = False  # for room, with an event that has left the queue
         window = self._windows[session, number]
         patience = _Patience(queue, window, self._loop)
 
-        def pass_on(subject: str, bodies: Sequence[msgspec.Raw]) -> bool:
-            if len(bodies) == 1 or queue.items or missed or is_waiting:
+        def pass_on(subject: str, bodies: Sequence[msgspec.Raw], shared: dict[int, Any] | None) -> bool:
+            if len(bodies) == 1 or queue.items or missed or is_waiting or (shared and not takes_headers):
                 return False
             if (size := sum(map(len, bodies))) > _RUN_BYTES_MAX or window.is_closed:
                 return False
             if is_unreadable and any(map(is_unreadable, bodies)):
                 return False
-            if not outlet.try_send(Envelope(_RUN, subject, number, 0, {MetaKey.ORIGIN: self._node}, encode(bodies))):
+            meta = {int(MetaKey.ORIGIN): self._node, **(shared or {})}
+            if not outlet.try_send(Envelope(_RUN, subject, number, 0, meta, encode(bodies))):
                 return False
             meters[subject].untimed += len(bodies)
             window.on_sent(size, len(bodies))
@@ -286,9 +289,10 @@ class ClientSubscriptions:
                 meta[int(MetaKey.MISSED)] = missed
             envelope = Envelope(Kind.EVENT, event.subject, number, 0, meta, event.payload)
             room, count = _RUN_BYTES_MAX - len(event.payload), 1
-            may_run = takes_runs and len(meta) == 1 and type(event.payload) is msgspec.Raw
+            shared = {_HEADERS: meta[_HEADERS]} if takes_headers and _HEADERS in meta else None
+            may_run = takes_runs and len(meta) == (2 if shared else 1) and type(event.payload) is msgspec.Raw
             may_run = may_run and not (is_unreadable and is_unreadable(event.payload))
-            if may_run and (bodies := queue.take_run(event.subject, event.origin, room, is_unreadable)):
+            if may_run and (bodies := queue.take_run(event.subject, event.origin, room, is_unreadable, shared)):
                 envelope = Envelope(_RUN, event.subject, number, 0, meta, encode([event.payload, *bodies]))
                 meters[event.subject].untimed += len(bodies)
                 count += len(bodies)

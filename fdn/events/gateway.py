@@ -1,7 +1,8 @@
 """The event gateway: it publishes on behalf of clients. `fdn.events.client_subscriptions` subscribes for them.
 
 A client's events are published by this node, in their order, with the client's expiry and trace. Consecutive events
-without meta travel as runs. A receiver that cannot take a whole run gets its events singly.
+without meta, or with only the same headers, travel as runs.
+A receiver that cannot take a whole run gets its events singly.
 
 An event that cannot pass at once goes through its client's *intake* queue, which waits for no receiver. There the
 event is stored, or enters the flow of each receiver that has no room: see `fdn.events.flows`. It then waits without a
@@ -34,7 +35,7 @@ from fdn.messages.subjects import valid_event_id, valid_subject
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
 from fdn.runtime.links.sessions import Session
-from fdn.scopes.context import forwarded_scope, patient_scope, scope_var
+from fdn.scopes.context import forwarded_scope, patient_scope, scope_var, unpack_headers
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import bodies_of, split_run
@@ -43,6 +44,7 @@ __all__ = ("EventGateway",)
 
 _INTAKE: Final = FlowKeys((("intake",),))
 _ACKNOWLEDGED: Final = ("acknowledged",)  # the path of the events that the courier takes over
+_HEADERS: Final = int(MetaKey.HEADERS)
 _RUN: Final = int(Kind.RUN)  # looking up an enum member costs as much as making an envelope
 
 
@@ -84,10 +86,12 @@ class EventGateway:
 
     def on_run(self, origin: Origin, run: Envelope, ticket: Ticket) -> None:
         """Take a RUN of EVENTs. A run without credit is split, so that each event counts towards the limit."""
+        headers = run.meta and unpack_headers(run.meta.get(_HEADERS))
+        meta = {_HEADERS: headers} if headers else None
         if origin.is_client and not isinstance(ticket, NoTicket):
-            self.publish(origin, Envelope(_RUN, run.to, body=run.body), ticket)
+            self.publish(origin, Envelope(_RUN, run.to, meta=meta, body=run.body), ticket)
         else:
-            for event in split_run(run, Kind.EVENT):
+            for event in split_run(run, Kind.EVENT, meta):
                 self._events.on_event(origin, event, ticket)
 
     def publish(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
@@ -117,7 +121,7 @@ class EventGateway:
             return
         if self._pass_on(session, envelope):
             return
-        for event in split_run(envelope, Kind.EVENT) if envelope.kind == _RUN else (envelope,):
+        for event in split_run(envelope, Kind.EVENT, envelope.meta) if envelope.kind == _RUN else (envelope,):
             try:
                 await self._publish_one(session, event, message)
             except Error as error:
@@ -156,12 +160,12 @@ class EventGateway:
 
     def _pass_on(self, session: Session, envelope: Envelope) -> bool:
         """See `Publisher.pass_on`."""
-        if envelope.meta is not None or envelope.id or envelope.deadline_ms:
+        if (envelope.meta is not None and envelope.kind != _RUN) or envelope.id or envelope.deadline_ms:
             return False
         if self._no_options is not None or self._events.observer is not None or self._is_behind(session, envelope.to):
             return False
         bodies = bodies_of(envelope) if envelope.kind == _RUN else [envelope.body]
-        return self._events.publisher.pass_on(envelope.to, bodies)
+        return self._events.publisher.pass_on(envelope.to, bodies, envelope.meta)
 
     async def _begin_storing(self, session: Session, envelope: Envelope, ticket: Ticket) -> bool:
         """Publish a stream's event in a task, so that many share one sync. Returns False for an ordinary event."""

@@ -6,6 +6,8 @@ import itertools
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
+from msgspec import Raw
+
 from fdn.events.subscriptions import Subscription
 from fdn.messages.offers import Interest
 from fdn.messages.subjects import Patterns
@@ -29,6 +31,18 @@ class Turns:
     def has_room(self) -> bool:
         """Whether any of them has room."""
         return any(member.has_room for member in self._members)
+
+    def takes(self, count: int, size: int) -> bool:
+        """Return whether each of them has room for some events with `size` bytes in all."""
+        return all(member._takes(count, size) for member in self._members)
+
+    def deal(self, bodies: Sequence[Raw]) -> list[tuple[Subscription[Any], Sequence[Raw]]]:
+        """Return each member's share of some events, as if each event had taken its turn."""
+        count = len(self._members)
+        order = [self._next() for _ in range(count)]
+        for _ in range(len(bodies) % count):
+            self._next()
+        return [(member, bodies[place::count]) for place, member in enumerate(order[: len(bodies)])]
 
     def next(self) -> Subscription[Any]:
         """The one whose turn it is; one that has room, if there is any."""

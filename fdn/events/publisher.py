@@ -214,29 +214,40 @@ class Publisher:
         event = Envelope(_EVENT, subject, 0, 0, meta if options is None else options.add_to(meta), body)
         return self._send_to_all(route, event, deadline_at, options, client)
 
-    def pass_on(self, subject: str, bodies: Sequence[Raw]) -> bool:
-        """Send a client's events without meta at once.
+    def pass_on(self, subject: str, bodies: Sequence[Raw], meta: dict[int, Any] | None = None) -> bool:
+        """Send a client's events at once. `meta` may hold only their headers.
 
         Returns:
-            False if nothing was sent: a stream, a group or a tree is involved, or a receiver lacks room for all.
+            False if nothing was sent: a stream, a tree or another node's group is involved, or a receiver lacks room.
         """
         route, size = self._routes.get(subject), sum(map(len, bodies))
-        if route is None or route.groups or len(route.nodes) > self._direct_max or size > self._large_bytes:
+        if meta:  # each event repeats its headers on the way to another node
+            size += len(bodies) * len(encode(meta))
+        if route is None or len(route.nodes) > self._direct_max or size > self._large_bytes:
             return False
         here = self._here.of(subject).plain if self._node in route.nodes else ()
         for subscription in here:
             if not subscription._takes(len(bodies), size):
                 return False
+        groups = []
+        for group in route.groups:
+            turns = self._here.of(subject).groups.get(group.name)
+            if group.nodes != (self._node,) or turns is None or not turns.takes(len(bodies), size):
+                return False
+            groups.append(turns)
         connections = self._connections([node for node in route.nodes if node != self._node], subject)
         if connections is None:
             return False
         for connection in connections:
             for body in bodies:
-                connection.send(Envelope(_EVENT, subject, 0, 0, None, body))
-        for subscription in here:
-            if subscription._pass_on is None or not subscription._pass_on(subject, bodies):
-                for body in bodies:
-                    subscription.deliver(Delivery(Envelope(_EVENT, subject, 0, 0, None, body), self._node), _NO_TICKET)
+                connection.send(Envelope(_EVENT, subject, 0, 0, meta, body))
+        shares = [(subscription, bodies) for subscription in here]
+        for turns in groups:
+            shares += turns.deal(bodies)
+        for subscription, share in shares:
+            if subscription._pass_on is None or not subscription._pass_on(subject, share, meta):
+                for body in share:
+                    subscription.deliver(Delivery(Envelope(_EVENT, subject, 0, 0, meta, body), self._node), _NO_TICKET)
         self.published += len(bodies)
         self.sent += len(bodies) * len(connections)
         self._meters[subject].untimed += len(bodies)

@@ -211,9 +211,14 @@ class EventQueue:
         return Gap(item.count)
 
     def take_run(
-        self, subject: str, origin: str, bytes_max: int, ends_run: Callable[[msgspec.Raw], bool] | None = None
+        self,
+        subject: str,
+        origin: str,
+        bytes_max: int,
+        ends_run: Callable[[msgspec.Raw], bool] | None = None,
+        meta: object = None,
     ) -> list[msgspec.Raw]:
-        """Take the next events that have this subject and origin and no meta. Return their bodies.
+        """Take the next events that have this subject, origin and meta. Return their bodies.
 
         A body for which `ends_run` is true stays in the queue.
         """
@@ -221,7 +226,7 @@ class EventQueue:
         while self.items and type(item := self.items[0]) is Delivery and len(bodies) < _RUN_EVENTS_MAX:
             envelope = item.envelope
             bytes_max -= len(envelope.body)
-            is_plain = envelope.meta is None and not item.deadline_at and item.receipt is None
+            is_plain = envelope.meta == meta and not item.deadline_at and item.receipt is None
             if bytes_max < 0 or not is_plain or envelope.to != subject or item.origin != origin:
                 break
             if ends_run is not None and ends_run(envelope.body):

@@ -182,7 +182,7 @@ class Subscription(Generic[I_co]):
         self.deliver: Callable[[Delivery, Ticket], None] = self._queue.put
         self._takes = self._queue.takes
         # Set by a reader that passes events on. It may take a client's run past the queue, and returns whether it has.
-        self._pass_on: Callable[[str, Sequence[msgspec.Raw]], bool] | None = None
+        self._pass_on: Callable[[str, Sequence[msgspec.Raw], dict[int, Any] | None], bool] | None = None
         self._observer = observer
         if observer is not None:
             self.deliver = self._put_observed

@@ -4,15 +4,16 @@ Their common fields are written, read and looked up once. A receiver that knows 
 call. Wire format: `docs/spec/0001-wire.md`, section 4.16.
 """
 
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
 from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("EVENT_RUNS", "RUN_BYTES_MAX", "bodies_of", "members", "split_run")
+__all__ = ("EVENT_RUNS", "HEADER_RUNS", "RUN_BYTES_MAX", "bodies_of", "members", "split_run")
 
 EVENT_RUNS: Final = "event_runs"  # the feature of nodes and clients that take a RUN of EVENTs from each other
+HEADER_RUNS: Final = "header_runs"  # the feature for a RUN of EVENTs that share their headers
 RUN_BYTES_MAX: Final = 128 * 1024  # few octets can become many objects, and a run is decoded as a whole
 _CAST: Final = int(Kind.CAST)
 _FIXARRAY, _ARRAY16 = 0x90, 0xDC
@@ -34,6 +35,6 @@ def bodies_of(run: Envelope) -> list[msgspec.Raw]:
     return _bodies.decode(run.body)
 
 
-def split_run(run: Envelope, kind: int = _CAST) -> list[Envelope]:
+def split_run(run: Envelope, kind: int = _CAST, meta: dict[int, Any] | None = None) -> list[Envelope]:
     """Return the CASTs or EVENTs that a received RUN stands for."""
-    return [Envelope(kind, run.to, 0, 0, None, body) for body in _bodies.decode(run.body)]
+    return [Envelope(kind, run.to, 0, 0, meta, body) for body in _bodies.decode(run.body)]
