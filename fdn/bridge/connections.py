@@ -80,6 +80,7 @@ class ProgramConnections(dict[int, float]):
         refresh: Follows each operation on `watched`, which may consume the edge of its descriptor.
 
     Attributes:
+        dialled: With `connect=`, the address of each connection.
         on_disconnect: Each function gets the descriptor and the opening time of a connection that has ended.
     """
 
@@ -88,6 +89,7 @@ class ProgramConnections(dict[int, float]):
     ) -> None:
         super().__init__()
         self.on_disconnect: list[Callable[[int, float], None]] = []
+        self.dialled: dict[int, str] = {}
         self._end = end
         self._watched = watched
         self._refresh = refresh
@@ -145,6 +147,8 @@ class ProgramConnections(dict[int, float]):
     def _on_event(self, event: int, value: int) -> None:
         if event in (zmq.EVENT_ACCEPTED, zmq.EVENT_CONNECTED):
             self[value] = self._end.loop.time()
+            if event == zmq.EVENT_CONNECTED:
+                self.dialled[value] = os.fsdecode(self._monitor.endpoint)
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             self._failures = 0
             if self._admitted < len(self):
@@ -163,6 +167,7 @@ class ProgramConnections(dict[int, float]):
     def _on_disconnected(self, descriptor: int) -> None:
         loop = self._end.loop
         opened_at = self.pop(descriptor)
+        self.dialled.pop(descriptor, None)
         is_suspect = self._admitted <= len(self) and loop.time() - opened_at < _HANDSHAKE_S
         self._admitted = min(self._admitted, len(self))
         if is_suspect:

@@ -186,7 +186,7 @@ class _Repliers:
         return not self._socket.send(frames)
 
     def _on_disconnect(self, descriptor: int, opened_at: float) -> None:
-        self._connections.discard_next()
+        self._connections.discard_unused()
         for number, request in self._open.items():
             if request.sent_at >= opened_at or not self._socket.connections:
                 self._socket.loop.call_later(_GRACE_S, self._fail, number, "has disconnected before the reply")

@@ -1,14 +1,15 @@
 """One connection for each request to a ROUTER that returns no request id.
 
 A ROUTER addresses its replies by connection. A surplus reply therefore returns on the connection of its own request,
-and cannot answer a later caller. The next connection opens while the program works on the present request.
+and cannot answer a later caller. The connections open in batches on one socket, which halves their cost.
 """
 
 import collections
 import contextlib
+import itertools
 import socket
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, cast
 
 import zmq
@@ -19,10 +20,10 @@ from fdn.bridge.sockets import BridgeSocket
 
 __all__ = ("RequestConnections",)
 
-_USED_MAX: Final = 32  # connections that stay open, so that their surplus replies are counted
+_BATCH: Final = 16  # connections
+_BATCHES_MAX: Final = 2  # the former batch stays open, so that its surplus replies are counted
 _RESET: Final = struct.pack("ii", 1, 0)  # as SO_LINGER; closed connections would use up the ports in TIME_WAIT
 _READABLE: Final = int(zmq.POLLIN)
-_WRITABLE: Final = int(zmq.POLLOUT)
 
 
 class RequestConnections:
@@ -31,55 +32,50 @@ class RequestConnections:
     def __init__(self, owner: BridgeSocket, on_reply: Callable[[bytes, MessageParts], None]) -> None:
         self._owner = owner
         self._on_reply = on_reply
-        self._next: _Connection | None = None
-        self._used: collections.deque[_Connection] = collections.deque()
-        self._turn = 0
+        self._batches: collections.deque[_ConnectionBatch] = collections.deque()
 
     def send(self, number: bytes, frames: MessageParts) -> None:
-        """Send a request on a new connection, as soon as that connection is open."""
-        self._used.append(self._next or self._connect())
-        self._next = None
-        self._used[-1].send(number, frames)
-        if len(self._used) > _USED_MAX:
-            self._used.popleft().close()
-        self._next = self._connect()
+        """Send a request on an unused connection. A program must be connected to the bridge's own socket."""
+        if not self._batches or not self._batches[-1].unused:
+            addresses = [*self._owner.connections.dialled.values()]
+            rounds = itertools.repeat(addresses, max(1, _BATCH // len(addresses)))
+            self._batches.append(_ConnectionBatch(self._owner, itertools.chain(*rounds), self._on_reply))
+            if len(self._batches) > _BATCHES_MAX:
+                self._batches.popleft().close()
+        self._batches[-1].send(number, frames)
 
     def close(self) -> None:
         """Close all connections, and discard their unsent requests. `send` opens new ones."""
-        self.discard_next()
-        while self._used:
-            self._used.pop().close()
+        while self._batches:
+            self._batches.pop().close()
 
-    def discard_next(self) -> None:
-        """Close the connection for the next request, whose program may have left."""
-        if self._next:
-            self._next.close()
-        self._next = None
-
-    def _connect(self) -> "_Connection":
-        """Dial the next address in turn, or all addresses while some program is absent."""
-        addresses = self._owner.addresses
-        self._turn = (self._turn + 1) % len(addresses)
-        is_complete = len(self._owner.connections) == len(addresses)
-        return _Connection(self._owner, [addresses[self._turn]] if is_complete else addresses, self._on_reply)
+    def discard_unused(self) -> None:
+        """Give up the connections for the next requests, whose program may have left."""
+        if self._batches:
+            self._batches[-1].unused.clear()
 
 
-class _Connection:
+class _ConnectionBatch:
+    """A ROUTER socket with one connection for each of `addresses`, each under its own routing id."""
+
     def __init__(
-        self, owner: BridgeSocket, addresses: list[str], on_reply: Callable[[bytes, MessageParts], None]
+        self, owner: BridgeSocket, addresses: Iterable[str], on_reply: Callable[[bytes, MessageParts], None]
     ) -> None:
         self._owner = owner
         self._on_reply = on_reply
-        self._number = b""
-        self._unsent: MessageParts = []
-        self._socket = owner.new_socket()
-        for address in addresses:
+        self._numbers: dict[bytes, bytes] = {}  # of the requests, by routing id
+        self._socket = owner.new_socket((zmq.ROUTER, {}))
+        self.unused: collections.deque[bytes] = collections.deque()
+        for place, address in enumerate(addresses):
+            self.unused.append(b"%d" % place)
+            self._socket.set(zmq.CONNECT_ROUTING_ID, self.unused[-1])
             self._socket.connect(address)
+        owner.loop.add_reader(self._socket.fileno(), self._pump)
 
     def send(self, number: bytes, frames: MessageParts) -> None:
-        self._number = number
-        self._unsent = frames
-        self._owner.loop.add_reader(self._socket.fileno(), self._pump)
+        routing_id = self.unused.popleft()
+        self._numbers[routing_id] = number
+        self._socket.send_multipart([routing_id, *frames])  # a ROUTER never blocks
         self._pump()
 
     def close(self) -> None:
@@ -87,16 +83,9 @@ class _Connection:
         self._socket.close(0)
 
     def _pump(self) -> None:
-        while not self._socket.closed:
-            events = cast(int, self._socket.get(zmq.EVENTS))
-            if self._unsent and events & _WRITABLE:
-                with contextlib.suppress(zmq.Again):
-                    self._socket.send_multipart(self._unsent, zmq.DONTWAIT)
-                    self._unsent = []
-            elif events & _READABLE and (frames := self._owner.receive(self._socket.recv)):
+        while not self._socket.closed and cast(int, self._socket.get(zmq.EVENTS)) & _READABLE:
+            if frames := self._owner.receive(self._socket.recv):
                 if (descriptor := self._owner.source()) is not None:
                     with contextlib.suppress(OSError), borrowed(descriptor) as connection:
                         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
-                self._on_reply(self._number, frames)
-            else:
-                return
+                self._on_reply(self._numbers.get(frames.pop(0), b""), frames)

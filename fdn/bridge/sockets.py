@@ -13,7 +13,7 @@ import contextlib
 import errno
 import functools
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Any, Final, cast
+from typing import Any, Final, TypeAlias, cast
 
 import zmq
 import zmq.backend
@@ -66,7 +66,8 @@ _ROUTER: Final = zmq.ROUTER, {zmq.IMMEDIATE: 1, zmq.ROUTER_MANDATORY: 1, zmq.ROU
 _DEALER: Final = zmq.DEALER, {zmq.IMMEDIATE: 1}
 # A heartbeat waits behind the data. On a one-way socket, it would therefore end each connection whose queue is full.
 _ONE_WAY: Final = {zmq.HEARTBEAT_IVL: 0}
-_COUNTERPARTS: Final[dict[str, tuple[int, dict[zmq.SocketOption, Any]]]] = {
+_Counterpart: TypeAlias = tuple[int, dict[zmq.SocketOption, Any]]  # a socket type with its own options
+_COUNTERPARTS: Final[dict[str, _Counterpart]] = {
     "req": _ROUTER,
     "dealer": _ROUTER,
     "rep": _DEALER,
@@ -138,10 +139,10 @@ class BridgeSocket(BridgeEnd):
         stack.callback(self._close)
         self._refresh()
 
-    def new_socket(self) -> "zmq.Socket[bytes]":
-        """Return an unconnected socket with this socket's type, options and keys."""
+    def new_socket(self, counterpart: _Counterpart | None = None) -> "zmq.Socket[bytes]":
+        """Return an unconnected socket with this socket's options and keys, and by default with its type."""
         options = self.options
-        kind, own = _COUNTERPARTS[options.kind]
+        kind, own = counterpart or _COUNTERPARTS[options.kind]
         made = self._context.socket(kind)
         chosen = {
             zmq.SNDHWM: min(options.limit, _DURABLE_HWM) if options.durable else options.limit,
