@@ -126,10 +126,10 @@ class ProgramConnections(dict[int, float]):
                     found[descriptor] = Outflow(False, descriptor not in congested, written)
         return found
 
-    def hang_up(self, *, only_congested: bool = False) -> None:
-        """End the connections. ZeroMQ connects again, but a frozen program finishes no handshake."""
+    def hang_up(self) -> None:
+        """End all connections. ZeroMQ connects again, but a frozen program finishes no handshake."""
         self.catch_up()
-        for descriptor in self.congested() if only_congested else self:
+        for descriptor in self:
             with contextlib.suppress(OSError), borrowed(descriptor) as connection:
                 connection.shutdown(socket.SHUT_RDWR)
 

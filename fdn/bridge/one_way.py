@@ -45,8 +45,8 @@ async def forward(socket: BridgeSocket, client: Client) -> None:
 
 
 def _shape_of(socket: BridgeSocket) -> dict[str, str] | None:
-    """Return the headers of a socket with a fixed name."""
-    return {WHOLE: socket.options.name} if socket.options.kind == "pub" else None
+    """Return the headers that a fixed name needs, if any."""
+    return {WHOLE: socket.options.name} if socket.options.kind == "pub" and socket.options.name else None
 
 
 def _read(socket: BridgeSocket, frames: MessageParts) -> tuple[str, Any, dict[str, str] | None]:
@@ -83,16 +83,18 @@ class _Sender:
         client = self._client
         is_push = socket.options.kind == "push"
         now = socket.loop.time
-        # A raw frame under a fixed name is its own payload.
-        fixed = socket.options.name if socket.options.body == "raw" else ""
+        fixed = socket.options.name
+        # The usual message needs no conversion: one raw frame under a fixed name, or a topic and one raw frame.
+        usual_frames = 0 if socket.options.body != "raw" else 1 if fixed else 2
         shape = _shape_of(socket)
         confirming = start_task(self._confirm_regularly())
         try:
             async for frames in socket.messages():
                 socket.received += 1
                 try:
-                    if fixed and len(frames) == 1 and socket.last_bytes <= LARGE_BYTES:
-                        name, payload, headers = fixed, frames[0], shape
+                    is_usual = len(frames) == usual_frames and socket.last_bytes <= LARGE_BYTES
+                    if is_usual and (fixed or len(frames[0]) <= _SHORT_TOPIC_BYTES):
+                        name, payload, headers = fixed or subject_of(frames[0]), frames[-1], shape
                     else:
                         name, payload, headers = _read(socket, frames)
                     if is_push:

@@ -71,7 +71,8 @@ class _Member:
         counted = 0  # of `events.dropped`: each event's `missed` reports all overflows before it
         try:
             async for event in events:
-                counted = events.dropped
+                if event.missed:
+                    counted = events.dropped
                 if frames := take_event(socket, event, shape):
                     while socket.send(frames):
                         self._set_full(True)

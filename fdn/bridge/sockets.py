@@ -40,8 +40,8 @@ _DURABLE_HWM: Final = 64  # so that one stalled PULL holds only a part of the un
 _LAST_BUFFER_BYTES: Final = 1024 * 1024  # of a durable PULL's connections at a stop; Linux grants about 400 KB
 _QUEUE_BYTES: Final = 64 * 1024 * 1024  # of large messages in one queue, for each 1,000 of `limit`
 _SHARED_FACTOR: Final = 4  # for a queue that several programs share
-# A lower mark costs more for each small message. A PUSH may wait without a limit, so its mark is the lowest.
-_RECEIVING_HWMS: Final = {"push": 32, "pub": 128, "dealer": 128}
+# A lower mark costs more for each small message. A PUSH and a durable PUB may wait long, so they get the lowest.
+_RECEIVING_HWMS: Final = {"push": 32, "pub": 256, "dealer": 128}
 _AHEAD_S: Final = 0.02  # between two looks at whether the bridge is busy, and should read ahead
 _REFILL_S: Final = 0.001  # in which ZeroMQ's thread fills its queue again
 _CALLERS: Final = ("req", "dealer")
@@ -103,7 +103,8 @@ class BridgeSocket(BridgeEnd):
         self.is_writable = self._is_readable = self._is_stale = self._is_lossy = False
         # libzmq discards the unread bytes of a closed ipc connection, so a low mark would lose the last messages.
         has_ipc = any(it.scheme == "ipc" for it in options.endpoints)
-        wanted_hwm = options.limit if has_ipc else _RECEIVING_HWMS.get(options.kind, options.limit)
+        waits_like = "push" if options.kind == "pub" and options.durable else options.kind
+        wanted_hwm = options.limit if has_ipc else _RECEIVING_HWMS.get(waits_like, options.limit)
         self.receiving_hwm = min(wanted_hwm, options.limit)
         self._is_busy = False  # whether the reader of `messages` has a message
         self._looking: asyncio.TimerHandle | None = None
@@ -265,7 +266,10 @@ class BridgeSocket(BridgeEnd):
 
     def _send_large(self, frames: MessageParts, size: int) -> int:
         kind = self.options.kind
-        if kind not in _CALLERS and self.overfull:
+        if kind == "sub" and self.overfull and len(self.connections.congested()) < len(self.connections):
+            # Only a disconnection could free the bytes of one SUB, and a refusal would hit the other SUBs too.
+            self.warn("a slow SUB keeps %d MB in memory; lower limit=", self._unsent_bytes[_ALL_PROGRAMS] // 10**6)
+        elif kind not in _CALLERS and self.overfull:
             self.is_writable = False
             return errno.EAGAIN
         program = frames[0] if kind in _CALLERS else _ALL_PROGRAMS
@@ -285,12 +289,6 @@ class BridgeSocket(BridgeEnd):
 
     def send_lossily(self, frames: MessageParts) -> None:
         """Send to each SUB that has room. ZeroMQ then skips each full SUB until that SUB catches up."""
-        if self.overfull:  # the SUBs share these bytes, so only a disconnection frees them
-            if len(self.connections.congested()) == len(self.connections):
-                return
-            self.warn("a SUB has too many bytes unread, and is disconnected")
-            self.connections.hang_up(only_congested=True)
-            self.overfull.clear()
         self._socket.set(zmq.XPUB_NODROP, 0)
         self.send(frames)
         self._socket.set(zmq.XPUB_NODROP, 1)

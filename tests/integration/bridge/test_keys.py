@@ -3,6 +3,8 @@
 import os
 import select
 import socket
+import subprocess
+import sys
 
 import pytest
 
@@ -59,3 +61,16 @@ def test_a_key_without_the_permission_cannot_offer_the_name(cluster, link, logge
     with dial(link("tunnel call=vault timeout=200ms", **cluster("front"))) as near, pytest.raises(ConnectionError):
         near.recv(1)
     assert not select.select([listener], [], [], 0)[0]
+
+
+def test_a_tunnel_binds_beyond_loopback_only_if_insecure(cluster):
+    line = "bind=0,tcp://*:0 call=vault"
+    refused = subprocess.run(
+        [sys.executable, "-m", "fdn", "bridge", "--join", cluster("front")["endpoint"], "--tunnel", line],
+        capture_output=True,
+        text=True,
+        timeout=3 * PATIENCE_S,
+        check=False,
+    )
+    assert refused.returncode
+    assert "--insecure" in refused.stderr

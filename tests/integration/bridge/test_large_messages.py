@@ -60,7 +60,7 @@ def test_large_events_wait_before_the_queue_of_a_slow_pull(link, logged, client,
         assert puller.recv() == event
 
 
-def test_a_sub_that_holds_too_many_bytes_is_disconnected_and_spares_the_other(link, logged, client):
+def test_a_sub_that_holds_too_many_bytes_is_logged_and_spares_the_other(link, logged, client):
     bridge = link("sub")
     bridge.program(subscribe=b"bulky.", rcvhwm=1, rcvbuf=4096)
     reader = bridge.program(subscribe=b"bulky.one.")
@@ -68,7 +68,17 @@ def test_a_sub_that_holds_too_many_bytes_is_disconnected_and_spares_the_other(li
     for event in numbered(50):
         client.publish("bulky.one.more", event)
         assert reader.recv_multipart()[1] == event
-    logged("too many bytes unread")
+    logged("a slow SUB keeps")
+
+
+def test_large_events_are_dropped_while_each_sub_is_full(link, logged, client):
+    bridge = link("sub")
+    bridge.program(subscribe=b"massive.", rcvhwm=1, rcvbuf=4096)
+    logged("has subscribed")
+    for event in numbered(45):
+        client.publish("massive.more", event)
+    logged("a SUB is too slow")
+    assert bridge.socket.queued < 25
 
 
 def test_a_dealer_with_unread_large_replies_waits_and_spares_the_others(link, client):

@@ -203,3 +203,19 @@ def test_a_message_whose_frames_exceed_the_limit_is_refused(link, monkeypatch):
     program.send_multipart([bytes(2000)] * 3)
     assert program.recv().startswith(b"fdn.error bad_request the frames of a message exceed")
     assert bridge.counts() == {"received": 1, "refused": 1}
+
+
+def test_routers_without_ids_share_the_requests_and_avoid_an_absent_one(link, context, tmp_path):
+    with context.socket(zmq.ROUTER) as one, context.socket(zmq.ROUTER) as other:
+        port = one.bind_to_random_port("tcp://127.0.0.1")
+        other.bind(f"ipc://{tmp_path}/other")
+        bridge = link(f"router connect=ipc://{tmp_path}/none,localhost:{port},ipc://{tmp_path}/other serve=pair")
+        eventually("both are connected", lambda: len(bridge.socket.connections) == 2, PATIENCE_S)
+        caller = link("req call=pair retries=1").program()
+        takers = []
+        for number in range(41):
+            caller.send(b"%d" % number)
+            takers.append(zmq.select([one, other], [], [], PATIENCE_S)[0][0])
+            takers[-1].send_multipart(takers[-1].recv_multipart())
+            assert caller.recv() == b"%d" % number
+        assert takers[1:].count(one) == takers[1:].count(other)
