@@ -19,7 +19,7 @@ __all__ = ("PAYLOAD_BYTES_MAX", "lines_of", "opened", "read_all", "read_stdin", 
 PAYLOAD_BYTES_MAX: Final = 2 * 1024**3  # the highest value of `tasks.value_bytes_max`
 _MEMORY_BYTES_MAX: Final = 64 * 1024**2  # more than any key, queue item, register or setting holds
 _PIECE_BYTES: Final = 1024**2
-_NOT_TEXT: Final = re.compile("[\0\ud800-\udfff]")
+_UNDECODED: Final = re.compile("[\ud800-\udfff]")
 
 
 def opened(source: str, hint: str) -> contextlib.AbstractContextManager[IO[bytes]]:
@@ -92,13 +92,13 @@ def lines_of(
             if len(line := line.removesuffix("\n")) > length_max:
                 raise click.UsageError(f"{place} is longer than {format_size(length_max)}")
             if not meant and not line.isascii():
-                meant = "cp1252" if _NOT_TEXT.search(line) else "utf-8"
+                meant = "cp1252" if _UNDECODED.search(line) else "utf-8"
                 if meant == "cp1252":
                     example = _from_windows(line, place)
                     tell(f"note: {name} is not UTF-8, and is read as Windows-1252; line {number} is {example!r:.80}")
             if meant == "cp1252" and not line.isascii():
                 line = _from_windows(line, place)
-            if _NOT_TEXT.search(line):
+            if "\0" in line or _UNDECODED.search(line):
                 raise UnicodeError
             yield number, line.lstrip("\ufeff").removesuffix("\x1a")  # `cat` leaves marks in mid-file; DOS adds Ctrl-Z
     except UnicodeError:
@@ -112,6 +112,6 @@ def lines_of(
 
 def _from_windows(line: str, place: str) -> str:
     """Decode a line of `surrogateescape` again. Raises `UnicodeError` if it is not Windows-1252 either."""
-    if not _NOT_TEXT.search(line):
+    if not _UNDECODED.search(line):
         raise click.UsageError(f"{place} is UTF-8, and an earlier line is not; save the whole file as UTF-8")
     return line.encode(errors="surrogateescape").decode("cp1252")
