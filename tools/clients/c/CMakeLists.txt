@@ -45,11 +45,12 @@ endforeach()
 
 write_basic_package_version_file(fdnConfigVersion.cmake COMPATIBILITY SameMajorVersion)
 # The interface of this library begins with 0.4, and later versions only add to it.
-file(APPEND "${PROJECT_BINARY_DIR}/fdnConfigVersion.cmake" [[
+file(READ "${PROJECT_BINARY_DIR}/fdnConfigVersion.cmake" same_major_version)
+file(WRITE "${PROJECT_BINARY_DIR}/fdnConfigVersion.cmake" "set(PACKAGE_VERSION ${PROJECT_VERSION})\n" [[
 if(PACKAGE_FIND_VERSION_COUNT GREATER 1 AND PACKAGE_FIND_VERSION VERSION_LESS 0.4 AND NOT PACKAGE_FIND_VERSION_RANGE)
-  set(PACKAGE_VERSION_COMPATIBLE FALSE)
+  return()
 endif()
-]])
+]] "${same_major_version}")
 install(EXPORT fdn NAMESPACE fdn:: FILE fdnConfig.cmake DESTINATION "${CMAKE_INSTALL_LIBDIR}/cmake/fdn")
 install(FILES "${PROJECT_BINARY_DIR}/fdnConfigVersion.cmake" DESTINATION "${CMAKE_INSTALL_LIBDIR}/cmake/fdn")
 
