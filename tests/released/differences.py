@@ -6,10 +6,19 @@ Any other failure is a break: mend the product.
 
 import pytest
 
+_HINT_FOR_BIND = {
+    "The test pins the list of all options as the hint for Celery's `bind=`. The hint names fdn's form.": [
+        (
+            "test_task_options.py::test_a_wrong_option_fails_at_the_decorator"
+            "[options1-no option bind=.*it takes name, retries]"
+        ),
+    ],
+}
 # By the first eight digits of a release's commit: each reason, and its tests.
 # A name without `[CASE]` stands for all cases.
 DIFFERENCES = {
     "ae4fae5b": {
+        **_HINT_FOR_BIND,
         "`strict` refused a correct program: a new loop after one that no error has ended. That only warns.": [
             "test_blocking_warnings.py::test_blocking_nodes_and_clients_are_told",
             "test_message_warnings.py::test_a_new_loop_after_an_unhandled_event[True]",
@@ -37,6 +46,7 @@ DIFFERENCES = {
         ],
     },
     "ac953b2b": {
+        **_HINT_FOR_BIND,
         "The test lists all commands, or all that one class lacks. So each addition fails it.": [
             "test_every_command.py::test_every_command_has_a_plan",
             *(
@@ -58,6 +68,7 @@ DIFFERENCES = {
         ],
     },
     "7d94a01a": {
+        **_HINT_FOR_BIND,
         "The healer judged a release without a control group, and so took coincidence for cause.": [
             "test_healer.py::test_a_release_stays_back_only_if_the_failing_code_reads_it_and_recovers",
         ],

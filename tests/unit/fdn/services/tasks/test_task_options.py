@@ -405,7 +405,7 @@ async def test_the_new_options_wait_for_the_confirmed_upgrade(monkeypatch: pytes
     ("options", "text"),
     [
         ({"debounc": 1}, "no option debounc=.*did you mean debounce="),
-        ({"bind": True}, "no option bind=.*it takes name, retries"),
+        ({"colour": True}, "no option colour=.*it takes name, retries"),
         ({"fair": True}, "need per="),
         ({"per": "user", "rate": "5/s"}, "key_rate="),
         ({"per": "user", "ordered": True, "concurrency": 2}, "one task of a key"),
