@@ -1,12 +1,11 @@
 """`fdn restore`: fill a cluster from a backup."""
 
 import contextlib
-import shutil
 import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO
+from typing import TYPE_CHECKING, BinaryIO, cast
 
 import click
 
@@ -88,13 +87,30 @@ def _seekable(file: str) -> Iterator[BinaryIO]:
             yield stream
             return
         with tempfile.TemporaryFile() as spool:
+            yield cast("BinaryIO", _RecordedPipe(stream, spool))
+
+
+class _RecordedPipe:
+    """Keeps what the first reading takes. That reading verifies each block, so other input never fills the disk."""
+
+    def __init__(self, pipe: BinaryIO, spool: BinaryIO) -> None:
+        self._source = pipe
+        self._spool = spool
+
+    def read(self, size: int) -> bytes:
+        data = self._source.read(size)
+        if self._source is not self._spool:
             try:
-                shutil.copyfileobj(stream, spool)
-                spool.seek(0)
+                self._spool.write(data)
+                self._spool.flush()
             except OSError as error:
                 text = f"the backup cannot be kept in {tempfile.gettempdir()}: {error.strerror}"
                 raise Error(text, hint="set TMPDIR to a directory with room, or name a file") from None
-            yield spool
+        return data
+
+    def seek(self, offset: int) -> None:
+        self._source = self._spool
+        self._spool.seek(offset)
 
 
 def _transfer(client: "Client", request: BeginRestore, reader: BackupReader, passphrase: bytes, size: int) -> list[str]:

@@ -116,3 +116,9 @@ def test_endless_input_is_refused(words, world, monkeypatch, capsys):
     monkeypatch.setattr("tempfile.SpooledTemporaryFile.tell", lambda self: next(sizes))
     assert run(words.split()) == 2
     assert re.search(r" than (64|2)(\.0)? ?[MG]iB", capsys.readouterr().err)
+
+
+def test_a_restore_stops_at_the_first_bytes_of_endless_input(world, monkeypatch, capsys):
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BufferedReader(Endless())))
+    assert run(["restore", "-"])
+    assert "standard input is no backup" in capsys.readouterr().err
