@@ -23,7 +23,7 @@ from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.reactor import Reactor
 from fdn.values.backoff import Backoff
 
-__all__ = ("IoBarrier", "Outflow", "ProgramConnections", "borrowed")
+__all__ = ("IoBarrier", "ProgramConnections", "SendState", "borrowed")
 
 _HANDSHAKE_S: Final = 5.0  # an older connection has passed its handshake, also if libzmq reports none, as for ZMTP 2.0
 _DOUBT_S: Final = 0.5  # for the handshakes of other connections, whose events name no descriptor
@@ -35,7 +35,7 @@ _CAUSES: Final[dict[int, str]] = {
 }
 
 
-class Outflow(NamedTuple):
+class SendState(NamedTuple):
     """The kernel's view of what the bridge has written to one connection.
 
     Attributes:
@@ -111,7 +111,7 @@ class ProgramConnections(dict[int, float]):
             poll.register(descriptor, select.POLLOUT)
         return self.keys() - {descriptor for descriptor, events in poll.poll(0) if events == select.POLLOUT}
 
-    def outflows(self) -> dict[int, Outflow]:
+    def send_states(self) -> dict[int, SendState]:
         """Return the state of each connection that is still open."""
         congested = self.congested()
         found = {}
@@ -119,11 +119,11 @@ class ProgramConnections(dict[int, float]):
             with contextlib.suppress(OSError), borrowed(descriptor) as connection:
                 unread = int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
                 if connection.family == socket.AF_UNIX:
-                    found[descriptor] = Outflow(True, not unread, unread)
+                    found[descriptor] = SendState(True, not unread, unread)
                 else:
                     info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.stop)
                     written = unread + int.from_bytes(info[_BYTES_ACKED], sys.byteorder)
-                    found[descriptor] = Outflow(False, descriptor not in congested, written)
+                    found[descriptor] = SendState(False, descriptor not in congested, written)
         return found
 
     def hang_up(self) -> None:

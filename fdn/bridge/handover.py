@@ -19,7 +19,7 @@ from typing import Final
 
 from fdn.background import done_within, settle
 from fdn.bridge.bodies import MessageParts
-from fdn.bridge.connections import IoBarrier, Outflow
+from fdn.bridge.connections import IoBarrier, SendState
 from fdn.bridge.sockets import BridgeSocket
 from fdn.values.backoff import Backoff
 
@@ -47,7 +47,7 @@ class _Handed:
 class _Stall:
     """A connection that is not clear, and has made no progress."""
 
-    outflow: Outflow
+    state: SendState
     offered: int = 0  # events that the socket has sent since
     blocked_in: int | None = None  # the round after which ZeroMQ's thread has taken no event for it
 
@@ -143,9 +143,9 @@ class EventHandover:
             await barrier.cross()
         released = set(self._released)
         disconnects = self._disconnects
-        before = connections.outflows()
+        before = connections.send_states()
         await barrier.cross()
-        after = connections.outflows()
+        after = connections.send_states()
         connections.catch_up()
         if disconnects != self._disconnects:  # a descriptor may have changed its connection
             return True
@@ -165,20 +165,20 @@ class EventHandover:
         self._released = [event for event in self._released if not event.safe.done()]
         return len(self._released) < count
 
-    def _note_stalls(self, steady: dict[int, Outflow], sent: int) -> None:
+    def _note_stalls(self, steady: dict[int, SendState], sent: int) -> None:
         connections = self._socket.connections
         for descriptor, stall in list(self._stalls.items()):
-            if steady.get(descriptor) != stall.outflow:
+            if steady.get(descriptor) != stall.state:
                 del self._stalls[descriptor]
                 connections.set_send_buffer(descriptor, BUFFER_BYTES)
             elif stall.blocked_in is None:
                 stall.offered += sent
                 if stall.offered >= len(connections):  # ZeroMQ takes turns, so the kernel has refused an event
                     stall.blocked_in = self._round
-        for descriptor, outflow in steady.items():
-            is_full = not outflow.is_clear and (not outflow.is_ipc or outflow.position >= _PLUG_BYTES)
+        for descriptor, state in steady.items():
+            is_full = not state.is_clear and (not state.is_ipc or state.position >= _PLUG_BYTES)
             if is_full and len(connections) > 1 and descriptor not in self._stalls:
-                self._stalls[descriptor] = _Stall(outflow)
+                self._stalls[descriptor] = _Stall(state)
                 connections.set_send_buffer(descriptor, _LEAST_BUFFER_BYTES)
 
     def _on_disconnect(self, descriptor: int, opened_at: float) -> None:

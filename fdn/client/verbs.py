@@ -84,6 +84,7 @@ class Verbs:
         self._is_strict = is_strict
         self._warnings_off = warnings_off
         self._samples = PayloadSamples()
+        self._checked_headers: Mapping[str, str] = {}  # of the last event; a burst usually repeats them
         self.core = core
         self.timeout_s = timeout_s
         self._clock = clock
@@ -327,7 +328,10 @@ class Verbs:
             return False
         if self._stored_as_of != core.stream_changes or self._is_stored(subject):
             return False
-        core.publish(subject, encode(payload), headers and headers_of(headers), wishes)
+        body = encode(payload)
+        if headers and headers != self._checked_headers:
+            self._checked_headers = {**headers_of(headers)}
+        core.publish(subject, body, headers and self._checked_headers, wishes)
         return True
 
     def publish(

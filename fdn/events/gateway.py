@@ -160,12 +160,14 @@ class EventGateway:
 
     def _pass_on(self, session: Session, envelope: Envelope) -> bool:
         """See `Publisher.pass_on`."""
-        if (envelope.meta is not None and envelope.kind != _RUN) or envelope.id or envelope.deadline_ms:
+        if envelope.id or envelope.deadline_ms:
+            return False
+        if (meta := envelope.meta) is not None and (len(meta) != 1 or not unpack_headers(meta.get(_HEADERS))):
             return False
         if self._no_options is not None or self._events.observer is not None or self._is_behind(session, envelope.to):
             return False
         bodies = bodies_of(envelope) if envelope.kind == _RUN else [envelope.body]
-        return self._events.publisher.pass_on(envelope.to, bodies, envelope.meta)
+        return self._events.publisher.pass_on(envelope.to, bodies, meta)
 
     async def _begin_storing(self, session: Session, envelope: Envelope, ticket: Ticket) -> bool:
         """Publish a stream's event in a task, so that many share one sync. Returns False for an ordinary event."""
