@@ -19,6 +19,9 @@ __all__ = ("PAYLOAD_BYTES_MAX", "lines_of", "opened", "read_all", "read_stdin", 
 PAYLOAD_BYTES_MAX: Final = 2 * 1024**3  # the highest value of `tasks.value_bytes_max`
 _MEMORY_BYTES_MAX: Final = 64 * 1024**2  # more than any key, queue item, register or setting holds
 _PIECE_BYTES: Final = 1024**2
+_APPENDED_ASCII: Final = re.compile(
+    rb"[\t\r\n -~]*[ -~]{2}\r?\n"
+)  # lines of `>>`, which UTF-16 reads as one Chinese line
 _UNDECODED: Final = re.compile("[\ud800-\udfff]")
 
 
@@ -89,6 +92,8 @@ def lines_of(
             place = f"line {number} of {name}"
             if not (line := reader.readline(length_max + 2)):
                 return
+            if encoding.startswith("utf-16") and _APPENDED_ASCII.fullmatch(line.encode("utf-16-le", errors)):
+                raise UnicodeError
             if len(line := line.removesuffix("\n")) > length_max:
                 raise click.UsageError(f"{place} is longer than {format_size(length_max)}")
             if not meant and not line.isascii():

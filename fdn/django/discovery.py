@@ -1,12 +1,17 @@
 """Lets an `fdn.App` find the tasks of a Django project, as a Celery app does."""
 
+import functools
 import importlib
+import logging
+import sys
 
 import fdn
 from fdn.declarations import AppContents
 from fdn.services.tasks.face.task_function import declaring_apps
 
 __all__ = ("autodiscover_tasks", "installed_task_apps")
+
+_log = logging.getLogger(__name__)
 
 
 def autodiscover_tasks(app: fdn.App) -> None:
@@ -27,4 +32,22 @@ def installed_task_apps() -> list[AppContents]:
 
 def _discover() -> list[AppContents]:
     importlib.import_module("fdn.django.whole_project").load_project()
+    _name_celery_tasks()
     return installed_task_apps()
+
+
+@functools.cache
+def _name_celery_tasks() -> None:
+    """Log once which tasks of the installed apps a decorator of Celery has made."""
+    configs = importlib.import_module("django.apps").apps.get_app_configs()
+    names = [
+        f"{module.__name__}.{name}"
+        for module in filter(None, (sys.modules.get(f"{it.name}.tasks") for it in configs))
+        for name, value in vars(module).items()
+        if type(value).__module__ == "celery.local" and not name.startswith("current_")  # such as `current_app`
+    ]
+    if names:
+        _log.warning(
+            "note: this node does not run %s, because they are Celery's tasks; declare them with @fdn.shared_task",
+            ", ".join(names),
+        )

@@ -31,10 +31,11 @@ class RetryAfter(Exception):
         pause_s: The pause in seconds.
 
     Raises:
-        BadRequest: `pause` is neither a duration nor an HTTP date, or an argument cannot be stored.
+        BadRequest: `pause` is neither a duration nor an HTTP date.
     """
 
     _arguments = b""  # encoded at once, so that they leave a worker process whole
+    _fault = ("", "")  # the message and the hint for unstorable arguments; an error here would repeat the old ones
 
     def __init__(
         self, pause: Duration, *, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None
@@ -49,9 +50,13 @@ class RetryAfter(Exception):
             from fdn.services.tasks.values import pack_value
 
             if not isinstance(args, tuple | list | None) or not isinstance(kwargs, Mapping | None):
-                raise BadRequest("RetryAfter takes a tuple as args=, and a dict as kwargs=", hint="pass args=(item,)")
+                self._fault = "RetryAfter takes a tuple as args=, and a dict as kwargs=", "pass args=(item,)"
+                return
             named = None if kwargs is None else {str(key): it for key, it in kwargs.items()}
-            self._arguments = pack_value("the arguments of RetryAfter", (args, named))
+            try:
+                self._arguments = pack_value("the arguments of RetryAfter", (args, named))
+            except BadRequest as error:
+                self._fault = error.message, error.hint
 
     def __str__(self) -> str:
         return f"the task asks for a retry in {self.pause_s:g} s, which needs one of its retries="

@@ -102,8 +102,10 @@ def test_the_moved_project_runs_under_preloading_gunicorn(moved):
 
 
 def test_a_worker_names_the_views_and_the_tasks_that_it_lacks_and_goes_on(moved):
+    pytest.importorskip("celery")
     with Path("mails/tasks.py").open("a") as tasks:
         tasks.write("import fdn\nown = fdn.App('mails')\n@own.task\ndef bounce(): ...\n")
+        tasks.write("from celery import current_app, shared_task as old\n@old\ndef forgotten(): ...\n")
     Path("shop/views.py").write_text("import only_on_web_machines\n")
     with start_worker(moved) as worker:
         wait_until_ready(worker)
@@ -112,3 +114,4 @@ def test_a_worker_names_the_views_and_the_tasks_that_it_lacks_and_goes_on(moved)
     (warning,) = (it for it in Path("log").read_text().splitlines() if "django_import_failed" in it)
     assert "only_on_web_machines" in warning
     assert Path("log").read_text().count("does not run mails.tasks.bounce, because") == 1
+    assert Path("log").read_text().count("does not run mails.tasks.forgotten, because they are Celery's") == 1

@@ -18,6 +18,7 @@ __all__ = ("calls_in",)
 _COMMENT: Final = re.compile(r"(#+|//)(\s.*)?|```\w*")
 _EMPTY_ROW: Final = re.compile(r",{2,}|;{2,}|sep=[,;|]")  # or Excel's declaration of the separator
 _QUOTED_CELL: Final = re.compile(r'"(?:[^"]|"")*+"')
+_QUOTED_WINDOWS_PATH: Final = re.compile(r'"[A-Za-z]:\\[^\\]')  # JSON would read the `\t` of `C:\temp` as a tab
 _SEPARATORS: Final = "\t;,"
 
 
@@ -60,7 +61,7 @@ def calls_in(file: IO[bytes], name: str, takes_text: bool, tell: Callable[[str],
 
 
 def _arguments(line: str, takes_text: bool, tell: Callable[[str], None]) -> list[Any]:
-    if line.startswith('"') and not _is_json(line):
+    if line.startswith('"') and (_QUOTED_WINDOWS_PATH.match(line) or not _is_json(line)):
         if _QUOTED_CELL.fullmatch(line):  # a spreadsheet doubles the quotes within a cell, and escapes nothing else
             line = line[1:-1].replace('""', '"')
         elif line.count('"') % 2:

@@ -37,12 +37,17 @@ from fdn.values.entropy import random_bytes, wall_ms
 from fdn.warnings.work import DELAY_UNCONFIRMED
 
 if TYPE_CHECKING:
+    import typing_extensions
+
     from fdn.node import Node
+
+    _R = typing_extensions.TypeVar("_R", default=Any)
+else:
+    _R = TypeVar("_R")  # a default needs Python 3.13
 
 __all__ = ("AsyncResult", "apply_async", "handle_of")
 
 _log = logging.getLogger(__name__)
-_R = TypeVar("_R")
 # A wait for a result may be long. It must neither fill the program's default executor, nor delay the process's exit.
 _WAITERS: Final = OnDemandExecutor("fdn-result", 256, daemon=True)
 _STATES: Final = {"running": "STARTED", "succeeded": "SUCCESS", "failed": "FAILURE", "cancelled": "REVOKED"}
@@ -78,6 +83,12 @@ class AsyncResult(Generic[_R]):
 
     def __str__(self) -> str:
         return self.id
+
+    def __eq__(self, other: object) -> bool:
+        return self.id == other.id if isinstance(other, AsyncResult) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(self.id)
 
     @property
     def task_id(self) -> str:

@@ -46,8 +46,10 @@ def replaced_values(signature: "TaskSignature", error: BaseException) -> dict[st
     """Return the encoded arguments that an error gives to the next run, by parameter.
 
     Raises:
-        BadRequest: An argument does not fit the function.
+        BadRequest: An argument cannot be stored, or does not fit the function.
     """
+    if isinstance(error, RetryAfter) and error._fault[0]:
+        raise BadRequest(error._fault[0], hint=error._fault[1])
     if not isinstance(error, RetryAfter) or not error._arguments:
         return {}
     args, kwargs = _decode_request(error._arguments)

@@ -42,6 +42,8 @@ def test_each_reader_takes_each_saved_form(encoding, tmp_path):
             [["Smith, J"], ['5" disk'], ["a", 2], ["C:\\dir, x"]],
             "",
         ),
+        (b'"C:\\temp\\new, old"\n"C:\\\\temp"\n', [["C:\\temp\\new, old"], ["C:\\temp"]], ""),
+        ("上海\nਪੰਜਾਬ".encode("utf-16"), [["上海"], ["ਪੰਜਾਬ"]], ""),
         (b'"Hi" she said\n5" disk\n', [['"Hi" she said'], ['5" disk']], ""),
         (b"\xef\xbb\xbfa\n\xef\xbb\xbfb\n", [["a"], ["b"]], ""),
         (b"sep=;\na\n;;\n\t\t\n", [["a"]], "line 1 is a spreadsheet's row"),
@@ -69,6 +71,7 @@ def test_a_spreadsheets_cells_are_read_or_noted(content, expected, noted):
         (b"\xe9\n\xc3\xa9\n", "an earlier line is not"),
         (b"\xef\xbb\xbfa\n\xe9\n", "not UTF-8"),
         ("a\nbc".encode("utf-16")[:-1], "not UTF-8"),
+        ("a\r\n".encode("utf-16") + b"bob@x.org\r\ncy@x.org\n", "not UTF-8"),
     ],
 )
 def test_a_bad_line_is_named(content, reason):
