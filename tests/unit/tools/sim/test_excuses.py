@@ -10,7 +10,7 @@ import pytest
 import fdn
 from fdn.testing import virtual
 from fdn.testing.nemesis import Injected
-from tools.sim.cluster.workloads._excuses import may_be_cut_off, may_be_in_minority
+from tools.sim.cluster.workloads._excuses import doubts_a_copied_directory, may_be_cut_off, may_be_in_minority
 from tools.sim.cluster.workloads._messages import Message, Messages
 from tools.sim.cluster.world import Process, World
 
@@ -26,6 +26,16 @@ def world_with(faults, loop=None):
         process.api = Mock(fdn.Client if kind == "client" else fdn.Node, node_name="n1", reachable=world.processes.copy)
         world.processes.append(process)
     return world, {it.name: it for it in world.processes}
+
+
+@pytest.mark.parametrize(
+    ("kind", "started_at", "is_doubted"),
+    [("older_copy", 30.0, True), ("older_copy", 20.0, False), ("older_copy", 0.0, False), ("crash", 30.0, False)],
+)
+def test_only_a_recent_start_on_a_copied_directory_excuses_a_wait(kind, started_at, is_doubted):
+    world, processes = world_with([Injected(number=0, kind=kind, names=("n1",), began_at=1.0, ended_at=2.0)])
+    processes["n1"].started_at = started_at
+    assert doubts_a_copied_directory(world, 40.0, 44.0) == is_doubted
 
 
 def lasting(faults):

@@ -13,6 +13,7 @@ from tools.sim.cluster.world import FOUNDED_AT, SEVERING, Injected, Process, Wor
 __all__ = (
     "TASK_CRASHES_MAX",
     "deaths_since",
+    "doubts_a_copied_directory",
     "faults_of",
     "is_calm",
     "may_be_blamed",
@@ -27,6 +28,7 @@ __all__ = (
 
 _AFTERMATH_S_MIN: Final = 5.0  # the default timeout of a request whose answer a fault has lost
 _AFTERMATH_S_MAX: Final = 15.0
+_COPIED_WAIT_S: Final = 15.0  # from each start of its node; see docs/explanation/streams.md
 _REDIAL_S: Final = 0.1  # after a reset, until the links are up again
 _UNNOTICED_S: Final = 0.75  # no node is suspected for a shorter silence
 TASK_CRASHES_MAX: Final = 4  # the default of `tasks.crashes_max`
@@ -58,6 +60,17 @@ def _over_at(fault: Injected) -> float:
 def is_calm(world: World, since: float, until: float, *, among: Collection[Process]) -> bool:
     """Return whether the cluster was founded before the span, and no fault touched these processes in the span."""
     return since > FOUNDED_AT and not faults_of(world, among, since, until)
+
+
+def doubts_a_copied_directory(world: World, since: float, until: float) -> bool:
+    """Return whether a node may have waited for other replicas in the span, as it does on a copied directory."""
+    copies = [it for it in world.faults if it.kind == "older_copy"]
+    return any(
+        process.name in copy.names and copy.began_at <= process.started_at <= until
+        for copy in copies
+        for process in state_nodes(world)
+        if since <= process.started_at + _COPIED_WAIT_S
+    )
 
 
 def may_lack_majority(world: World, since: float, until: float) -> bool:

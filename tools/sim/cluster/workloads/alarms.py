@@ -12,6 +12,7 @@ import msgspec
 
 import fdn
 from tools.sim.cluster.workloads._excuses import (
+    doubts_a_copied_directory,
     is_calm,
     nodes_of,
 )
@@ -176,5 +177,6 @@ class Alarms(Workload):
             world.reach("alarms: rang after the end of the process that set it")
         late_s = first.began_at - alarm.set_at[0] - alarm.after_s
         world.require(late_s >= -0.002, "alarms: an alarm rang early", (alarm, first))
-        if is_calm(world, first.began_at - 2 * SLACK_S, first.began_at, among=nodes_of(world)):
+        span = first.began_at - 2 * SLACK_S, first.began_at
+        if is_calm(world, *span, among=nodes_of(world)) and not doubts_a_copied_directory(world, *span):
             world.require(late_s <= SLACK_S, "alarms: an alarm rang late without a fault", (alarm, first))
