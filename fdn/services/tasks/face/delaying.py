@@ -134,7 +134,7 @@ class AsyncResult(Generic[_R]):
         terminate: bool = False,
         signal: object = None,
         wait: bool = False,
-        timeout: object = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Cancel the task, and return when that is stored. As in Celery, only `terminate=True` stops a running task.
 
