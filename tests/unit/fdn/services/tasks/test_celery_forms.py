@@ -4,6 +4,7 @@ import asyncio
 import datetime
 import inspect
 import uuid
+import weakref
 
 import pytest
 
@@ -22,6 +23,12 @@ KEY = uuid.UUID(int=7)
 async def echo_key(key: uuid.UUID, seconds: float = 0) -> uuid.UUID:
     await asyncio.sleep(seconds)
     return key
+
+
+@pytest.fixture(autouse=True)
+def only_own_nodes(monkeypatch):
+    """Hide the nodes of the session's fixtures, to which a thread's `delay` could go."""
+    monkeypatch.setattr("fdn.node._running", weakref.WeakSet())
 
 
 @pytest.fixture
