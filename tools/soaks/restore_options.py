@@ -34,7 +34,7 @@ STREAM_OPTIONS: Final[list[_Options]] = [
     {"dedup_window": 3600.0},
 ]
 TASK_OPTIONS: Final[list[_Options]] = [
-    {"retries": 2, "backoff": "100ms", "backoff_max": "1s", "no_retry": KeyError},
+    {"retries": 2, "backoff": "100ms", "backoff_max": "1s", "retry_on": LookupError, "no_retry": KeyError},
     {"timeout": "1m", "soft_timeout": "50s"},
     {"priority": 5},
     {"concurrency": 1},

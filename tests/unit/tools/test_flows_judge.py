@@ -51,7 +51,7 @@ LOST = {"lost_in_silence": 1}
         (f"{ONE_LOST}; counted 1", FLOODED_CLIENT, LOST),
         (f"{ONE_LOST}; {got(MARK, missed=1)}", FLOODED_CLIENT, {}),
         (ONE_LOST, FLOODED_CLIENT | {"server": "c"}, LOST),
-        (f"{ONE_LOST}; gap f", FLOODED_CLIENT | {"server": "c"}, {}),
+        (f"{ONE_LOST}; gap f", FLOODED_CLIENT | {"server": "c"}, LOST),
         (f"{ONE_LOST}; gap f", FLOODED_CLIENT, LOST),
         (ONE_LOST, {"role": "moving", "fault": "killed_node"}, LOST),
         (f"{ONE_LOST}; told the connection ended", {"role": "moving", "fault": "killed_node"}, {}),
