@@ -25,6 +25,7 @@ _HERE: Final = Path(__file__).parent
 _POLL_S: Final = 0.05
 _ANSWER_S: Final = 130.0  # for a start or a command; above the peers' own time limit
 _STALL_S: Final = 20.0  # without any progress, after which a flow counts as held up
+_FORMER_NODE_S: Final = 2.5  # two probes of a serving client
 _FULL_S: Final = 1.5  # without any progress, after which a flood has filled every queue
 _LATE_S: Final = 3.0  # for a message that a probe has overtaken
 _PROBLEM_S: Final = 60.0  # for a problem to name a hung handler
@@ -203,6 +204,10 @@ class _Stage:
     async def _recover(self) -> None:
         """Once the troubled receiver is reachable again, new flows must pass whole."""
         flows = self._plan.of_role("after")
+        if self._plan.fault == "frozen":
+            # A thawed client may move. Its former node drops and counts casts, until its probe finds the client gone.
+            await self._ask([TROUBLED], "flush")
+            await asyncio.sleep(_FORMER_NODE_S)
         await self._probe(flows)
         await self._send(flows)
         await self._watch(flows, lambda: self._are_complete(flows), _STALL_S)
