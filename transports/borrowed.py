@@ -15,10 +15,11 @@ from typing import Final, cast
 
 from fdn.transports.copies import CopyBuffer, copy_of
 from fdn.transports.parcel import Buffer, Parcel
-from fdn.transports.shm.segment import segment_of
+from fdn.transports.shm.segment import Segment
 
 __all__ = (
     "RECEIVED_MEMORY",
+    "PrivateSegment",
     "can_change",
     "give_to_socket",
     "has_borrowed",
@@ -42,9 +43,15 @@ _in_sockets: _Views = {}
 _pinned: list[int] = []  # the ids of the owners of memory whose sender waits
 
 
+class PrivateSegment(bytearray):
+    """The memory of a shared buffer that has fallen back to private memory. Its sender must not change it either."""
+
+    __slots__ = ()
+
+
 def can_change(memory: object) -> bool:
     """Return whether a sender may change this buffer or array, and expects its receiver not to see that."""
-    return type(memory) is not bytes and not _is_constant(memory) and segment_of(memory) is None
+    return type(memory) is not bytes and not _is_constant(memory) and not _is_shared(memory)
 
 
 def is_borrowed(part: object) -> bool:
@@ -113,6 +120,14 @@ def _noted(part: Buffer, views: _Views) -> memoryview:
     key = id(view)
     views[key] = weakref.ref(view, lambda _: views.pop(key, None))
     return view
+
+
+def _is_shared(memory: object) -> bool:
+    for _ in range(_BASES_MAX):
+        if memory is None or type(memory) in (Segment, PrivateSegment):
+            return memory is not None
+        memory = memory.obj if type(memory) is memoryview else getattr(memory, "base", None)
+    return False
 
 
 def _is_constant(memory: object) -> bool:

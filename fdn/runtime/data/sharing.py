@@ -17,6 +17,7 @@ from fdn.background import cancel
 from fdn.errors import Unreachable, to_wire
 from fdn.runtime.links.sessions import Session
 from fdn.settings import SharedSettings
+from fdn.transports.borrowed import PrivateSegment
 from fdn.transports.detours import StagingBudget
 from fdn.transports.errors import SegmentUnavailable
 from fdn.transports.offload import offload
@@ -98,7 +99,7 @@ class Sharing:
                 return memoryview(self._pool.allocate(size))[:size]
             except SegmentUnavailable as full:
                 self._tell(full)
-        return memoryview(bytearray(size))
+        return memoryview(PrivateSegment(size))
 
     def map_shared(self, session: Session, envelopes: Iterable[Envelope]) -> list[Envelope]:
         """Put memory in the place of the handles in received messages, and say that it is done.

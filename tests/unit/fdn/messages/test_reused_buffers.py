@@ -12,7 +12,7 @@ import pytest
 from numpy.lib.stride_tricks import sliding_window_view
 
 import fdn
-from fdn.settings import DataSettings
+from fdn.settings import DataSettings, SharedSettings
 from fdn.testing import Cluster, virtual
 from fdn.transports.borrowed import can_change, give_to_socket, lent_parcel
 from fdn.transports.parcel import Parcel
@@ -245,3 +245,10 @@ async def test_constant_memory_is_not_copied():
     async with Cluster(1) as cluster:
         cluster[0].serve("echo", lambda received: received)
         assert numpy.shares_memory(await cluster[0].call("echo", image), image)
+
+
+@virtual
+async def test_a_shared_array_in_private_memory_is_not_copied():
+    async with Cluster(1, shared=SharedSettings(enabled=False)) as cluster:
+        part = cluster[0].shared_array(100_000, "uint8")[8:].data
+        assert give_to_socket(part) is part
