@@ -69,7 +69,7 @@ def doubts_a_copied_directory(world: World, since: float, until: float) -> bool:
         process.name in copy.names and copy.began_at <= process.started_at <= until
         for copy in copies
         for process in state_nodes(world)
-        if since <= process.started_at + _COPIED_WAIT_S
+        if process.started_at is not None and since <= process.started_at + _COPIED_WAIT_S
     )
 
 
