@@ -1,4 +1,8 @@
-"""The at-least-once events that a node has sent to one subscription of a client, until the client has handled them."""
+"""Receipts of the at-least-once events that a node has forwarded to one subscription of a client.
+
+The node keeps each `Receipt` open until the client reports the event in a cumulative HANDLED message. If the
+subscription ends first, the events are given back, so that another member of the queue group gets them.
+"""
 
 import asyncio
 import collections
@@ -16,7 +20,11 @@ _decode_number = msgspec.msgpack.Decoder(int).decode
 
 
 class ClientReceipts:
-    """Numbers the events from 1, and holds their receipts within the limits for unhandled copies."""
+    """The open receipts of one client subscription, numbered from 1.
+
+    `delivery.unhandled_max` and `delivery.unhandled_bytes_max` bound them. Beyond a limit, the oldest event counts as
+    handled, and cannot be redelivered.
+    """
 
     def __init__(self, client: str, settings: DeliverySettings, loop: asyncio.AbstractEventLoop) -> None:
         self._client = client
@@ -36,7 +44,7 @@ class ClientReceipts:
         return self._ended + len(self._receipts)
 
     def on_handled(self, body: msgspec.Raw) -> None:
-        """End the receipts up to the number in the body of a HANDLED. A malformed body is ignored."""
+        """Mark the events up to the number in the body of a HANDLED as handled. A malformed body is ignored."""
         try:
             upto = _decode_number(body)
         except (ValueError, TypeError):
@@ -45,7 +53,7 @@ class ClientReceipts:
             self._pop().handled()
 
     def give_back(self) -> None:
-        """Give all events back, because the subscription has ended."""
+        """Give all unhandled events back for redelivery, because the subscription has ended."""
         while self._receipts:
             self._pop().give_back()
 

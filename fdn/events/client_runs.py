@@ -1,6 +1,7 @@
-"""Stores a client's consecutive events for one stream in one step. A task for each would cost more than storing it.
+"""The fast path that stores a client's consecutive events for one durable stream in one step.
 
-A run holds only events that no subscription waits for, and that have no meta but an id and a key.
+Such a sequence of events is a *run*. `EventGateway` tries this path first, because an asyncio task for each event would
+cost more than storing it. A run holds only events that have no subscriber, and no meta except an id and a key.
 """
 
 import asyncio
@@ -24,18 +25,18 @@ __all__ = ("ID_REUSED_ACK", "ClientRuns")
 
 _EVENTS_MAX: Final = 512
 _BYTES_MAX: Final = 128 * 1024  # a run ends with the event that passes this size
-_DEADLINE_SPREAD: Final = 1.02  # a run has the timeout of its first event; later events may have asked for this more
+_DEADLINE_SPREAD: Final = 1.02  # a run uses its first event's timeout; later timeouts may be longer by this factor
 _ACK, _DEDUP_ID = int(Kind.ACK), int(MetaKey.DEDUP_ID)  # members of an enum are slow to look up
-_STORED, _DUPLICATE = encode((0, False)), encode((0, True))  # bodies of an ACK: the receivers, and whether it was known
-ID_REUSED_ACK: Final = encode((0, True, True))  # another subject has used the id
+_STORED, _DUPLICATE = encode((0, False)), encode((0, True))  # ACK bodies: (number of receivers, is duplicate)
+ID_REUSED_ACK: Final = encode((0, True, True))  # the ACK body for an id that another subject has already used
 
 
 class ClientRuns:
-    """The runs of all clients of one gateway.
+    """Collects and stores the runs of all clients of one gateway, and acknowledges their events.
 
     Args:
         start: Runs a coroutine as a task of the gateway.
-        refuse: Tells a client why its event has failed.
+        refuse: Reports the failure of an event to its client.
 
     Attributes:
         waiting: The number of events in unfinished runs.
@@ -60,7 +61,7 @@ class ClientRuns:
         self.waiting = 0
 
     def take(self, session: Session, first: Envelope, waiting: Iterable[WaitingMessage]) -> bool:
-        """Store the run that begins with `first`, at the head of a client's queue. Return False if there is none."""
+        """Start storing the run at the head of a client's queue. Return False if `first` cannot begin a run."""
         sink = self._events.gate.sink
         stream = self._events.gate.sure_stream(first.to)
         if sink is None or not stream or self._events.observer is not None:
@@ -73,7 +74,7 @@ class ClientRuns:
         try:
             storing = sink.store_run(stream, events, scope.deadline_at)
         except Error:
-            return False  # published singly, each event gets its own answer
+            return False  # the gateway then publishes the events singly, and each gets its own reply
         self.waiting += len(events)
         for message in run:
             message.send = None
@@ -84,6 +85,7 @@ class ClientRuns:
     def _gather(
         self, stream: str, shortest_ms: int, waiting: Iterable[WaitingMessage]
     ) -> tuple[list[WaitingMessage], list[RunEvent]]:
+        """Return the longest prefix of `waiting` that can form a run, and its events in the form for storing."""
         run: list[WaitingMessage] = []
         events: list[RunEvent] = []
         longest_ms, size, subject = shortest_ms * _DEADLINE_SPREAD, 0, None
@@ -117,6 +119,7 @@ class ClientRuns:
         scope: Scope,
         began: float,
     ) -> None:
+        """Wait until the run is stored, acknowledge each event, and release the client's credit."""
         scope_var.set(scope)
         try:
             duplicates = frozenset(await storing)
@@ -125,7 +128,8 @@ class ClientRuns:
                 self._fail(session, message.envelope, error, scope, began)
         else:
             meters, publisher = self._meters, self._events.publisher
-            wanted = set(filter(self._is_wanted, {it.envelope.to for it in run}))  # since the run began
+            # subjects that have gained a subscriber since the run began
+            wanted = set(filter(self._is_wanted, {it.envelope.to for it in run}))
             for position, message in enumerate(run):
                 envelope = message.envelope
                 receipt = _DUPLICATE if position in duplicates else _STORED

@@ -1,13 +1,14 @@
-"""The subscriptions of clients: this node subscribes in their stead, and passes the events on.
+"""Client subscriptions: the node subscribes on behalf of each client, and forwards the events to it.
 
-A client's queue for a subscription has a window in bytes, and further events wait in the node's queue. That queue drops
-its oldest events, because a slow client must not hold up publishers. The next event tells what the client has missed.
+Flow control has two stages. Each subscription has a window of bytes at the client (`ClientWindow`), and further events
+wait in a queue on the node. That queue drops its oldest events, because a slow client must not block publishers. The
+next forwarded event carries the number of dropped events.
 
-A burst of large events fills both queues before any client can handle it. So publishers wait while the client takes
-events briskly, for a limited time.
+A burst of large events fills both stages before any client could handle it. Publishers therefore wait for a limited
+grace period, as long as the client makes progress.
 
-Consecutive events without meta travel as runs to the clients that have the feature. A run goes straight to each
-subscribing client whose queue is empty.
+Consecutive events without meta travel in one RUN envelope (a *run*), if the client has that feature. A run that a
+client publishes bypasses the queue of each subscribing client whose queue is empty.
 """
 
 import asyncio
@@ -42,9 +43,9 @@ __all__ = ("ClientSubscriptions", "Wanted")
 
 _RUN: Final = int(Kind.RUN)  # looking up an enum member costs as much as making an envelope
 _HEADERS: Final = int(MetaKey.HEADERS)
-_RUN_BYTES_MAX: Final = 16 * 1024  # as in any batch to a client, because `answers_hwm` of them may wait
-_PATIENCE_S: Final = 2.0  # for which publishers wait for a client that takes nothing
-_BURST_S: Final = 30.0  # for which they wait for a client that does not catch up
+_RUN_BYTES_MAX: Final = 16 * 1024  # the limit of every batch to a client, because `answers_hwm` batches may be queued
+_PATIENCE_S: Final = 2.0  # how long publishers wait for a client that takes no event
+_BURST_S: Final = 30.0  # how long publishers wait for a client that takes events but does not catch up
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
 
@@ -52,8 +53,8 @@ class Wanted(msgspec.Struct, frozen=True):
     """The body of a client's SUBSCRIBE.
 
     Attributes:
-        queue: Queue group, or empty.
-        timeout_ms: How long the answer may wait for members to confirm; None takes `events.subscribe_timeout_s`.
+        queue: The queue group, or empty.
+        timeout_ms: How long the reply may wait for members to confirm. None means `events.subscribe_timeout_s`.
     """
 
     queue: str = ""
@@ -64,7 +65,11 @@ _wanted_decoder = msgspec.msgpack.Decoder(Wanted | None)
 
 
 class _Patience:
-    """Decides whether publishers wait for one client's full queue, or the queue drops its oldest events."""
+    """The grace period of a slow client: publishers wait for its full queue, until the queue starts to drop.
+
+    The period ends after `_PATIENCE_S` without progress, or after `_BURST_S` of lagging. It is available again once the
+    client has emptied the queue.
+    """
 
     def __init__(self, queue: EventQueue, window: ClientWindow, loop: asyncio.AbstractEventLoop) -> None:
         self._queue = queue
@@ -72,12 +77,12 @@ class _Patience:
         self._loop = loop
         self._taken = asyncio.Event()
         self._behind_since = self._blocked_since = 0.0
-        self.is_tried = False  # until the client has caught up
+        self.is_tried = False  # true from the first blocked send until the client has caught up
         window.on_taken = self._taken.set
         queue.is_patient = window.has_marks
 
     def on_blocked(self) -> None:
-        """Note that the client cannot be sent its next event."""
+        """Note that the next event cannot be sent to the client, and end the grace period if it has run out."""
         now = self._loop.time()
         if not self.is_tried:
             self.is_tried = True
@@ -87,7 +92,7 @@ class _Patience:
             self._queue.lose_patience()
 
     async def wait_open(self) -> None:
-        """Return when the window takes another event."""
+        """Wait until the client's window has space for another event."""
         self._blocked_since = 0.0
         while self._window.is_closed:
             self.on_blocked()
@@ -114,12 +119,12 @@ class ClientSubscriptions:
         self._node = node
         self._loop = loop
         self._each_max = settings.events.client_subscriptions_max
-        # A client that connects often leaves room for others.
+        # The limit for all sessions of one client name, so that a client with many connections cannot starve others.
         self._owner_max = max(1, settings.events.subscriptions_max // 2)
         self._receipts: dict[tuple[Session, int], ClientReceipts] = {}
         self._forwarding: dict[tuple[Session, int], asyncio.Task[None]] = {}
-        self._subscriptions: dict[tuple[Session, int], Subscription[Any]] = {}  # of what is in `_forwarding`
-        self._windows: dict[tuple[Session, int], ClientWindow] = {}  # of what is in `_forwarding`
+        self._subscriptions: dict[tuple[Session, int], Subscription[Any]] = {}  # same keys as `_forwarding`
+        self._windows: dict[tuple[Session, int], ClientWindow] = {}  # same keys as `_forwarding`
         self._window_bytes = settings.data.client_window_bytes
         self._draining: set[tuple[Session, int]] = set()
         self._drops = events.recorder.drops
@@ -130,11 +135,11 @@ class ClientSubscriptions:
         await cancel_all(*self._tasks)
 
     def interests(self) -> set[Interest]:
-        """Return what the clients have subscribed to."""
+        """Return the patterns and queue groups that the clients have subscribed to."""
         return {Interest(it.pattern, it.queue) for it in self._subscriptions.values()}
 
     def on_subscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """A SUBSCRIBE came in."""
+        """Handle a client's SUBSCRIBE: check the limits, add the subscription, and start forwarding."""
         if not isinstance(origin, Session) or not origin.is_client:
             return
         key = (origin, envelope.id)
@@ -179,7 +184,7 @@ class ClientSubscriptions:
         task.add_done_callback(lambda _: self._forget(key, subscription))
 
     def on_unsubscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """An UNSUBSCRIBE came in."""
+        """Handle a client's UNSUBSCRIBE: cancel the subscription, or drain it if `to` is "drain"."""
         if not isinstance(origin, Session) or (key := (origin, envelope.id)) not in self._forwarding:
             return
         if envelope.to != "drain":
@@ -189,17 +194,17 @@ class ClientSubscriptions:
             self._start(self._subscriptions[key].drain())
 
     def on_handled(self, session: Session, envelope: Envelope) -> None:
-        """A HANDLED came in."""
+        """Handle a client's HANDLED, which reports the at-least-once events that it has finished."""
         if (receipts := self._receipts.get((session, envelope.id))) is not None:
             receipts.on_handled(envelope.body)
 
     def on_notice(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """A client returns a mark, or answers a question for a holdup."""
+        """Pass a client's returned flow-control mark, or its holdup report, to the subscription's window."""
         if isinstance(origin, Session) and (window := self._windows.get((origin, envelope.id))) is not None:
             window.on_notice(envelope)
 
     def holdups(self) -> Iterator[tuple[WatchedReceiver, Holdup]]:
-        """Ask the busy clients for their holdups, and yield those that they have reported."""
+        """Query the busy clients for holdups (handlers that block their queue), and yield the reported ones."""
         for key, window in list(self._windows.items()):
             subscription = self._subscriptions[key]
             if (holdup := window.holdup(subscription.pending)) is not None:
@@ -211,7 +216,7 @@ class ClientSubscriptions:
             self._forwarding[key].cancel()
 
     def judge_again(self, object_to: Callable[[str, str, str], Error | None]) -> None:
-        """Other rules are in force now: end what clients may not hear any more."""
+        """End the subscriptions that the changed permission rules deny."""
         for (session, number), subscription in list(self._subscriptions.items()):
             if denied := object_to(session.peer, "subscribe", subscription.pattern):
                 self._forwarding[session, number].cancel()
@@ -227,6 +232,7 @@ class ClientSubscriptions:
     async def _serve(
         self, session: Session, number: int, subscription: Subscription[Any], timeout_s: float | None
     ) -> None:
+        """Announce a subscription to the cluster, confirm it to the client, and forward its events until it ends."""
         try:
             await self._events.announced(subscription, timeout_s)
             session.answer(Envelope(Kind.REPLY, "", number, 0, None, encode(subscription.unaware)))
@@ -235,7 +241,8 @@ class ClientSubscriptions:
                 outlet = session.outlet()
                 while not outlet.try_send(Envelope(Kind.END, "", number, 0, None, None)):
                     await outlet.wait_room()
-                await self._loop.create_future()  # the receipts wait for the client's reports, until it unsubscribes
+                # keep the receipts open for the client's HANDLED reports, until it unsubscribes
+                await self._loop.create_future()
         except Error as error:
             self._fail(session, number, error)
         finally:
@@ -245,6 +252,7 @@ class ClientSubscriptions:
             await subscription.close()
 
     async def _forward(self, session: Session, number: int, subscription: Subscription[Any]) -> None:
+        """Send the subscription's events to the client, in runs where possible, until the subscription ends."""
         missed, outlet = 0, session.outlet()
         reports = subscription.queue and HANDLED in session.hello.features
         queue, meters = subscription._queue, self._events.recorder.tables["event.in"]
@@ -252,11 +260,12 @@ class ClientSubscriptions:
         # An event that the client cannot read travels alone, so that its refusal costs no other event.
         is_unreadable = None if DTYPES in session.hello.features else needs_dtypes
         takes_headers = takes_runs and HEADER_RUNS in session.hello.features
-        is_waiting = False  # for room, with an event that has left the queue
+        is_waiting = False  # true while an event has left the queue and waits for capacity
         window = self._windows[session, number]
         patience = _Patience(queue, window, self._loop)
 
         def pass_on(subject: str, bodies: Sequence[msgspec.Raw], shared: dict[int, Any] | None) -> bool:
+            """Send a run directly to the client, past the empty queue. Return False if the events must be queued."""
             if len(bodies) == 1 or queue.items or missed or is_waiting or (shared and not takes_headers):
                 return False
             if (size := sum(map(len, bodies))) > _RUN_BYTES_MAX or window.is_closed:
@@ -300,7 +309,7 @@ class ClientSubscriptions:
             try:
                 while not outlet.try_send(envelope):
                     patience.on_blocked()
-                    await outlet.wait_room()  # what comes meanwhile waits in the subscription's queue, or is dropped
+                    await outlet.wait_room()  # new events wait in the subscription's queue meanwhile, or are dropped
             except BadRequest as too_large:
                 self._drops.report("event", event.subject, too_large)
                 missed += 1

@@ -1,7 +1,8 @@
-"""Maps an event to the flows in which it may wait at its client's node. See `fdn.calls.flow_queues`.
+"""The mapping from a client's event to the flow queues in which it may wait at the client's node.
 
-An event has one flow for each other node, and one for each subscription on this node. On another node, the receivers
-are the subscribed patterns. So one subscription gets a client's events in order, whatever their subjects are.
+A *flow* is the ordered traffic from one sender to one receiver: see `fdn.calls.flow_queues`. An event has one flow for
+each other node, and one for each subscription on this node. On another node, the receivers are the subscribed patterns.
+So one subscription gets a client's events in order, whatever their subjects are.
 """
 
 import functools
@@ -27,10 +28,13 @@ class ClientSender(NamedTuple):
 
 
 class EventFlows:
-    """All methods belong to the data plane's loop.
+    """Computes the `FlowKeys` of a subject's events. All methods belong to the data plane's loop.
 
     Args:
-        node: Our own node id.
+        node: This node's id.
+        here: The subscriptions of this node.
+        wanted: The routing table with the subscriptions of all members.
+        allowances: The send limits that full subscriptions on other nodes have set.
     """
 
     def __init__(self, node: str, here: LocalSubscriptions, wanted: Interests, allowances: NodeAllowances) -> None:

@@ -1,14 +1,15 @@
 """The event gateway: it publishes on behalf of clients. `fdn.events.client_subscriptions` subscribes for them.
 
-A client's events are published by this node, in their order, with the client's expiry and trace. Consecutive events
-without meta, or with only the same headers, travel as runs.
-A receiver that cannot take a whole run gets its events singly.
+The node publishes a client's events in their order, with the client's expiry and trace. Consecutive events without
+meta, or with only the same headers, travel in one RUN envelope (a *run*). A receiver that cannot take a whole run gets
+its events singly.
 
-An event that cannot pass at once goes through its client's *intake* queue, which waits for no receiver. There the
-event is stored, or enters the flow of each receiver that has no room: see `fdn.events.flows`. It then waits without a
+An event that cannot be sent at once goes through its client's *intake* queue, which never waits for a receiver. From
+there it is stored in a durable stream, or enters the flow of each full receiver: see `fdn.events.flows`. In a flow it
+waits without a timeout.
+
+For an event that a stream stores, the deadline limits only the wait for the ACK, because clients derive it from their
 timeout.
-
-The deadline of an event for a stream limits only the wait for its ACK, because clients derive it from their timeout.
 """
 
 import asyncio
@@ -43,13 +44,13 @@ from fdn.transports.wire.runs import bodies_of, split_run
 __all__ = ("EventGateway",)
 
 _INTAKE: Final = FlowKeys((("intake",),))
-_ACKNOWLEDGED: Final = ("acknowledged",)  # the path of the events that the courier takes over
+_ACKNOWLEDGED: Final = ("acknowledged",)  # the flow path of the events that use acknowledged delivery
 _HEADERS: Final = int(MetaKey.HEADERS)
 _RUN: Final = int(Kind.RUN)  # looking up an enum member costs as much as making an envelope
 
 
 class EventGateway:
-    """Serves the events and subscriptions of clients. Nodes announce their interests in their offers instead."""
+    """Publishes the events of clients, and serves their subscriptions. Members use gossiped interests instead."""
 
     def __init__(
         self,
@@ -76,16 +77,17 @@ class EventGateway:
         self._waiting_max = settings.data.credit_messages
         self._default_timeout_s = settings.calls.timeout_s
         self._no_options = NO_OPTIONS if settings.events.parallelism > 1 else None
-        self._storing_singly: set[Session] = set()  # whose intake has given an event a task, which a run would overtake
+        # sessions whose intake has started a task to store one event; a run would overtake that event
+        self._storing_singly: set[Session] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._storing = 0
         self._runs = ClientRuns(events, queues, self._default_timeout_s, loop, self._start, self._refuse)
         self._drops = events.recorder.drops
 
-    # -- what a client publishes
+    # -- publishing
 
     def on_run(self, origin: Origin, run: Envelope, ticket: Ticket) -> None:
-        """Take a RUN of EVENTs. A run without credit is split, so that each event counts towards the limit."""
+        """Handle a RUN of events. A run without credit is split, so that each event counts towards the limit."""
         headers = run.meta and unpack_headers(run.meta.get(_HEADERS))
         meta = {_HEADERS: headers} if headers else None
         if origin.is_client and not isinstance(ticket, NoTicket):
@@ -95,25 +97,25 @@ class EventGateway:
                 self._events.on_event(origin, event, ticket)
 
     def publish(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """Take a client's EVENT or RUN."""
+        """Handle a client's EVENT or RUN: forward it at once if possible, or else put it into the intake queue."""
         assert isinstance(origin, Session)
         queues = self._queues
         if not queues.holds(origin, _INTAKE):
             if not queues.fence.is_shut() and self._pass_on(origin, envelope):
                 return
             self._storing_singly.discard(origin)
-        # The last batch within the credit may pass the limit.
+        # The last batch within the credit may exceed the limit, so only messages without credit are refused.
         if isinstance(ticket, NoTicket) and queues.count_of(origin) >= self._waiting_max:
             self._refuse(origin, envelope, Overloaded("the client has sent more than its credit"))
         else:
             queues.put(origin, WaitingMessage(_INTAKE, envelope, ticket, functools.partial(self._take_in, origin)))
 
     def receiver_of(self, session: Session, subject: str) -> str:
-        """See `EventFlows.receiver_of`."""
+        """Return the pattern of the subscription for which a session's events wait, or else their subject."""
         return self._flows.receiver_of(self._queues, session, subject)
 
     async def _take_in(self, session: Session, message: WaitingMessage) -> None:
-        """Publish the first message of a client's intake."""
+        """Publish the message at the head of a client's intake queue."""
         envelope = message.envelope
         has_room = self._storing + self._runs.waiting < self._waiting_max
         may_run = self._events.gate.is_active and has_room and session not in self._storing_singly
@@ -128,6 +130,7 @@ class EventGateway:
                 self._refuse(session, event, error)
 
     async def _publish_one(self, session: Session, event: Envelope, message: WaitingMessage) -> None:
+        """Publish one event of a client: through a durable stream, with acknowledged delivery, or at most once."""
         ticket = message.ticket
         if (self._events.gate.is_active or event.id) and await self._begin_storing(session, event, ticket):
             self._storing_singly.add(session)
@@ -159,7 +162,7 @@ class EventGateway:
             return True  # the general path reports the invalid subject
 
     def _pass_on(self, session: Session, envelope: Envelope) -> bool:
-        """See `Publisher.pass_on`."""
+        """Try the fast path `Publisher.pass_on`. Return False if the message needs the general path."""
         if envelope.id or envelope.deadline_ms:
             return False
         if (meta := envelope.meta) is not None and (len(meta) != 1 or not unpack_headers(meta.get(_HEADERS))):
@@ -184,6 +187,7 @@ class EventGateway:
         return True
 
     async def _store(self, session: Session, envelope: Envelope, ticket: Ticket) -> None:
+        """Publish an event that a stream must store, acknowledge it to the client, and release its credit."""
         try:
             options = options_from_wire(envelope.meta) or NO_OPTIONS
             if (id := _id_of(envelope)) is not None:
@@ -202,6 +206,7 @@ class EventGateway:
             ticket.release()
 
     def _refuse(self, session: Session, envelope: Envelope, error: Error) -> None:
+        """Report a failed event to its client, or count it as dropped if the client expects no reply."""
         if envelope.id:
             self._fail(session, envelope.id, error)
         else:
@@ -210,13 +215,13 @@ class EventGateway:
     async def _publish_surely(
         self, session: Session, envelope: Envelope, meta: dict[int, Any], options: SendOptions
     ) -> None:
-        """Take over an event for acknowledged delivery, and confirm that to the client."""
+        """Submit a client's event for acknowledged delivery, and send the client an ACK or an error."""
         # The client's own wait does not limit delivery. The event expires only if the client sets a deadline.
         expires_at = envelope.deadline_ms and self._loop.time() + envelope.deadline_ms / 1000
         scope_var.set(msgspec.structs.replace(forwarded_scope(envelope.meta, expires_at), expires_at=expires_at))
         identity = read_message_id(meta)
         if identity is not None and identity.origin != session.peer:
-            identity = None  # a client's word for another's counts for nothing
+            identity = None  # a client may not claim the message id of another origin
         asked = Promise(key=options.key or "", priority=options.priority, id=options.id)
         try:
             for flow in self._flows.of(envelope.to) if session in self._queues.backlogs else ():
@@ -228,10 +233,10 @@ class EventGateway:
         else:
             session.answer(_acknowledgement(envelope.id, result))
 
-    # -- what it wants
+    # -- subscriptions and sessions
 
     def on_handled(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """A HANDLED came in. A client reports on a subscription; a node reports to the courier."""
+        """Route a HANDLED: a client's to its subscription, and a node's to acknowledged delivery."""
         assert isinstance(origin, Session)
         if origin.is_client:
             self.subscriptions.on_handled(origin, envelope)
@@ -239,24 +244,24 @@ class EventGateway:
             self._courier.on_handled(origin, envelope)
 
     def session_closed(self, session: Session) -> None:
-        """A client's session has ended, and with it what it wanted. What it published is still sent."""
+        """End the subscriptions of a closed session. The events that the client has published are still sent."""
         self.subscriptions.session_closed(session)
         self._storing_singly.discard(session)
 
-    # -- the end
+    # -- shutdown
 
     @property
     def publishing(self) -> int:
-        """The events that wait for their stream."""
+        """The number of events that wait to be stored in a durable stream."""
         return self._storing + self._runs.waiting
 
     async def drain(self) -> None:
-        """Return when no event waits for its stream; bound it with a timeout."""
+        """Wait until no event waits to be stored. The caller must apply a timeout."""
         while self._tasks:
             await asyncio.wait(self._tasks)
 
     async def close(self) -> None:
-        """Give up everything under way."""
+        """Cancel all publishing in flight, and end the clients' subscriptions."""
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()

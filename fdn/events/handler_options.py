@@ -1,4 +1,8 @@
-"""The meaning of a subscription's `concurrency`, `ordered_by` and `drain`. Clients import this module, too."""
+"""Validation and helpers for a subscription's handler options. Nodes and clients share this module.
+
+The options are `concurrency`, `ordered_by` and `handler_timeout`. `own_subscription_var` keeps a handler that drains
+its own subscription from waiting for itself.
+"""
 
 from collections.abc import Callable, Hashable, Mapping
 from contextvars import ContextVar
@@ -13,12 +17,13 @@ if TYPE_CHECKING:
 __all__ = ("OrderedBy", "SubscribeOptions", "check_concurrency", "field_of", "limited_handler", "own_subscription_var")
 
 OrderedBy: TypeAlias = str | Callable[..., Hashable]
-# The subscription whose handler runs this code, or has started its task. Such code cannot wait for the handlers' end.
+# The subscription whose handler runs the current code, or has started the current task. Such code must not wait for
+# that subscription's handlers to finish.
 own_subscription_var: Final[ContextVar[object]] = ContextVar("fdn_own_subscription", default=None)
 
 
 class SubscribeOptions(TypedDict, total=False):
-    """The options of `subscribe` that all four classes share, and that do not change the type of its result."""
+    """The options of `subscribe` that all four API variants share, and that do not change its result type."""
 
     queue: str
     concurrency: int
@@ -40,10 +45,10 @@ def check_concurrency(handler: object, concurrency: int, ordered_by: OrderedBy |
 
 
 def limited_handler(pattern: str, handler: Any, handler_timeout: Duration | None, threads: int = 0) -> Any:
-    """Return the handler of a subscription without a pool, within its time limit.
+    """Return the handler of a subscription without a pool, wrapped so that it obeys `handler_timeout`.
 
     Args:
-        threads: The `concurrency` of a blocking class's subscription; 0 on an event loop.
+        threads: The `concurrency` of a subscription of a blocking node or client; 0 on an event loop.
 
     Raises:
         ConfigError: The limit is invalid, or cannot stop the handler.

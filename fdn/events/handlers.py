@@ -1,8 +1,11 @@
-"""Handlers of events: a function that is run for each, its payload typed by its annotation as a service's is.
+"""Subscriptions that run a handler for each event. The handler's annotations give the payload's type.
 
-A plain `def` is run where the event arrives. An `async def` is run by workers, one event after the other unless it is
-given more `concurrency`, and then events with the same key (`ordered_by`) still one after the other. What waits for
-them waits in the subscription's bounded queue.
+A plain `def` runs inline, where the event arrives, unless it has retries or interceptors. Every other handler runs on
+worker tasks, one event at a time unless `concurrency` is higher. Events with the same key (`ordered_by`) always run one
+at a time.
+
+Waiting events stay in the subscription's bounded queue, where the overflow policy applies to them. The workers' own
+queue gets one empty `_Turn` for each event, and a worker fills it from the subscription's queue when it starts the job.
 """
 
 import asyncio
@@ -38,15 +41,17 @@ from fdn.warnings.kinds import Warn
 __all__ = ("HandledSubscription", "OrderedBy", "key_function")
 
 _copy_context = contextvars.copy_context
-_UNLIMITED = 2**62  # the events' own queue is the bound; there is at most one turn for each
+_UNLIMITED = 2**62  # no limit for the workers' queue: it has at most one job for each event in the bounded event queue
 
 
 class _Turn(msgspec.Struct, eq=False):  # made for every event: a plain class costs three times as much
-    """The right of a worker to take one event from the queue, and then that event.
+    """A worker's job. It is queued empty, and gets the next event of the queue when a worker starts it.
 
     Attributes:
-        arguments: Decoded, where they had to be to know the key.
-        missed: Events dropped just before this one.
+        delivery: The event, or None while the job is empty.
+        arguments: The handler's arguments, if they were already decoded to compute `key`.
+        key: The ordering key of the event.
+        missed: The number of events dropped just before this one.
     """
 
     deadline_at: float = 0.0
@@ -57,11 +62,11 @@ class _Turn(msgspec.Struct, eq=False):  # made for every event: a plain class co
     envelope: Envelope | None = None  # with `peer`, set only for an observer
     peer: str = ""
     began: float = 0.0  # loop time at which the handler began
-    scope: Scope | None = None  # of the handler
+    scope: Scope | None = None  # the scope in which the handler runs
     activity: ClassVar[Activity] = "event.in"
 
     def handed_on(self) -> "_Turn":
-        """Return a new turn with this turn's event."""
+        """Return a new job with this job's event, to be held back behind its key."""
         return _Turn(0.0, self.delivery, self.missed, self.arguments, self.key)
 
 
@@ -69,14 +74,14 @@ class HandledSubscription(Subscription[Any]):
     """A subscription that runs a handler for each event. It cannot be iterated over.
 
     Args:
-        handler: Takes the payload, or nothing, or several arguments from a map or list; and a `Context` where it is
-            annotated, whose `target` is the subject.
-        concurrency: Events handled at once; above 1 they begin in order.
-        ordered_by: What the key of an event is: the name of an attribute of its payload, or of a key of a map, or of
-            one of the handler's parameters where it has several; or a function of the handler's arguments.
+        handler: Takes the payload, or nothing, or several arguments from a map or list. A parameter that is annotated
+            as `Context` gets the context, whose `target` is the subject.
+        concurrency: The number of events handled at once. Above 1, events still begin in order.
+        ordered_by: Selects an event's ordering key. A name means an attribute or map key of the payload, or a parameter
+            if the handler has several. A function gets the handler's arguments, and returns the key.
         retries: How often a handler that raises runs again.
-        node_name: For contexts.
-        intercept: Runs the handler, if there are interceptors.
+        node_name: This node's name, for `Context.node`.
+        intercept: Runs the handler through the interceptors; None if there are none.
     """
 
     # The hot attributes: CPython reaches all attributes more slowly once an instance's dict has 30.
@@ -153,8 +158,8 @@ class HandledSubscription(Subscription[Any]):
         )
         self._observer = observer
         self._turns = 0
-        self._missed = 0  # dropped since the last event was taken
-        self._unfinished = 0  # taken from the queue
+        self._missed = 0  # events dropped since the last event was taken
+        self._unfinished = 0  # events taken from the queue and not finished
         self._closing: asyncio.Task[None] | None = None
         self._idle_waiters: list[asyncio.Future[None]] = []
         self._queue.on_more = self._on_more
@@ -181,7 +186,7 @@ class HandledSubscription(Subscription[Any]):
         self._close_when_idle()
 
     async def drain(self) -> None:
-        """Want no more events, and return when those that have come are handled; then it is closed."""
+        """Unsubscribe, wait until the events that have arrived are handled, and close."""
         await super().drain()
         if own_subscription_var.get() is not self:  # otherwise, the workers close after the last event
             await self.wait_idle()
@@ -193,7 +198,7 @@ class HandledSubscription(Subscription[Any]):
             await self._wait(self._idle_waiters)
 
     async def cancel(self) -> None:
-        """The node stops: cancel what is being handled, and wait for its end."""
+        """Cancel the running handlers and wait for them to end, because the node stops. Queued events are dropped."""
         unbegun = [*self._queue.items, *self._drop_taken()]
         lost = sum(type(each) is Delivery and each.receipt is None for each in unbegun)
         self._drops.report("event", self.pattern, "the node has stopped", lost)
@@ -203,6 +208,7 @@ class HandledSubscription(Subscription[Any]):
             await self._closing
 
     def _holdup(self) -> Holdup | None:
+        """Return the handler run for which other events wait, or None."""
         for turn in self._workers.running() if self._order is not None and self._order.held else ():
             if self._order is not None and (held := self._order.held_by(turn.key)):
                 return Holdup(turn, held + self._queue.count, functools.partial(self._workers.locate, turn))
@@ -228,9 +234,10 @@ class HandledSubscription(Subscription[Any]):
         if not self.busy and self._closing is None:
             self._closing = start_task(self._workers.close(), self._loop)
 
-    # -- where it arrives
+    # -- inline handlers
 
     def _run_inline(self, delivery: Delivery, ticket: Ticket) -> None:
+        """Run a plain function for an event at once, without queueing it."""
         envelope = delivery.envelope
         if delivery.deadline_at and self._loop.time() >= delivery.deadline_at:
             self._report_expired()
@@ -278,16 +285,18 @@ class HandledSubscription(Subscription[Any]):
 
         run_observed(self._observer, "event.in", delivery.envelope, delivery.origin, handle, decode)
 
-    # -- on the workers
+    # -- handlers on worker tasks
 
     def _on_more(self) -> None:
+        """Queue one empty job for each waiting event that has none yet."""
         if self._order is not None and self._order.full:
-            return  # the next worker to finish does it
-        while self._turns < self._queue.count:  # what is dropped leaves its turn to another
+            return  # the next worker to finish calls this again
+        while self._turns < self._queue.count:  # the job of a dropped event serves a later event
             self._turns += 1
             self._workers.put(_Turn())
 
     def _begin(self, turn: _Turn) -> Coroutine[Any, Any, Any] | None:
+        """Give a job its event, and return the handler's coroutine, or None if there is nothing to run."""
         delivery = turn.delivery
         if delivery is None:
             self._turns -= 1
@@ -304,7 +313,7 @@ class HandledSubscription(Subscription[Any]):
                 turn.envelope, turn.peer = envelope, delivery.origin
             try:
                 if delivery.receipt is not None and not delivery.receipt.begin():
-                    pass  # another member has it
+                    pass  # the event was revoked, and another member handles it
                 elif delivery.deadline_at and self._loop.time() >= delivery.deadline_at:
                     self._report_expired()
                 elif fast_decode is not None and envelope.meta is None and not delivery.deadline_at:
@@ -331,7 +340,7 @@ class HandledSubscription(Subscription[Any]):
         return coroutine
 
     def _take(self, turn: _Turn) -> bool:
-        """Give a turn the next event, if there is one."""
+        """Move the next event from the queue into a job. Return False if the queue is empty."""
         item = self._queue.take()
         while type(item) is Gap:
             self._missed += item.count
@@ -345,7 +354,7 @@ class HandledSubscription(Subscription[Any]):
         return True
 
     def _take_in_order(self, turn: _Turn, order: KeyOrder[_Turn]) -> None:
-        """Give a turn the next event that may begin, if there is one, and hold back those before it."""
+        """Give a job the next event whose key is free, and hold back the earlier events whose keys are busy."""
         assert self._key_of is not None
         while not order.full and self._take(turn):
             assert turn.delivery is not None
@@ -358,7 +367,7 @@ class HandledSubscription(Subscription[Any]):
                 if order.hold(turn.key, turn.handed_on(), len(envelope.body), turn.delivery.series):
                     self._unfinished -= 1
                     self._count_superseded()
-            except BaseException as error:  # it does not fit, or has no key
+            except BaseException as error:  # the payload is invalid, or has no key
                 if from_signal(error):
                     raise
                 self._fail_unbegun(turn.delivery, error)
@@ -367,13 +376,13 @@ class HandledSubscription(Subscription[Any]):
             turn.delivery = None
 
     def _finish(self, turn: _Turn) -> None:
-        """An event that was taken is done with."""
+        """Count an event as finished, and queue the next event of its key."""
         self._unfinished -= 1
         if self._order is None:
             return
         following = self._order.done(turn.key)
         if following is not None:
-            self._workers.put(following)  # after `refuse` there is none
+            self._workers.put(following)  # after `refuse`, no event is held back, so this line is not reached
         self._on_more()
 
     def _retried(self, turn: _Turn, delivery: Delivery, scope: Scope) -> Coroutine[Any, Any, Any]:
@@ -400,6 +409,7 @@ class HandledSubscription(Subscription[Any]):
         return _awaited(self._intercept, incoming)
 
     def _end(self, turn: _Turn, result: Any, error: BaseException | None, expired: bool) -> None:
+        """Record the result of a handler run. The workers call this."""
         delivery = turn.delivery
         assert delivery is not None
         if delivery.receipt is not None:
@@ -420,12 +430,12 @@ class HandledSubscription(Subscription[Any]):
         else:
             self._finish(turn)
         if self._closed:
-            # Not yet: the worker that tells us this still has to see that there is nothing more to do.
+            # Deferred, because the calling worker must first see that it has no more work.
             self._loop.call_soon(self._close_when_idle)
         if self._idle_waiters:
             self._on_idle()
 
-    # -- what a handler is given
+    # -- the handler's arguments
 
     def _keywords(self, delivery: Delivery, scope: Scope, missed: int) -> dict[str, Context]:
         name = self._signature.context_name

@@ -1,7 +1,8 @@
-"""The publisher's routing table: the nodes interested in each subject, built from all members' offers.
+"""The publisher's routing table: the nodes that subscribe to each subject.
 
-A look-up is a local read. Routes are kept for subjects that were asked for, up to a bound; a change of the cluster that
-concerns interests voids them.
+An *interest* is a subscribed pattern with its queue group. Each member gossips its interests in its offer, so a lookup
+needs no network request. Routes are cached for up to `_ROUTES_MAX` subjects, and any change of the interests clears the
+cache.
 """
 
 import itertools
@@ -20,12 +21,12 @@ _ROUTES_MAX: Final = 4096
 
 
 class QueueGroup:
-    """The nodes of one queue group, taken in turn.
+    """The nodes of one queue group, and the load balancer that picks one of them for each event.
 
     Attributes:
-        name: The group's.
-        nodes: At least one: those that are well, or if there are none, those that may yet take it.
-        next: Returns the node whose turn it is.
+        name: The name of the group.
+        nodes: The ids of the group's healthy nodes, or of all its nodes if none is healthy. Never empty.
+        next: Returns the next node, by round robin or by the given `Balance`.
     """
 
     __slots__ = ("_balance", "name", "next", "nodes")
@@ -39,7 +40,7 @@ class QueueGroup:
         self._balance = balance
 
     def next_but(self, avoid: Collection[str]) -> str | None:
-        """The node whose turn it is and which is not in `avoid`; None if all are."""
+        """Return the next node that is not in `avoid`, or None if there is none."""
         if self._balance is not None:
             return None if all(node in avoid for node in self.nodes) else self._balance.next_but(avoid)
         for _ in self.nodes:
@@ -53,9 +54,9 @@ class SubjectRoute:
     """The receivers of one subject's events.
 
     Attributes:
-        nodes: Node ids with plain subscribers: each gets every event.
-        groups: Queue groups: one node of each gets an event.
-        only: The one node, if there is but one and no group; else empty.
+        nodes: The ids of the nodes with plain subscribers, which are in no queue group. Each node gets every event.
+        groups: The queue groups. One node of each group gets an event.
+        only: The id of the only receiving node, for the fast path. Empty unless there is exactly one node and no group.
         is_stored: Whether the events must pass the stream gate first.
         patterns: The subscribed patterns that match, by node.
     """
@@ -74,13 +75,14 @@ class Interests:
     """Maps subjects to interested nodes. This node's own interests take effect at once.
 
     Args:
-        me: Our node id.
-        own: Tells what this node wants; call `own_changed` when that is something else.
+        me: This node's id.
+        own: Returns this node's interests. Call `own_changed` when they change.
 
     Attributes:
-        balance: Picks the next node of a queue group; None means round robin.
-        restrict: Returns why a member is denied an action on a subject; None allows everything.
-        is_stored: Whether a durable stream may want a subject. Such subjects stay out of `routes`.
+        balance: Returns the load balancer for a queue group's name and nodes, or None for round robin.
+        restrict: Returns a member's permission check, or None if the member may do everything. The check takes an
+            action and a subject, and returns the error that denies them.
+        is_stored: Whether a durable stream may store a subject. Such subjects are cached in `stored_routes`.
         routes: The cached routes on which an event can leave at once.
     """
 
@@ -90,10 +92,11 @@ class Interests:
         self.balance: Callable[[str, Sequence[str]], Balance | None] = lambda group, nodes: None
         self.restrict: Callable[[str], Callable[[str, str], Error | None] | None] = lambda node: None
         self._view = EMPTY_VIEW
-        self._decoded: dict[bytes, tuple[Interest, ...]] = {}  # filled when this node publishes
-        self._wants: dict[str, tuple[bytes, bool]] = {}  # node -> its interests, and whether it is well
+        # a cache of decoded interests, filled only when this node publishes
+        self._decoded: dict[bytes, tuple[Interest, ...]] = {}
+        self._wants: dict[str, tuple[bytes, bool]] = {}  # by node id: its encoded interests, and whether it is healthy
         self._own_drains = False
-        self._patterns: Patterns[tuple[str, str, str]] | None = None  # of `_all`; None: to be made
+        self._patterns: Patterns[tuple[str, str, str]] | None = None  # an index of `_all`; None until it is rebuilt
         self._groups: dict[tuple[str, tuple[str, ...]], QueueGroup] = {}
         self._changes = 0
         self.routes: dict[str, SubjectRoute] = {}
@@ -101,7 +104,7 @@ class Interests:
         self.is_stored: Callable[[str], bool] = lambda subject: False
 
     def on_view(self, view: View) -> None:
-        """The cluster has changed."""
+        """Apply a membership change, and clear the cached routes if any member's interests or health have changed."""
         former, self._view = self._view, view
         wants = dict(self._wants)
         for node in view.changed_since(former):
@@ -116,7 +119,7 @@ class Interests:
             self._forget()
 
     def own_changed(self) -> None:
-        """This node wants something else from now on."""
+        """Clear the cached routes, because this node's interests have changed."""
         self._forget()
 
     def route(self, subject: str) -> SubjectRoute:
@@ -171,7 +174,7 @@ class Interests:
 
     def _group(self, name: str, nodes: Iterable[str]) -> QueueGroup:
         well = tuple(sorted(node for node in nodes if self._well(node))) or tuple(sorted(nodes))
-        # Shared by all subjects: with a turn each, the first node would get the first event of every subject.
+        # All subjects share one rotation. Otherwise the first node would get the first event of every subject.
         group = self._groups.get((name, well))
         if group is None:
             group = self._groups[name, well] = QueueGroup(name, well, self._changes, self.balance(name, well))
@@ -181,6 +184,7 @@ class Interests:
         return not self._own_drains if node == self._me else self._wants[node][1]
 
     def _all(self) -> Iterator[tuple[str, str, str]]:
+        """Yield the pattern, node id and queue group of every interest that the permissions allow."""
         for interest in self._own():
             yield interest.pattern, self._me, interest.queue
         former, self._decoded = self._decoded, {}

@@ -1,9 +1,9 @@
 """Per-key ordering for concurrent handlers: an event begins only after the previous event of its key has ended.
 
-What comes for a key whose event is still being handled is held back, so that events of other keys overtake it. How much
-is held back is bounded: beyond that, one slow key holds up the others as well.
+An event whose key is busy is held back, so that events of other keys overtake it. The held events are bounded. At the
+bound, one slow key blocks the other keys too.
 
-No clock and no task: the code that runs the events calls it.
+Pure: it has no clock and no task, and the code that runs the events calls it.
 """
 
 import collections
@@ -41,14 +41,14 @@ class KeyOrder(Generic[T]):
     def __init__(self, held_max: int, bytes_max: float = math.inf) -> None:
         self._held_max = held_max
         self._bytes_max = bytes_max
-        self._behind: dict[Hashable, collections.deque[_Held[T]]] = {}  # by each key that is being handled
+        self._behind: dict[Hashable, collections.deque[_Held[T]]] = {}  # for each busy key, its held events
         self._places: dict[tuple[Hashable, Series], _Held[T]] = {}
         self._size = 0
         self.held = 0
 
     @property
     def full(self) -> bool:
-        """Whether no more should be held back."""
+        """Whether the held events have reached a limit."""
         return self.held >= self._held_max or self._size >= self._bytes_max
 
     def held_by(self, key: Hashable) -> int:
@@ -56,7 +56,7 @@ class KeyOrder(Generic[T]):
         return len(self._behind.get(key, ()))
 
     def begin(self, key: Hashable) -> bool:
-        """Whether an event of this key may begin now, which it then has; else `hold` it back.
+        """Mark a key as busy, and return True. If it is busy already, return False; the caller must `hold` the event.
 
         Raises:
             TypeError: The key cannot be hashed.
@@ -82,7 +82,7 @@ class KeyOrder(Generic[T]):
         return False
 
     def done(self, key: Hashable) -> T | None:
-        """One of this key has ended; the next of the same key, which may begin now, or None."""
+        """End the running event of a key. Return the key's next event, which may begin now, or None."""
         behind = self._behind[key]
         if not behind:
             del self._behind[key]

@@ -1,4 +1,4 @@
-"""This node's subscriptions: it matches events to them, and derives the interests that the cluster is told."""
+"""The index of this node's subscriptions: it matches subjects, and derives the interests that the node gossips."""
 
 import bisect
 import collections
@@ -14,11 +14,11 @@ from fdn.messages.subjects import Patterns
 
 __all__ = ("Local", "LocalSubscriptions", "Turns")
 
-_SUBJECTS_MAX: Final = 4096  # subjects whose subscriptions are remembered
+_SUBJECTS_MAX: Final = 4096  # subjects whose matching subscriptions are cached
 
 
 class Turns:
-    """The members of one queue group on this node."""
+    """A round-robin rotation over the subscriptions of one queue group on this node."""
 
     __slots__ = ("_members", "_next")
 
@@ -29,15 +29,15 @@ class Turns:
 
     @property
     def has_room(self) -> bool:
-        """Whether any of them has room."""
+        """Whether any member's queue has free space."""
         return any(member.has_room for member in self._members)
 
     def takes(self, count: int, size: int) -> bool:
-        """Return whether each of them has room for some events with `size` bytes in all."""
+        """Return whether every member's queue has space for `count` events with `size` bytes in total."""
         return all(member._takes(count, size) for member in self._members)
 
     def deal(self, bodies: Sequence[Raw]) -> list[tuple[Subscription[Any], Sequence[Raw]]]:
-        """Return each member's share of some events, as if each event had taken its turn."""
+        """Split events among the members by round robin, and return each member with its share."""
         count = len(self._members)
         order = [self._next() for _ in range(count)]
         for _ in range(len(bodies) % count):
@@ -45,7 +45,7 @@ class Turns:
         return [(member, bodies[place::count]) for place, member in enumerate(order[: len(bodies)])]
 
     def next(self) -> Subscription[Any]:
-        """The one whose turn it is; one that has room, if there is any."""
+        """Return the next member whose queue has free space, or simply the next member if all are full."""
         for _ in self._members:
             member = self._next()
             if member.has_room:
@@ -54,11 +54,11 @@ class Turns:
 
 
 class Local:
-    """The subscriptions here that match one subject.
+    """The subscriptions of this node that match one subject.
 
     Attributes:
-        plain: Those in no queue group: each gets every event.
-        groups: By name: one of each gets an event.
+        plain: The subscriptions that are in no queue group. Each gets every event.
+        groups: The queue groups by name. One member of each group gets an event.
     """
 
     __slots__ = ("groups", "plain")
@@ -73,43 +73,42 @@ class LocalSubscriptions:
 
     def __init__(self) -> None:
         self._all: dict[Subscription[Any], None] = {}
-        self._wanted: collections.Counter[tuple[str, str]] = collections.Counter()  # by pattern and queue group
+        # the number of announced subscriptions, by pattern and queue group
+        self._wanted: collections.Counter[tuple[str, str]] = collections.Counter()
         self._interests: list[Interest] = []  # the keys of `_wanted`, sorted
         self._withdrawn: set[Subscription[Any]] = set()
         self._patterns: Patterns[Subscription[Any]] = Patterns()
         self._turns: dict[tuple[Subscription[Any], ...], Turns] = {}
         self._changes = 0
-        self._gone = [0, 0, 0]  # dropped, failed and expired in subscriptions that were closed
+        self._gone = [0, 0, 0]  # the dropped, failed and expired events of closed subscriptions
         self.by_subject: dict[str, Local] = {}
 
     def __len__(self) -> int:
         return len(self._all)
 
     def __iter__(self) -> Iterator[Subscription[Any]]:
-        """All, in the order of their making; it may change meanwhile."""
+        """Iterate over a snapshot of all subscriptions, oldest first."""
         return iter(tuple(self._all))
 
     def __contains__(self, subscription: Subscription[Any]) -> bool:
         return subscription in self._all
 
     def add(self, subscription: Subscription[Any]) -> bool:
-        """Give it events from now on. Returns whether the node wants something that it has not wanted before."""
+        """Add a subscription. Return whether the node has gained an interest."""
         self._all[subscription] = None
         self._patterns.add(subscription.pattern, subscription)
         self._forget()
         return self._count(subscription, 1)
 
     def withdraw(self, subscription: Subscription[Any]) -> bool:
-        """Tell the cluster no longer that it wants something, but give it what still comes. Returns whether the node
-        wants less than before.
-        """
+        """Stop announcing a subscription, but keep delivering to it. Return whether the node has lost an interest."""
         if subscription in self._withdrawn or subscription not in self._all:
             return False
         self._withdrawn.add(subscription)
         return self._count(subscription, -1)
 
     def discard(self, subscription: Subscription[Any]) -> bool:
-        """Give it nothing more. Returns whether the node wants less than before."""
+        """Remove a subscription. Return whether the node has lost an interest."""
         if subscription not in self._all:
             return False
         wants_less = self.withdraw(subscription)
@@ -122,7 +121,7 @@ class LocalSubscriptions:
         return wants_less
 
     def interests(self) -> tuple[Interest, ...]:
-        """What the cluster is told, sorted."""
+        """Return the sorted interests that this node announces to the cluster."""
         return tuple(self._interests)
 
     def groups_of(self, pattern: str) -> list[str]:
@@ -152,7 +151,7 @@ class LocalSubscriptions:
         return local
 
     def counts(self) -> tuple[int, int, int]:
-        """Events dropped, failed and expired, those of closed subscriptions included."""
+        """Return the numbers of dropped, failed and expired events, including those of closed subscriptions."""
         dropped, failed, expired = self._gone
         for subscription in self._all:
             dropped += subscription.dropped
@@ -161,6 +160,10 @@ class LocalSubscriptions:
         return dropped, failed, expired
 
     def _count(self, subscription: Subscription[Any], change: int) -> bool:
+        """Add `change` to the reference count of a subscription's interest.
+
+        Return whether the interests have changed.
+        """
         key = (subscription.pattern, subscription.queue)
         self._wanted[key] += change
         place = bisect.bisect_left(self._interests, key, key=lambda each: (each.pattern, each.queue))
@@ -178,8 +181,8 @@ class LocalSubscriptions:
         self._turns.clear()
 
     def _turns_of(self, members: tuple[Subscription[Any], ...]) -> Turns:
-        # One for all subjects, as with the nodes of a group. It begins elsewhere after each change, so that the first
-        # of the members is not favoured.
+        # All subjects share one rotation. It starts at another member after each change, so that the first member is
+        # not favoured.
         turns = self._turns.get(members)
         if turns is None:
             turns = self._turns[members] = Turns(members, self._changes)

@@ -1,4 +1,10 @@
-"""The sending side of events: from `await node.publish(...)` to each node that wants the subject, this one included."""
+"""The sending side of at-most-once events: from `node.publish` to every subscribing node, this one included.
+
+`Publisher.publish` is the hot path. It sends without a coroutine when the route is cached and all links have capacity.
+Every other event takes `_send_to_all`, which makes one `_Errand` for each receiving node, and waits for the slow ones
+concurrently. An event for a durable stream passes `StreamGate` first. Acknowledged delivery is in
+`fdn.events.delivery`.
+"""
 
 import asyncio
 import contextlib
@@ -45,7 +51,7 @@ from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("PLAIN_GROUP", "Publisher")
 
-PLAIN_GROUP: Final = ""  # in `groups`: the subscribers that are in none
+PLAIN_GROUP: Final = ""  # in an envelope's list of groups, the name for the subscribers without a queue group
 _Issue = Callable[[Envelope, str, float], Receipt]
 _NO_TICKET: Final = NoTicket()
 _EVENT: Final = int(Kind.EVENT)  # looking up an enum member costs as much as making an envelope
@@ -55,17 +61,17 @@ class Publisher:
     """Sends one node's events. All methods belong to the data plane's loop.
 
     Args:
-        node: Our own node id.
+        node: This node's id.
         here: The subscriptions of this node.
-        wanted: The interests of all members.
-        trees: For what many nodes want where links are few.
+        wanted: The routing table with the interests of all members.
+        trees: Broadcasts the events that have too many receivers for direct links.
 
     Attributes:
-        published: Events since the start.
-        sent: Envelopes to other nodes; an event that nobody wants is not sent.
-        unreachable: Nodes that wanted an event and could not be reached.
-        allowances: The limits that full subscriptions on other nodes have set.
-        flows: Tells where the events of clients wait.
+        published: The number of events since the start.
+        sent: The number of envelopes to other nodes. An event without subscribers is not sent.
+        unreachable: How often a subscribing node could not be reached.
+        allowances: The send limits that full subscriptions on other nodes have set.
+        flows: Maps the events of clients to the queues in which they wait.
         savings: Compares the envelopes with those of a broadcast.
     """
 
@@ -99,12 +105,13 @@ class Publisher:
         self._body_bytes_max = settings.data.body_bytes_max
         self._large_bytes = min(settings.data.chunk_bytes, self._body_bytes_max)
         self.sends_per_pass_max = settings.data.sends_per_pass_max
-        self._turn_at = self.sends_per_pass_max  # the number of events at which the loop has its turn
-        self._sent_to: dict[int, Settled[int]] = {}  # the answers of events that had nothing to wait for
+        # the value of `published` at which `publish` next yields to the event loop
+        self._turn_at = self.sends_per_pass_max
+        self._sent_to: dict[int, Settled[int]] = {}  # completed awaitables by node count, for events that need no wait
         self._sent_to_none, self._sent_to_one = settled(0, loop), settled(1, loop)
-        self._direct_max = sys.maxsize  # nodes; events for more of them go along the trees
+        self._direct_max = sys.maxsize  # an event for more nodes than this is broadcast along the trees
         self._links: dict[str, Link] = {}
-        self._failing: dict[str, Link] = {}  # those that could not be opened the last time
+        self._failing: dict[str, Link] = {}  # the links whose last attempt to open failed
         self.published = self.sent = self.unreachable = 0
         self.allowances = NodeAllowances(loop, of_events=True)
         self._limited = self.allowances.by_node
@@ -112,17 +119,17 @@ class Publisher:
         self.savings = TrafficSavings()
 
     def publish(self, subject: str, payload: Any = None) -> Awaitable[int]:
-        """Send to every node that wants the subject. At most once; events of one task arrive in order.
+        """Send an event to every subscribing node, at most once. The events of one task arrive in order.
 
-        Sent at once where open links have room; the `await` waits while a receiver grants no credit, or a link to one
-        is not open yet.
+        The event is sent during the call if all links are open and have capacity. Otherwise the `await` waits for a
+        link to open, or for a receiver's credit. Errors are raised by the `await`.
 
         Returns:
-            How many nodes it was sent to, this one included; 0 if no node is interested.
+            The number of nodes that the event was sent to, this one included; 0 if no node subscribes.
 
-        Raises (where it is awaited):
-            BadRequest: The subject is none, or the payload cannot be sent.
-            DeadlineExceeded: A receiver granted no credit in time; the others have got it.
+        Raises:
+            BadRequest: The subject is invalid, or the payload cannot be sent.
+            DeadlineExceeded: A receiver granted no credit in time. The other receivers have got the event.
         """
         route = self._routes.get(subject)
         if route is None:
@@ -166,13 +173,15 @@ class Publisher:
     async def _publish_with(
         self, subject: str, payload: Any, options: SendOptions | None, client: ClientSender | None = None
     ) -> int:
-        """`publish` with a key, a priority or a name, over one of the lanes to each node.
+        """Publish an event through the general path, which handles `SendOptions`, durable streams and clients' events.
 
-        Within a queue group, events of one key go to one node as long as its nodes stay the same.
-        The event of a `client` never waits for a receiver here: it enters that receiver's flow.
+        Within a queue group, events of one key go to one node as long as the group's nodes stay the same. The event of
+        a `client` never waits for a receiver here: it enters that receiver's flow.
+
+        It also raises the errors of `publish`.
 
         Raises:
-            As `publish`; and Overloaded: There is no room to a node, and `options.refuse`; the others have got it.
+            Overloaded: A receiver is full, and `options.refuse` is set. The other receivers have got the event.
         """
         route = self._routes.get(subject) or self._stored_routes.get(subject) or self.route(subject)
         body = encode(payload)
@@ -195,7 +204,7 @@ class Publisher:
             if is_new is False:
                 return Published(0, duplicate=True)
             route = self._stored_routes.get(subject) or self.route(subject)
-            self._turn_at += bool(is_new)  # the loop has had its turn
+            self._turn_at += bool(is_new)  # storing the event has yielded to the event loop
         sent = await self.announce(route, subject, body, options, client)
         if asked.id is not None:
             return Published(sent)
@@ -215,13 +224,13 @@ class Publisher:
         return self._send_to_all(route, event, deadline_at, options, client)
 
     def pass_on(self, subject: str, bodies: Sequence[Raw], meta: dict[int, Any] | None = None) -> bool:
-        """Send a client's events at once. `meta` may hold only their headers.
+        """Send a client's events at once, to all receivers or to none. `meta` may hold only their headers.
 
         Returns:
-            False if nothing was sent: a stream, a tree or another node's group is involved, or a receiver lacks room.
+            False if nothing was sent: a stream, a tree or another node's group is involved, or a receiver is full.
         """
         route, size = self._routes.get(subject), sum(map(len, bodies))
-        if meta:  # each event repeats its headers on the way to another node
+        if meta:  # each event to another node repeats the headers
             size += len(bodies) * len(encode(meta))
         if route is None or len(route.nodes) > self._direct_max or size > self._large_bytes:
             return False
@@ -257,13 +266,13 @@ class Publisher:
         """Return the receivers of a subject's events.
 
         Raises:
-            BadRequest: It is none.
+            BadRequest: The subject is invalid.
         """
         known = self._routes.get(subject) or self._stored_routes.get(subject)
         return known or self._wanted.route(valid_subject(subject))
 
     def pick(self, group: QueueGroup, subject: str) -> str:
-        """The node whose turn it is, or another one, if it has no room or could not be reached."""
+        """Return the next node of a queue group, skipping full and unreachable nodes unless all are so."""
         node = first = group.next()
         for _ in group.nodes:
             if self._may_take(node, group.name, subject):
@@ -279,16 +288,18 @@ class Publisher:
         deadline_at: float,
         issue: _Issue | None = None,
     ) -> bool:
-        """Hand an event to subscriptions on this node, when they have room.
+        """Deliver an event to subscriptions on this node, and wait while they are full.
 
         Args:
+            plain: Whether the subscriptions without a queue group get the event.
+            groups: The queue groups of which one local member gets the event.
             issue: Makes the receipt of an at-least-once event for one group.
 
         Returns:
-            False if there is none, or all have ended before they had.
+            False if no subscription matches, or all have closed during the wait.
 
         Raises:
-            DeadlineExceeded: They had none in time.
+            DeadlineExceeded: A subscription stayed full until the deadline.
         """
         errand = _Errand(self._node, plain, groups)
         errand.issue = issue
@@ -297,7 +308,7 @@ class Publisher:
         return any(not subscription.closed for subscription in errand.here)
 
     def on_view(self, view: View) -> None:
-        """The cluster has changed."""
+        """Apply a membership change: drop the links and the allowances of former members."""
         self.savings.on_members(max(0, len(view.offers) - 1), self.published)
         self._direct_max = view.direct_max
         for links in (self._links, self._failing):
@@ -308,10 +319,11 @@ class Publisher:
                 self.allowances.put(node, {})
 
     async def _publish_slowly(self, subject: str, payload: Any) -> int:
-        self._wanted.route(valid_subject(subject))  # remembered, so that `publish` finds it
+        self._wanted.route(valid_subject(subject))  # caches the route, so that `publish` finds it
         return await self.publish(subject, payload)
 
     async def _publish_late(self, route: SubjectRoute, event: Envelope, deadline_at: float) -> int:
+        """Finish a `publish` that could not be sent at once, and record its duration."""
         began = self._now()
         try:
             sent = await self._send_to_all(route, event, deadline_at)
@@ -326,26 +338,27 @@ class Publisher:
         raise error
 
     async def _after_a_turn(self, sent: int) -> int:
+        """Yield to the event loop once, so that a publishing loop does not starve other tasks. Return `sent`."""
         self._turn_at = self.published + self.sends_per_pass_max
         await loop_pass()
         return sent
 
     def _send_at_once(self, route: SubjectRoute, event: Envelope, deadline_at: float) -> bool:
-        """Send to all if all are other nodes that can take it now, and to none otherwise."""
+        """Send to all receivers if all are other nodes that can take the event now. Otherwise return False."""
         if route.groups or len(route.nodes) > self._direct_max:
             return False
         connections = self._connections(route.nodes, event.to)
         if connections is None:
             return False
         for connection in connections:
-            if deadline_at:  # what is left of it is written into the envelope when it leaves
+            if deadline_at:  # each connection writes the remaining time into its own envelope
                 event = Envelope(_EVENT, event.to, 0, 0, event.meta, event.body)
             connection.send(event, deadline_at)
         self.sent += len(connections)
         return True
 
     def _connections(self, nodes: Sequence[str], subject: str) -> list[Connection] | None:
-        """Return the connections to some nodes, or None unless all are open and have room."""
+        """Return the connections to `nodes`, or None unless all are open and have capacity."""
         connections = []
         for node in nodes:
             link = self._links.get(node)
@@ -363,7 +376,11 @@ class Publisher:
         options: SendOptions | None = None,
         client: ClientSender | None = None,
     ) -> int:
-        """Send to the receivers that have room, then to the rest concurrently, so that a slow one delays no other."""
+        """Send to the receivers that have capacity, then to the rest concurrently, so that a slow one delays no other.
+
+        Returns:
+            The number of nodes reached. For a `client`, a node counts once the event is queued in its flow.
+        """
         reached: set[str] = set()
         if len(route.nodes) > self._direct_max and await self._trees.spread(event, deadline_at):
             self.savings.on_spread()
@@ -425,7 +442,7 @@ class Publisher:
     def _send_here_at_once(
         self, errand: "_Errand", event: Envelope, deadline_at: float, client: ClientSender | None
     ) -> "list[_Errand]":
-        """Deliver an event to the local subscriptions that have room. Return an errand for each other subscription."""
+        """Deliver an event to the local subscriptions that have space. Return a target for each one that must wait."""
         errand.here = self._targets_here(event.to, errand)
         ready, waiting = [], []
         for subscription in errand.here:
@@ -443,7 +460,7 @@ class Publisher:
         return self.flows.to_subscription(errand.here[0]) if errand.here else self.flows.to_node(errand.node, event.to)
 
     async def _send_queued(self, errand: "_Errand", deadline_at: float, message: WaitingMessage) -> None:
-        """Send a client's event from its flow. The client's verb has returned, so only an expiry limits the wait."""
+        """Send a client's event from its flow. The client's call has returned, so only an expiry limits the wait."""
         event = message.envelope
         if errand.here and not errand.here[0]._blocks(event, self._node):
             self._deliver_here(errand.here, errand, event, deadline_at)
@@ -454,7 +471,7 @@ class Publisher:
     async def _see_to(
         self, errand: "_Errand", tried: set[str], reached: set[str], event: Envelope, deadline_at: float
     ) -> None:
-        """Send it when there is room or a link. What was for a group and could not be sent goes to another member."""
+        """Wait for a target's link or capacity, and send. If a group's node is unreachable, try another member."""
         errands = [errand]
         while errands:
             errand = errands.pop()
@@ -475,6 +492,7 @@ class Publisher:
                     self._drops.report("event", event.to, error)
 
     def _errands(self, route: SubjectRoute, subject: str, options: SendOptions | None) -> "list[_Errand]":
+        """Pick a node for each queue group, and return one target for each receiving node."""
         picked: dict[str, list[QueueGroup]] = {}
         key = None if options is None else options.key
         for group in route.groups:
@@ -486,15 +504,16 @@ class Publisher:
         ]
 
     def _pick_by_key(self, group: QueueGroup, key: Key) -> str:
-        """Its node, even if it has no room: order is what a key is for. Another only if it could not be reached."""
+        """Return the node of a key, even if it is full, to keep the order. Pick another only if it is unreachable."""
         node = node_of_key(key, group.nodes)
         link = self._failing.get(node)
         return group.next() if link is not None and self._still_fails(node, link) else node
 
     def _may_take(self, node: str, group: str, subject: str) -> bool:
+        """Return whether a group's node can take an event now, as far as this node knows."""
         if node == self._node:
             turns = self._here.of(subject).groups.get(group)
-            return turns is not None and turns.has_room  # none: it has ended since the route was made
+            return turns is not None and turns.has_room  # None: the group has closed since the route was built
         link = self._links.get(node)
         if link is not None and link.connection is not None and not link.connection.has_credit:
             return False
@@ -503,8 +522,9 @@ class Publisher:
         return node not in self._failing or not self._still_fails(node, self._failing[node])
 
     def _still_fails(self, node: str, link: Link) -> bool:
-        """Whether there is no open link yet where the last attempt failed. Makes another attempt, in the background:
-        a node with one bad channel must not hold up every publisher, each time.
+        """Return whether a link that failed to open is still not open, and retry it in the background.
+
+        Publishers do not wait for the retry, because a node with one broken channel would delay each of them.
         """
         link.open()
         if link.connection is None and link.state is not LinkState.CLOSED:
@@ -513,15 +533,17 @@ class Publisher:
         return False
 
     async def _wait_and_send(self, errand: "_Errand", event: Envelope, deadline_at: float) -> None:
+        """Wait until one target can take the event, and send it."""
         scope = get_scope()
         ends_at = (scope and scope.deadline_at) or self._loop.time() + self._timeout_s
         if errand.node == self._node:
-            targets = errand.here or self._targets_here(event.to, errand)  # of a group whose other member has failed
+            # `here` is empty after a failover from another member of the group
+            targets = errand.here or self._targets_here(event.to, errand)
             async with self._until(ends_at, "a subscription on this node took nothing in", errand, event):
                 while (
                     blocked := next((each for each in targets if each._blocks(event, self._node)), None)
                 ) is not None:
-                    await blocked.wait_room()  # another may have become full meanwhile
+                    await blocked.wait_room()  # loop, because another subscription may fill up meanwhile
             self._deliver_here(targets, errand, event, deadline_at)
             return
         if self._limited:
@@ -555,7 +577,7 @@ class Publisher:
         self._send(connection, errand, event, deadline_at)
 
     def _send(self, connection: Connection, errand: "_Errand", event: Envelope, deadline_at: float) -> None:
-        if errand.groups or deadline_at:  # what is left of a deadline is written into the envelope when it leaves
+        if errand.groups or deadline_at:  # each connection writes the remaining time into its own envelope
             event = Envelope(_EVENT, event.to, 0, 0, errand.meta(event.meta), event.body)
         try:
             if errand.options is None:
@@ -569,6 +591,7 @@ class Publisher:
 
     @contextlib.asynccontextmanager
     async def _until(self, ends_at: float, what: str, errand: "_Errand", event: Envelope) -> AsyncIterator[None]:
+        """Apply the deadline `ends_at`, and raise `DeadlineExceeded` with the reason `what` when it passes."""
         try:
             async with asyncio.timeout_at(ends_at):
                 yield
@@ -588,7 +611,7 @@ class Publisher:
     def _deliver_here(
         self, targets: Sequence[Subscription[Any]], errand: "_Errand", event: Envelope, deadline_at: float
     ) -> None:
-        """Deliver what would otherwise have crossed the network, in the form that it would have there."""
+        """Deliver an event to local subscriptions, in the form that it would have after crossing the network."""
         envelope = Envelope(_EVENT, event.to, 0, 0, errand.meta(event.meta), event.body)
         arrive(envelope)
         delivery = Delivery(envelope, self._node, deadline_at)
@@ -605,15 +628,15 @@ class Publisher:
 
 
 class _Errand:
-    """One event for one node, and the subscriptions there that it is for.
+    """One receiving node of an event, and the subscriptions on that node that the event is for.
 
     Attributes:
-        node: Its node id.
-        plain: Whether it is for the subscriptions in no group.
-        groups: Of which it is for one member each.
-        here: Whose turn it is, if the node is this one.
+        node: The node's id.
+        plain: Whether the event is for the subscriptions without a queue group.
+        groups: The queue groups for which this node was picked.
+        here: The selected subscriptions, if the node is this one.
         issue: Makes the event's receipt, if it needs one.
-        options: Of the event, or None.
+        options: The event's send options, or None.
     """
 
     __slots__ = ("groups", "here", "issue", "node", "options", "plain")
@@ -629,13 +652,14 @@ class _Errand:
         self.issue: _Issue | None = None
 
     def only_for(self, subscription: Subscription[Any]) -> "_Errand":
-        """Return the part of a local errand that is for one subscription."""
+        """Return a copy of a local target that is restricted to one subscription."""
         part = _Errand(self.node, self.plain, self.groups, self.options)
         part.here = (subscription,)
         part.issue = self.issue
         return part
 
     def meta(self, common: dict[int, Any] | None) -> dict[int, Any] | None:
+        """Return the envelope's meta: `common`, plus the names of the groups for which this node was picked."""
         if not self.groups:
             return common
         names = [group.name for group in self.groups]

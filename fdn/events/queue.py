@@ -1,12 +1,13 @@
-"""The bounded queue of one subscription, and what happens when it is full.
+"""The bounded queue of one subscription, and its overflow policies.
 
-- `wait`: what comes keeps the credit of the batch that it came in, until there is room. The publisher, which then gets
-  no further credit, waits; what is held here beyond the queue is at most one credit window for each peer.
-- `drop_oldest`, `drop_newest`: never hold credit. What is dropped is counted, and told at its place as a `Gap`.
+- `wait`: an event that finds the queue full is queued anyway, and keeps the credit of its batch until there is space.
+  Its publisher gets no further credit, and waits. The excess is therefore at most one credit window for each peer.
+- `drop_oldest`, `drop_newest`: events hold no credit, except while `is_patient` is set. Dropped events are counted, and
+  the reader gets a `Gap` in their place.
 
-An event with `latest=` replaces the waiting event of its series, and so needs no room: see `fdn.messages.latest`.
+An event with `latest=` replaces the waiting event of its series, and so needs no space: see `fdn.messages.latest`.
 
-No clock and no task: a callback tells the reader that there is more.
+Pure: the queue has no clock and no task, and notifies its reader through a callback.
 """
 
 import collections
@@ -24,9 +25,9 @@ from fdn.transports.wire.envelope import Envelope
 __all__ = ("Delivery", "Dropped", "EventQueue", "Gap", "OverflowPolicy")
 
 
-# A body is a view into the batch that it came in. Small ones are copied out, or each could keep 64 KiB alive.
+# A body is a view into its received batch. Small bodies are copied, or each could keep 64 KiB alive.
 _COPIED_BYTES_MAX: Final = 16 * 1024
-_RUN_EVENTS_MAX: Final = 511  # beside the event that a run begins with
+_RUN_EVENTS_MAX: Final = 511  # the most events in a run, after its first event
 
 
 class OverflowPolicy(enum.StrEnum):
@@ -48,13 +49,13 @@ class Gap(msgspec.Struct, frozen=True):
 
 
 class Delivery(msgspec.Struct, gc=False):
-    """One event on its way to the subscriptions of one node.
+    """An event that has reached this node, as its subscriptions queue it.
 
     Attributes:
-        envelope: As it came in; its body is encoded.
+        envelope: The received envelope; its body is still encoded.
         origin: Node id of the publisher's node.
-        deadline_at: Loop time after which it expires, or 0.0.
-        receipt: Of an at-least-once event; None for other events.
+        deadline_at: Loop time after which the event expires, or 0.0.
+        receipt: The receipt of an at-least-once event; None for other events.
     """
 
     envelope: Envelope
@@ -79,7 +80,7 @@ class Delivery(msgspec.Struct, gc=False):
 
 
 class Dropped:
-    """A gap that may still grow."""
+    """A mutable count of consecutive dropped events in the queue. The reader gets it as a `Gap`."""
 
     __slots__ = ("count",)
 
@@ -91,23 +92,24 @@ class EventQueue:
     """A queue of events with limits on count and bytes, and an overflow policy.
 
     Args:
-        policy: What to do when it is full.
-        events_max: Events that it holds.
-        bytes_max: Bytes of payload that it holds; one event more than this still passes when nothing else waits.
+        policy: The action when the queue is full.
+        events_max: The number of events at which the queue is full.
+        bytes_max: The payload bytes at which the queue is full. The last accepted event may exceed the limit.
 
     Attributes:
-        items: What waits, in order: deliveries, and marks where some were dropped.
-        count: Events that wait, those that hold their credit included.
-        size: Bytes of payload of those.
-        full: Whether an event that came now would wait or be dropped.
+        items: The queued events in order, with markers where events were dropped.
+        count: The number of queued events, including those that hold their credit.
+        size: The payload bytes of the queued events.
+        full: Whether a new event would have to wait or be dropped.
         dropped: Events dropped so far.
         taken_while_full: The number of events that the reader has taken from the full queue.
         places: The waiting event of each series.
-        is_patient: Whether `drop_oldest` waits as `wait` does, while only the limit on bytes is reached.
+        is_patient: Whether `drop_oldest` applies back-pressure as `wait` does, while only the limit on bytes is
+            reached.
         on_superseded: Called for each event that a newer one has replaced. Must not raise.
-        on_more: Called when there is more to read than before, if it is set. Must not raise.
+        on_more: Called after an event is queued, if it is set. Must not raise.
         on_overrun: Called for an event that is dropped although the policy is `wait`. Must not raise.
-        on_room: Called when it is not full any more, if it is set. Must not raise.
+        on_room: Called when the queue stops being full, if it is set. Must not raise.
     """
 
     __slots__ = (
@@ -157,20 +159,23 @@ class EventQueue:
         return self._policy is OverflowPolicy.WAIT or (self.is_patient and self.count < self._events_max)
 
     def replaces(self, series: Series | None, size: int) -> bool:
-        """Return whether an event would replace a waiting one. It may grow, unless the other events fill the queue."""
+        """Return whether an event of `size` bytes would replace the waiting event of its series.
+
+        A larger event does so only if the other events leave the queue below its limit on bytes.
+        """
         older = None if series is None else self.places.get(series)
         if older is None:
             return False
         return size <= len(older.envelope.body) or self.size - len(older.envelope.body) < self._bytes_max
 
     def takes(self, count: int, size: int) -> bool:
-        """Return whether some events with `size` bytes in all would neither wait nor cause a drop."""
+        """Return whether `count` events with `size` bytes in total fit without a wait or a drop."""
         if self._policy is not OverflowPolicy.WAIT and self.count >= _RUN_EVENTS_MAX:
-            return False  # the reader is behind, and single events give it more turns
+            return False  # the reader lags, and delivering events singly lets it run more often
         return not self.full and self.count + count <= self._events_max and self.size + size <= self._bytes_max
 
     def put(self, delivery: Delivery, ticket: Ticket) -> None:
-        """Take one event. Never waits."""
+        """Queue one event, or apply the overflow policy. Never waits."""
         meta = delivery.envelope.meta
         if meta is not None and LATEST in meta and (series := delivery.series) is not None:
             if self.replaces(series, len(delivery.envelope.body)):
@@ -178,9 +183,10 @@ class EventQueue:
                 return
             if self.full and not self._take_full(ticket):
                 return
-            delivery = self.places[series] = msgspec.structs.replace(delivery)  # other subscriptions have the original
+            # a copy, because `_replace` changes it and other subscriptions share the original
+            delivery = self.places[series] = msgspec.structs.replace(delivery)
         elif self.full and not self._take_full(ticket):
-            delivery.handled()  # the policy has decided
+            delivery.handled()  # an event that the policy drops counts as handled
             return
         body = delivery.envelope.body
         size = len(body)
@@ -195,7 +201,7 @@ class EventQueue:
             on_more()
 
     def take(self) -> Delivery | Gap | None:
-        """The next in order; None if there is none."""
+        """Remove and return the next event or gap, or return None if the queue is empty."""
         if not self.items:
             return None
         item = self.items.popleft()
@@ -236,13 +242,13 @@ class EventQueue:
         return bodies
 
     def release(self) -> None:
-        """Give back the credit that is held, and keep what came: there will be no more."""
+        """Release all credit that queued events hold. The events stay queued."""
         held, self._held = self._held, collections.deque()
         for ticket in held:
             ticket.release()
 
     def lose_patience(self) -> None:
-        """Let a `drop_oldest` queue hold up no publisher, until `is_patient` is set again."""
+        """End the back-pressure of a `drop_oldest` queue, until `is_patient` is set again."""
         self.is_patient = False
         self.release()
         if self.on_room is not None:
@@ -276,7 +282,7 @@ class EventQueue:
             del self.places[series]
 
     def _take_full(self, ticket: Ticket) -> bool:
-        """Whether an event is taken in though the queue is full."""
+        """Apply the overflow policy to a new event. Return whether the event is to be queued."""
         if self.waits and not isinstance(ticket, NoTicket):
             ticket.held += 1
             self._held.append(ticket)
@@ -284,8 +290,8 @@ class EventQueue:
             self.release()
             self._drop_oldest()
         else:
-            # Drop also under `wait` when no sender can be blocked: a peer that sends without credit must not fill our
-            # memory.
+            # Drop even under `wait` if the event has no credit to hold. A peer that ignores credit must not fill this
+            # node's memory.
             self._drop_newest()
             return False
         return True
@@ -302,31 +308,32 @@ class EventQueue:
         last.count += 1
 
     def _drop_oldest(self) -> None:
-        """Drop as many as it takes: more than one if they are smaller than what fills the queue."""
+        """Drop the oldest events until the queue is below both limits, and count them in one marker at its head."""
         items = self.items
         first = items.popleft()
         if type(first) is Dropped:
-            mark = first  # of earlier drops, which the reader has not seen yet
+            mark = first  # the marker of earlier drops, which the reader has not seen yet
         else:
             mark = Dropped()
             items.appendleft(first)
         while items and (self.count >= self._events_max or self.size >= self._bytes_max):
             oldest = items.popleft()
-            assert type(oldest) is Delivery  # there is one mark, and it was in front
+            assert type(oldest) is Delivery  # the only marker was at the head
             self.count -= 1
             self.size -= len(oldest.envelope.body)
             if self.places:
                 self._vacate(oldest)
-            oldest.handled()  # the policy has decided
+            oldest.handled()  # an event that the policy drops counts as handled
             mark.count += 1
             self.dropped += 1
         items.appendleft(mark)
         self.full = False
 
     def _make_room(self) -> None:
+        """Use the space of a taken event: release one held credit, or else recompute `full`."""
         self.taken_while_full += 1
         if self._held:
-            self._held.popleft().release()  # one that came later has its place now
+            self._held.popleft().release()  # an event that held credit takes the freed slot
             return
         self.full = self.count >= self._events_max or self.size >= self._bytes_max
         if not self.full and self.on_room is not None:

@@ -1,6 +1,7 @@
-"""Answers `fdn.node.receivers`: how many receivers a subject, a pattern or a service has, as far as this node knows.
+"""The request `fdn.node.receivers`: how many receivers this node knows for a subject, a pattern or a service.
 
-A one-way sender asks before it sends, so that it can wait for its receiver. Wire format: spec 0001, section 4.4.
+A one-way sender makes this request before it sends, so that it can wait for its receiver. Wire format: spec 0001,
+section 4.4.
 """
 
 import asyncio
@@ -19,9 +20,10 @@ _UNGROUPED: Final = ""
 
 
 def receiver_answers(events: Events, directory: Directory, loop: asyncio.AbstractEventLoop) -> dict[str, Any]:
-    """Return the request's handler, for the control plane. `loop` is the loop of the data plane."""
+    """Return the request's handler by name, for the control plane. `loop` is the loop of the data plane."""
 
     async def count(question: Any) -> dict[str, int]:
+        """Return the number of receivers by queue group. The empty name counts those without a group."""
         match question:
             case {"publish": str(subject), **others} if not others:
                 await events.gate.settled()

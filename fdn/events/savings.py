@@ -7,13 +7,16 @@ __all__ = ("TrafficSavings",)
 
 
 class TrafficSavings:
-    """Counts envelopes. `published` and `wanted` are the publisher's totals of events and of direct envelopes."""
+    """Counts the envelopes that a broadcast would have needed, and those that routing by interest did need.
+
+    In the methods, `published` is the publisher's total of events, and `wanted` its total of direct envelopes.
+    """
 
     def __init__(self) -> None:
         self._others = self._published = self._broadcast = self._wanted = self._saved = 0
 
     def on_members(self, others: int, published: int) -> None:
-        """Take the number of other living members, which holds for the following events."""
+        """Set the number of other living members. It applies to the events after the first `published`."""
         self._broadcast += (published - self._published) * self._others
         self._others, self._published = others, published
 
@@ -27,7 +30,7 @@ class TrafficSavings:
         self._wanted += envelopes
 
     def totals(self, published: int, wanted: int) -> tuple[int, int]:
-        """Return the envelopes of a broadcast, and the saved ones. Neither falls when a waiting event leaves."""
+        """Return the envelopes that a broadcast would have needed, and those saved. Neither total ever decreases."""
         self.on_members(self._others, published)
         self._saved = max(self._saved, self._broadcast - self._wanted - wanted)
         return self._broadcast, self._saved

@@ -1,9 +1,9 @@
-"""Restores each publisher's order for events that arrived along broadcast trees.
+"""A reorder buffer that restores each publisher's order for events that arrive along broadcast trees.
 
-A tree that changes may bring a later event first. What comes early is held back until the gap before it is closed, or
-has stood for too long: then what is missing counts as lost, as an event may be.
+A changing tree may deliver a later event first. Such an event is held back until the gap before it closes, or times
+out. After a timeout the missing events count as lost, which at-most-once delivery allows.
 
-No clock and no task: the caller passes the time.
+Pure: it has no clock and no task, and the caller passes the time.
 """
 
 import dataclasses
@@ -16,31 +16,34 @@ from fdn._dataclass import dataclass
 
 __all__ = ("EventSequence",)
 
-_PUBLISHERS_MAX: Final = 16384  # remembered; as many as Plumtree tells apart
-_BEGINNING: Final = 16  # a first event with a higher number has not overtaken all before: we have come to know it late
+_PUBLISHERS_MAX: Final = 16384  # publishers tracked; as many as Plumtree tells apart
+# a first event with a higher number means that this node joined late, so no earlier events are awaited
+_BEGINNING: Final = 16
 
 T = TypeVar("T")
 
 
 @dataclass(slots=True)
 class _Publisher(Generic[T]):
+    """The reorder state of one publisher: the next expected number, and the events held back."""
+
     generation: int
     next: int = 1
     held: dict[int, T] = dataclasses.field(default_factory=dict)
-    due: float = math.inf  # when the gap has stood for too long
+    due: float = math.inf  # the time at which the current gap times out
 
 
 class EventSequence(Generic[T]):
     """A reorder buffer for the events of all publishers.
 
     Args:
-        gap_s: Seconds that a gap may stand.
-        held_max: Events held back at once, of all publishers; past it a publisher's next event ends the wait for its
-            gap.
+        gap_s: How long to wait for a missing event, in seconds.
+        held_max: The number of events held back, over all publishers. Beyond it, a publisher's next event ends the wait
+            for all its gaps.
 
     Attributes:
-        lost: Numbers that were given up.
-        late: Events that came after that, and were dropped.
+        lost: The number of events that were given up.
+        late: The number of events that arrived after they were given up, and were dropped.
         on_lost: Called with a publisher, and the number of its events that were given up.
     """
 
@@ -54,12 +57,12 @@ class EventSequence(Generic[T]):
         self.on_lost: Callable[[str, int], None] = lambda publisher, count: None
 
     def take(self, publisher: str, generation: int, number: int, event: T, now: float) -> list[T]:
-        """An event is here, for the first time. Returns those that may be handed over now, in order.
+        """Add an event that has arrived for the first time. Return the events that can be delivered now, in order.
 
         Args:
-            publisher: Its node id.
-            generation: Its boot generation. Each generation counts from 1.
-            number: The event's.
+            publisher: The publisher's node id.
+            generation: The publisher's boot generation. Each generation counts from 1.
+            number: The event's sequence number.
         """
         known = self._publishers.get(publisher)
         ready: list[T] = []
@@ -81,16 +84,16 @@ class EventSequence(Generic[T]):
         return ready
 
     def next_deadline(self) -> float | None:
-        """When `expire` has something to do."""
+        """Return the time at which the next gap times out, for `expire`, or None."""
         return min((self._publishers[publisher].due for publisher in self._waiting), default=None)
 
     def expire(self, now: float) -> list[T]:
-        """Give up the gaps that have stood for too long; returns what waited behind them."""
+        """Give up the gaps that have timed out, and return the events that waited behind them."""
         overdue = sorted(publisher for publisher in self._waiting if self._publishers[publisher].due <= now)
         return [event for publisher in overdue for event in self._skip(publisher, self._publishers[publisher], now)]
 
     def _run(self, publisher: str, known: _Publisher[T], now: float) -> list[T]:
-        """What is next, and all behind it without a gap."""
+        """Remove and return the consecutive events from the next expected number on, and update the gap's timeout."""
         ready = []
         while known.next in known.held:
             ready.append(known.held.pop(known.next))
@@ -105,6 +108,7 @@ class EventSequence(Generic[T]):
         return ready
 
     def _skip(self, publisher: str, known: _Publisher[T], now: float) -> list[T]:
+        """Give up a publisher's first gap, and return the consecutive events behind it."""
         first = min(known.held)
         self.lost += first - known.next
         self.on_lost(publisher, first - known.next)

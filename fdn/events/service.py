@@ -1,12 +1,15 @@
-"""Publish and subscribe: at most once, from a publisher to only the nodes that subscribe to the subject.
+"""Publish and subscribe on one node: `Events` owns the subscriptions, the publisher and the receive path.
 
-The publisher sends one envelope to each node with plain subscribers, and to one node of each queue group; the node
-hands it to its own subscriptions. An envelope without `groups` is for the plain subscribers; one with it names the
-groups that this node was picked for, and by the empty name the plain subscribers too. Where links are few, what many
-nodes want goes to their plain subscribers along trees (`fdn.events.trees`).
+Delivery is at most once, and goes only to the nodes that subscribe to the subject. The publisher sends one envelope to
+each node with *plain* subscribers, which are in no queue group, and to one node of each queue group. That node passes
+the event to its own subscriptions.
 
-An undelivered event is not reported. Credit provides back-pressure: a subscription that waits (`wait`) keeps that of
-the batch which it cannot take in, and so, in the end, the whole link from that publisher's node.
+An envelope without the meta `groups` is for the plain subscribers. Otherwise `groups` names the queue groups for which
+this node was picked, and the empty name stands for the plain subscribers. In a sparse overlay, an event for many nodes
+reaches their plain subscribers along broadcast trees (`fdn.events.trees`).
+
+The publisher is not notified of an undelivered event. Credit provides back-pressure: a full subscription with the
+policy `wait` keeps the credit of the batch, and so eventually blocks the link from the publisher's node.
 """
 
 import asyncio
@@ -70,7 +73,7 @@ class EventsStats:
     unwanted: int  # received events that matched no subscription
     malformed: int
     dropped: int  # events dropped by full subscriptions
-    failed: int  # payloads that did not fit, handlers that raised
+    failed: int  # invalid payloads, and handlers that raised
     expired: int  # events whose deadline had passed
     pending: int  # events queued in subscriptions
     subscriptions: int
@@ -85,19 +88,20 @@ class EventsStats:
 
 
 class Events:
-    """The subscriptions of one node, and what comes in for them. All methods belong to the data plane's loop.
+    """The subscriptions of one node, and the events that arrive for them. All methods run on the data plane's loop.
 
     Args:
-        node: Our own node id.
-        node_name: For contexts.
-        generation: Of our boot.
-        interceptors: Around every handler.
-        announce: Tells the cluster what is wanted here, and returns, within the given timeout, the names of those
-            living members that have not confirmed; with None it does not wait.
+        node: This node's id.
+        node_name: This node's name, for `Context.node`.
+        generation: This node's boot generation.
+        interceptors: The interceptors that wrap every handler.
+        announce: Gossips this node's interests, and returns the names of the living members that have not confirmed
+            them within the given timeout. With None it does not wait.
 
     Attributes:
         publisher: The sending side.
         gate: Passes the events of durable streams to their part.
+        for_clients: Publishes the events that clients send.
     """
 
     def __init__(
@@ -135,9 +139,9 @@ class Events:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._closed = False
         self.for_clients: ClientEvents | None = None
-        self.on_numbered: Handler | None = None  # takes EVENTs that want an ACK
-        # Returns why a node is denied an action. It checks this node's subscriptions, and events from trees, whose
-        # publisher no other check sees.
+        self.on_numbered: Handler | None = None  # handles the EVENTs that need an ACK
+        # Returns the error that denies a node an action on a subject, or None. It checks this node's subscriptions, and
+        # events from trees, whose publisher no other check sees.
         self.object_to: Callable[[str, str, str], Error | None] | None = None
         self._n_received = self._n_unwanted = self._n_malformed = 0
 
@@ -156,12 +160,12 @@ class Events:
         retries: int = 0,
         decoder: "msgspec.msgpack.Decoder[Any]",
     ) -> Subscription[Any]:
-        """A subscription that gets events from now on, this node's own at least: the cluster is not told yet.
+        """Add a subscription. It gets this node's own events at once; `announced` makes it known to the cluster.
 
         Raises:
-            ConfigError: The pattern, the group, the policy or the handler is not possible.
-            Overloaded: There are `events.subscriptions_max` of them.
-            Denied: This node may not hear that.
+            ConfigError: The pattern, the group, the policy or the handler is invalid.
+            Overloaded: The node has `events.subscriptions_max` subscriptions.
+            Denied: This node may not subscribe to the pattern.
         """
         self.check_room(pattern, len(self._here))
         valid_retries(retries, handler)
@@ -203,9 +207,10 @@ class Events:
             raise denied
 
     async def announced(self, subscription: Subscription[Any], timeout_s: float | None = None) -> None:
-        """Return when the members know of it, and set its `unaware` to those that do not. Closes it if that fails.
+        """Announce a subscription, and wait for the members to confirm it. Close the subscription on an error.
 
-        An `fdn.deadline` around it shortens the time.
+        The names of the members that have not confirmed in time go to `unaware`. An enclosing `fdn.deadline` shortens
+        the wait.
         """
         try:
             if timeout_s is not None and not 0 <= timeout_s <= DEADLINE_S_MAX:
@@ -216,25 +221,25 @@ class Events:
             raise
 
     def balance_groups(self, balance: Callable[[str, Sequence[str]], Balance | None]) -> None:
-        """From now on `balance` says whose turn it is in a queue group, by its name and nodes."""
+        """Set the function that returns the load balancer for a queue group's name and nodes."""
         self._wanted.balance = balance
 
     def interests(self) -> tuple[Interest, ...]:
-        """What the cluster is told, sorted."""
+        """Return the sorted interests that this node announces to the cluster."""
         return () if self._closed else self._here.interests()
 
     def groups_of(self, pattern: str) -> list[str]:
-        """Return the queue group of each subscription to exactly this pattern. Another node counts once a group."""
+        """Return the queue group of each subscription to exactly this pattern. Another node counts once per group."""
         return self._here.groups_of(pattern) + self._wanted.groups_elsewhere(pattern)
 
     def on_view(self, view: View) -> None:
-        """The cluster has changed."""
+        """Pass a membership change to the routing table, the broadcast trees and the publisher."""
         self._wanted.on_view(view)
         self._trees.neighbours(view.broadcast_peers)
         self.publisher.on_view(view)
 
     def on_event(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """An EVENT came in."""
+        """Handle an EVENT: pass it to the client gateway, to acknowledged delivery, or to the local subscriptions."""
         if origin.is_client:
             if self.for_clients is not None:
                 self.for_clients.publish(origin, envelope, ticket)
@@ -259,7 +264,7 @@ class Events:
             deliver(delivery, ticket)
 
     def _on_spread(self, publisher: str, event: Spread) -> None:
-        """An event came along a tree. They all come, whether or not they are wanted here."""
+        """Deliver an event from a broadcast tree. A tree brings every event, whether or not this node subscribes."""
         local = self._here.of(event.subject)
         if not local.plain or (self.object_to is not None and self.object_to(publisher, "publish", event.subject)):
             return
@@ -270,7 +275,11 @@ class Events:
             subscription.deliver(delivery, _NO_TICKET)
 
     def restrict(self, judge: Callable[[str], Callable[[str, str], Error | None] | None]) -> None:
-        """From now on members are sent only what they may hear; call it again when other rules are in force."""
+        """Send members only the events that they may subscribe to. Call it again when the permission rules change.
+
+        Args:
+            judge: Returns the permission check for a node id, or None if that node may do everything.
+        """
         self._wanted.restrict = judge
         self._wanted.own_changed()
 
@@ -279,7 +288,7 @@ class Events:
     def take(
         self, envelope: Envelope, peer: str, ticket: Ticket, deadline_at: float, receipt: Receipt | None
     ) -> Outcome:
-        """Hand over an event that came in and wants an ACK."""
+        """Queue an event that needs an ACK at its subscriptions, and return the outcome."""
         local = self._here.of(envelope.to)
         groups = None if envelope.meta is None else envelope.meta.get(MetaKey.GROUPS)
         targets = local.plain if groups is None else self._named(local, groups)
@@ -289,7 +298,7 @@ class Events:
                 receipt.handled()
             return Outcome.ACCEPTED if groups is None else Outcome.REFUSED
         if isinstance(ticket, NoTicket) and any(subscription.full for subscription in targets):
-            return Outcome.FULL  # it was sent without credit, and so would be dropped
+            return Outcome.FULL  # it has no credit to hold, so a full queue would drop it
         self._n_received += 1
         if receipt is not None:
             receipt.open = len(targets)
@@ -299,21 +308,21 @@ class Events:
             deliver(delivery, ticket)
         return Outcome.ACCEPTED
 
-    # -- the end
+    # -- shutdown
 
     @property
     def handling(self) -> int:
-        """Subscriptions whose handlers have something to do."""
+        """The number of subscriptions whose handlers have queued or running events."""
         return sum(isinstance(subscription, HandledSubscription) and subscription.busy for subscription in self._here)
 
     async def drain(self) -> None:
-        """Return when no event waits for a handler. What waits in iterators is their readers' affair."""
+        """Wait until all handlers are idle. Events that are queued for iterators are not awaited."""
         for subscription in self._here:
             if isinstance(subscription, HandledSubscription):
                 await subscription.wait_idle()
 
     async def close(self) -> None:
-        """End every subscription; what has arrived can still be read."""
+        """End every subscription, and cancel the handlers. Iterators can still read their queued events."""
         self._closed = True
         self.gate.close()
         self._trees.close()
@@ -331,7 +340,7 @@ class Events:
         return list(self._here)
 
     def holdups(self) -> Iterator[tuple[WatchedReceiver, Holdup]]:
-        """Yield the subscriptions whose events wait for a run."""
+        """Yield each subscription whose queued events are blocked by a handler run or a reader, with that holdup."""
         for subscription in self._here:
             if (holdup := subscription._find_holdup()) is not None:
                 yield WatchedReceiver(subscription, subscription.pattern, is_service=False), holdup
@@ -357,7 +366,7 @@ class Events:
             trees=self._trees.stats(),
         )
 
-    # -- subscriptions here
+    # -- local subscriptions
 
     def _detach(self, subscription: Subscription[Any]) -> None:
         if self._here.discard(subscription) and not self._closed:
@@ -370,6 +379,7 @@ class Events:
             await self._announced(None)
 
     def _named(self, local: Local, names: object) -> list[Subscription[Any]]:
+        """Return the subscriptions that an envelope's list of groups selects: one member of each named group."""
         if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
             self._n_malformed += 1
             return []
@@ -377,9 +387,10 @@ class Events:
         targets += [local.groups[name].next() for name in dict.fromkeys(names) if name in local.groups]
         return targets
 
-    # -- telling the cluster
+    # -- announcing interests
 
     async def _announced(self, timeout_s: float | None) -> tuple[str, ...]:
+        """Announce the interests, and return the names of the members that have not confirmed in time."""
         if timeout_s is None:
             timeout_s = self._settings.subscribe_timeout_s
         scope = scope_var.get()
@@ -388,7 +399,7 @@ class Events:
         return await asyncio.shield(self._soon(timeout_s))
 
     def _soon(self, timeout_s: float | None) -> "asyncio.Task[tuple[str, ...]]":
-        """One announcement for all changes of one loop pass: the record is sent whole each time."""
+        """Schedule one announcement for all changes of this loop iteration, because each sends the whole record."""
         task = self._announcements.get(timeout_s)
         if task is None:
             task = self._announcements[timeout_s] = start_task(self._announce_once(timeout_s), self._loop)
@@ -399,7 +410,7 @@ class Events:
 
     async def _announce_once(self, timeout_s: float | None) -> tuple[str, ...]:
         await loop_pass()
-        del self._announcements[timeout_s]  # what changes from here on is not in it
+        del self._announcements[timeout_s]  # later changes need a new announcement
         return await self._announce(timeout_s)
 
 

@@ -1,7 +1,15 @@
-"""The kernel's share of durable streams: decides whether a published event must be stored first.
+"""The gate between the publisher and durable streams: it decides whether an event must be stored first.
 
-The publisher asks only for subjects without a cached route, so ordinary events cost nothing. While the node may have
-missed a stream, every subject is captured and waits. A lone node keeps its events until it meets its cluster.
+The gate belongs to the kernel, because the streams part loads only in a cluster that has streams. The publisher
+consults it only for subjects without a cached route, so ordinary events cost nothing. A subject is *captured* if its
+events must pass `StreamGate.store`.
+
+The gate keeps an event from bypassing a stream that this node does not know yet:
+
+- The node is *unsure* while it waits for the members' records after a join, or while its catalog of streams is behind.
+  It then captures every subject, and publishers wait.
+- A node that has not met its cluster cannot wait, because it may be the first node. It delivers events at once, and
+  buffers them in `UnplacedEvents` for a stream that it may learn of later.
 """
 
 import asyncio
@@ -30,17 +38,17 @@ __all__ = ("PART", "EventSink", "RunEvent", "StreamGate")
 
 _log = logging.getLogger(__name__)
 PART: Final = "streaming"
-_ALONE_S: Final = 5.0  # for which a restarted member waits for its former cluster
-_HOLD_SHARE: Final = 0.8  # of `calls.timeout_s`, so that waiting for a redial fails no event
-_STRAGGLERS_S: Final = 0.1  # for which further records are awaited, if the first ones show no streams
-_RETURN_S: Final = 1.0  # within which the present record of a returning member arrives
+_ALONE_S: Final = 5.0  # how long a restarted member waits for its former cluster
+_HOLD_SHARE: Final = 0.8  # the share of `calls.timeout_s` that events may wait for a redial, so that none times out
+_STRAGGLERS_S: Final = 0.1  # how long to wait for further members' records, if the first ones show no streams
+_RETURN_S: Final = 1.0  # the time within which the current record of a returning member arrives
 RunEvent = tuple[str, Any, str | bytes | None, str]  # subject, body, key and id
 
 
 class EventSink(Protocol):
     """The streams part, as the gate uses it."""
 
-    is_behind: bool  # whether a member knows a newer declaration
+    is_behind: bool  # whether a member knows a newer stream declaration than this node
 
     def stream_of(self, subject: str) -> str:
         """Return the name of the stream that stores `subject`, or an empty string."""
@@ -51,7 +59,7 @@ class EventSink(Protocol):
     def store(
         self, stream: str, subject: str, body: Any, key: str | bytes | None, id: str
     ) -> Awaitable[bool | Published]:
-        """Store an event on a majority of the copies. The result is False for a duplicate, or `ID_REUSED`."""
+        """Store an event on a majority of the replicas. The result is False for a duplicate, or `ID_REUSED`."""
 
     def on_reused_id(self, subject: str) -> None:
         """Warn of an event whose id another subject has used. Raises `Conflict` under `strict`."""
@@ -71,7 +79,7 @@ class StreamGate:
 
     Attributes:
         sink: The streams part, once it has started.
-        on_change: Called when `captures` may give other answers.
+        on_change: Callbacks for every change that may affect the results of `captures`.
         is_active: Whether any subject may be captured.
     """
 
@@ -86,9 +94,11 @@ class StreamGate:
         self._unplaced: UnplacedEvents | None = None  # from the start until the node knows its cluster's streams
         self._has_met = True
         self._leaderless_until = -math.inf
-        self._founders: set[str] = set()  # a dead member has no record that would name it as one
-        self._members_min = 1  # of a whole cluster, as far as the settings tell
-        self._knows_others = False  # an only seed may fall silent between its handshake and its record
+        # the members that may bootstrap consensus; remembered, because a dead member has no record
+        self._founders: set[str] = set()
+        self._members_min = 1  # the smallest size of the complete cluster, according to the settings
+        # whether another member is known; a sole seed may fall silent between its handshake and its record
+        self._knows_others = False
         self._redialled_at = 0.0  # the time by which every running member has dialled this node again
         self.sink: EventSink | None = None
         self.on_change: list[Callable[[], None]] = []
@@ -101,7 +111,11 @@ class StreamGate:
         self._known: Collection[str] = ()
 
     def attach(self, control: "ControlPlane", host: PlaneHost, greeter: Greeter, load: Callable[[str], None]) -> None:
-        """Tell clients which subjects they must wait for. `load` starts a part, on the control plane's loop."""
+        """Serve `fdn.stream.subjects`, and notify clients when the stored subjects may have changed.
+
+        Args:
+            load: Starts a part by name, on the control plane's loop.
+        """
 
         def tell_clients() -> None:
             greeter.set_feature("streams", self.is_active)
@@ -138,13 +152,14 @@ class StreamGate:
     def joined(
         self, view: View, was_member: bool = False, known: Collection[str] = (), is_dialled: bool = False
     ) -> None:
-        """Hold all events until the members' records show whether the cluster has streams.
+        """Keep holding all events after a join, until the members' records show whether the cluster has streams.
 
         Args:
             view: The members after the attempt to join.
             was_member: Whether the node belonged to a cluster with consensus before this start. Such a node also waits
                 for that cluster, but only if it uses streams.
-            known: The ids of the living members before this join. Their records say nothing about the joined cluster.
+            known: The ids of the living members before this join. Their records reveal nothing about the joined
+                cluster.
             is_dialled: Whether members of an earlier cluster may be dialling this address. The node waits for them.
         """
         settings, redial_s = self._settings, 2 * self._settings.links.redial_max_s
@@ -164,12 +179,12 @@ class StreamGate:
         self.changed()
 
     def on_view(self, view: View) -> None:
-        """Load the streams part as soon as any member gossips it."""
+        """Apply a membership change: update the gate's state, and load the streams part once any member gossips it."""
         if view.has_leader:
             self._leaderless_until = -math.inf
         elif view.is_founded or self._has_lost_founders(view):
             self._leaderless_until = math.inf
-        else:  # a founder returns with its old record, and the new one follows
+        else:  # a bootstrapper returns with its old record, and the new one follows
             self._leaderless_until = min(self._leaderless_until, self._loop.time() + _RETURN_S)
         if not self._has_streams and any(PART in parts for parts in view.parts.values()):
             self._has_streams = True
@@ -199,7 +214,7 @@ class StreamGate:
             self.changed()
 
     def changed(self) -> None:
-        """Note that the sink's subjects or `is_behind` have changed."""
+        """Recompute the state, and wake held publishers. Call it when the sink's subjects or `is_behind` change."""
         self._is_unsure = self._doubts()
         if self._unplaced is not None and self._has_met and not self._is_unsure:
             unplaced, self._unplaced = self._unplaced, None
@@ -294,7 +309,7 @@ class StreamGate:
         return None
 
     async def _answer(self, payload: Any) -> Any:
-        """Answer `fdn.stream.subjects`. Only a node that has seen streams can prove that a stream was deleted."""
+        """Reply to `fdn.stream.subjects`. Only a node that has seen streams can prove that a stream was deleted."""
         subjects = await self.subjects()
         if not isinstance(payload, dict) or not payload.get("detailed"):
             return subjects
@@ -302,6 +317,7 @@ class StreamGate:
         return {"subjects": subjects, "complete": is_complete, "cut_off": self.is_cut_off, "unsure": self.lacks_leader}
 
     def _no_stream(self, subject: str, demand: str) -> Error:
+        """Return the error for an event that demands a stream, although no known stream stores its subject."""
         for name in self._declared.matching(subject):
             return NotFound(
                 f"this node declares the stream {name} for {subject!r}, but the stream was removed or changed",
@@ -322,14 +338,18 @@ class StreamGate:
         return self.sink.store(stream, subject, body, key, "")
 
     def _shows_cluster(self, view: View) -> bool:
-        """Return whether the members would know the cluster's streams: a log holder is there, or no node is missing."""
+        """Return whether the living members would know the cluster's streams.
+
+        They do if this node leads consensus, if another living member knows the cluster id, or if no expected node is
+        missing.
+        """
         living = [(it.me, it.standing) for it in view.members.values() if it.status == "alive" and it.standing]
         if any(it.role == "leader" if is_me else it.cluster_id for is_me, it in living):
             return True
         return len(living) >= max(2, self._members_min) and self._loop.time() >= self._redialled_at
 
     def _has_lost_founders(self, view: View) -> bool:
-        """Return whether the members that may found consensus are silent. They may have founded it since."""
+        """Return whether all members that may bootstrap consensus are silent. They may have bootstrapped it since."""
         self._founders = {
             node
             for node, it in view.members.items()
@@ -339,13 +359,16 @@ class StreamGate:
         return bool(founders) and not any(it.status == "alive" and it.standing for it in founders)
 
     def _stay_alone(self) -> None:
+        """Stop waiting for a former cluster."""
         self._alone, self._lacks_records = None, False
         self.changed()
 
     def _skip_stragglers(self) -> None:
+        """Stop waiting for the remaining members' records, unless there is a sign of streams."""
         if self._lacks_records and not self._has_streams and self.sink is None:
             self._lacks_records = False
             self.changed()
 
     def _doubts(self) -> bool:
+        """Return whether a member may know a stream that this node does not."""
         return self._lacks_records or (self._has_streams if self.sink is None else self.sink.is_behind)

@@ -39,13 +39,13 @@ from fdn.warnings.messages import DELIVERY_ENDS_EARLY
 __all__ = ("Event", "Subscription", "meta_to_forward", "policy_of", "wake")
 
 T = TypeVar("T")
-I_co = TypeVar("I_co", covariant=True)  # what iterating gives: `Event[T]`, or `Event[T] | Gap`
+I_co = TypeVar("I_co", covariant=True)  # the item type of the iterator: `Event[T]`, or `Event[T] | Gap`
 _NO_HEADERS: Final[Mapping[str, str]] = types.MappingProxyType({})
 _CLUSTERS: Final = int(MetaKey.CLUSTERS)
 _TRACE, _TRACESTATE, _HEADERS = int(MetaKey.TRACE), int(MetaKey.TRACESTATE), int(MetaKey.HEADERS)
 _OVERRUN: Final = "the queue is full, and the event came along a tree or without credit; raise queue_max"
-_EVENTS_PER_PASS_MAX: Final = 256  # read without waiting before the loop gets its turn
-# The task that last read an at-least-once event. A task that it starts, as `asyncio.wait_for` does, reads for it.
+_EVENTS_PER_PASS_MAX: Final = 256  # events read without waiting, before the reader yields to the event loop
+# The task that last read an at-least-once event. A child task, as `asyncio.wait_for` starts one, reads on its behalf.
 _reader_var: "contextvars.ContextVar[asyncio.Task[Any] | None]" = contextvars.ContextVar("fdn_reader", default=None)
 
 
@@ -148,7 +148,7 @@ class Subscription(Generic[I_co]):
         recorder = recorder or Recorder(loop)
         self._drops = recorder.drops
         self._warnings = recorder.warnings
-        self._reported: object = None  # stands for the last event that a new loop has found unhandled
+        self._reported: object = None  # the receipt of the last event that a new `async for` found unhandled
         self._meters = recorder.tables["event.in"]
         self.pattern = valid_pattern(pattern)
         self._meters.declare(self.pattern)
@@ -159,7 +159,7 @@ class Subscription(Generic[I_co]):
         self.unaware: tuple[str, ...] = ()
         self.failed = self.expired = self.superseded = 0
         self._recorder = recorder
-        self._series: Series | None = None  # of the event that was read last, until `_take_series`
+        self._series: Series | None = None  # the series of the event that was read last, until `_take_series`
         self._queue = EventQueue(policy, events_max, bytes_max)
         self._queue.on_room = self._on_room
         self._queue.on_superseded = self._count_superseded
@@ -178,10 +178,10 @@ class Subscription(Generic[I_co]):
             None  # returns the task or thread that reads
         )
         self._find_holdup: Callable[[], Holdup | None] = self._holdup
-        self._unhandled: dict[asyncio.Task[Any] | None, Receipt] = {}  # of the last event of each reading task
+        self._unhandled: dict[asyncio.Task[Any] | None, Receipt] = {}  # the receipt of each reading task's last event
         self.deliver: Callable[[Delivery, Ticket], None] = self._queue.put
         self._takes = self._queue.takes
-        # Set by a reader that passes events on. It may take a client's run past the queue, and returns whether it has.
+        # Set by a forwarding reader. It may send a client's run of events past the queue, and returns whether it did.
         self._pass_on: Callable[[str, Sequence[msgspec.Raw], dict[int, Any] | None], bool] | None = None
         self._observer = observer
         if observer is not None:
@@ -218,7 +218,7 @@ class Subscription(Generic[I_co]):
         queue = self._queue
         while True:
             if queue.count and not queue.full and not queue.places:
-                # What `take` does, without the call: this loop is what an event costs its reader.
+                # `EventQueue.take`, inlined, because this loop is the reader's hot path.
                 item: Delivery | Dropped | Gap | None = queue.items.popleft()
                 if type(item) is Delivery:
                     queue.count -= 1
@@ -287,21 +287,22 @@ class Subscription(Generic[I_co]):
                 self._unhandled.pop(reader).handled()
 
     def _take_receipt(self) -> Receipt | None:
-        """Take over the receipt of this task's last event. For readers that pass events on."""
+        """Take over the receipt of this task's last event. For readers that forward events."""
         return self._unhandled.pop(asyncio.current_task(), None) if self._unhandled else None
 
     def _take_series(self) -> Series | None:
-        """Return the series of the event that was read last. For readers that pass events on."""
+        """Return and clear the series of the event that was read last. For readers that forward events."""
         series, self._series = self._series, None
         return series
 
     def _holdup(self) -> Holdup | None:
-        """Return the holdup of a reader that makes publishers wait. Any other reader may take its time."""
+        """Return a holdup if the full queue makes publishers wait. A slow reader that blocks nobody is no holdup."""
         if self.policy is not OverflowPolicy.WAIT or not self.full:
             return None
         return Holdup(self._queue.taken_while_full, self.pending, self._locate)
 
     def _locate(self) -> str:
+        """Return the source line at which the reader waits, or an empty string."""
         from fdn.runner.waiting_line import waiting_line
 
         reader = self._reader and self._reader()
@@ -312,7 +313,7 @@ class Subscription(Generic[I_co]):
         self._recorder.superseded += 1
 
     def _warn_of_receipt(self, receiver: str) -> None:
-        """Warn if the last event needs a report of its handling. For readers that pass it on, and get no report."""
+        """Warn if the last event is at-least-once, and is forwarded to a receiver that does not report its handling."""
         if self._unhandled:
             detail = f"an event with delivery= counts as handled when it leaves for {receiver}"
             self._warnings.warn(DELIVERY_ENDS_EARLY, f"the subscription to {self.pattern}", detail)
@@ -320,7 +321,7 @@ class Subscription(Generic[I_co]):
     async def close(self) -> None:
         """End the subscription, and notify the cluster. Repeated calls are harmless.
 
-        This task's last event counts as handled, unless an exception is under way. In a consumer group, the other
+        This task's last event counts as handled, unless an exception is being handled. In a consumer group, the other
         at-least-once events go to another member. Other queued events are dropped.
         """
         if not self._closed:
@@ -358,7 +359,7 @@ class Subscription(Generic[I_co]):
 
     @property
     def has_room(self) -> bool:
-        """Whether an event that came now would neither wait nor be dropped."""
+        """Whether a new event would be queued without a wait or a drop."""
         return not self._queue.full
 
     @property
@@ -378,6 +379,7 @@ class Subscription(Generic[I_co]):
             await self._wait(self._senders)
 
     def _event(self, delivery: Delivery) -> Event[Any] | None:
+        """Decode a queued event for the reader. Return None if it is revoked, expired or invalid."""
         envelope, receipt = delivery.envelope, delivery.receipt
         if receipt is not None and not receipt.begin():
             return None
@@ -430,6 +432,7 @@ class Subscription(Generic[I_co]):
         self._drops.report("event", self.pattern, EXPIRED)
 
     def _report_misfit(self, delivery: Delivery) -> None:
+        """Count and log an invalid payload. It is decoded again to obtain the full error."""
         self.failed += 1
         self._meters[delivery.envelope.to].count_error("BadRequest")
         try:
@@ -456,10 +459,10 @@ class Subscription(Generic[I_co]):
 
 
 def policy_of(policy: str) -> OverflowPolicy:
-    """The policy of this name.
+    """Return the overflow policy with this name.
 
     Raises:
-        ConfigError: There is none.
+        ConfigError: The name is unknown.
     """
     try:
         return OverflowPolicy(policy)

@@ -1,8 +1,8 @@
-"""Broadcast of events along Plumtree trees, for sparse overlays in which many nodes want an event.
+"""Broadcast of events along Plumtree trees, for sparse overlays in which many nodes subscribe to an event.
 
-Such an event crosses the `events` channel of every node, interested or not. It runs on the user's loop, never on the
-heartbeats' path. A node with a stalled loop forwards nothing. The nodes behind it get announcements from other
-neighbours, and ask those for the event.
+Such an event crosses the `events` channel of every node, subscribed or not. The protocol runs on the user's loop, never
+on the path of the heartbeats. A node with a stalled loop therefore forwards nothing. The nodes behind it get
+announcements from other neighbours, and request the event from those.
 """
 
 import asyncio
@@ -34,13 +34,13 @@ _SETTINGS: Final = plumtree.PlumtreeSettings()
 
 
 class Spread(msgspec.Struct, frozen=True, array_like=True):
-    """What travels: an event.
+    """An event as the payload of a Plumtree broadcast.
 
     Attributes:
-        subject: Its subject.
-        meta: As in an envelope.
-        deadline_ms: What was left when it was published; 0: no end.
-        body: The payload, encoded.
+        subject: The event's subject.
+        meta: The meta of the event's envelope.
+        deadline_ms: The time left until the deadline when the event was published; 0 for no deadline.
+        body: The encoded payload.
     """
 
     subject: str
@@ -64,13 +64,12 @@ _decoder = msgspec.msgpack.Decoder(Spread)
 
 
 class EventTrees:
-    """Spreads and receives events along trees. All methods belong to the data plane's loop.
+    """Broadcasts and receives events along trees. All methods belong to the data plane's loop.
 
     Args:
-        node: Our own node id.
-        generation: Of our boot.
-        deliver: Called once with each event of another node: the node's id, and the event. In the order in which that
-            node spread them.
+        node: This node's id.
+        generation: This node's boot generation.
+        deliver: Called once for each event of another node, with that node's id, in the order of publication.
     """
 
     def __init__(
@@ -97,7 +96,7 @@ class EventTrees:
         plane.protocols[EVENT_TREES] = self._on_message
 
     def neighbours(self, peers: frozenset[str]) -> None:
-        """These pass on what we send, and send us what others do."""
+        """Set the overlay neighbours with which this node exchanges broadcasts."""
         if peers == self._peers:
             return
         for peer in sorted(self._peers - peers):
@@ -107,14 +106,14 @@ class EventTrees:
         self._peers = peers
 
     async def spread(self, event: Envelope, deadline_at: float) -> bool:
-        """Send an event to all other nodes, as soon as a neighbour has room.
+        """Broadcast an event to all other nodes, as soon as a neighbour has capacity.
 
         Args:
-            event: Its body as `fdn.messages.payloads.encode` makes it.
-            deadline_at: Loop time after which it expires; 0.0: no end.
+            event: The envelope, with its body as `fdn.messages.payloads.encode` makes it.
+            deadline_at: Loop time after which the event expires; 0.0 for no deadline.
 
         Returns:
-            False if there is no neighbour, or the event is too large.
+            False if nothing was sent: there is no neighbour, or the body is a `Parcel` or too large.
         """
         if not self._peers or type(event.body) is Parcel:
             return False
@@ -130,14 +129,14 @@ class EventTrees:
         return True
 
     def close(self) -> None:
-        """Pass nothing on any more. Idempotent."""
+        """Stop forwarding. Idempotent."""
         self._pump.close()
 
     def stats(self) -> EventTreesStats:
         return EventTreesStats(self._core.stats(), self._sequence.lost, self._sequence.late, self._malformed)
 
     async def _wait_room(self) -> None:
-        """Return when a neighbour can take more. The others may be slower: they ask for what they miss."""
+        """Wait until one eager neighbour has capacity. Slower neighbours request the events that they miss."""
         connections = self._connections()
         if connections and all(connection.full for connection in connections):
             waiting = [start_task(connection.wait_room(), self._loop) for connection in connections]
@@ -179,13 +178,13 @@ class EventTrees:
             case plumtree.Delivered(id, payload) if id.root != self._node:
                 self._take(id, payload)
             case _:
-                pass  # what is missed leaves a gap, which is given up in time
+                pass  # a missed event leaves a gap, which the reorder buffer gives up after its timeout
 
     def _send(self, peer: str, message: plumtree.Message) -> None:
         try:
             link = self._data_links.link(peer, Channel.EVENTS)
         except Unreachable:
-            return  # it has just gone
+            return  # the neighbour has just gone
         link.send_exempt(Envelope(Kind.CORE, EVENT_TREES, body=msgspec.Raw(plumtree.encode(message))))
 
     def _take(self, id: plumtree.BroadcastId, payload: bytes) -> None:
@@ -200,7 +199,7 @@ class EventTrees:
 
 
 class _Gaps:
-    """`EventSequence` as the pump drives it."""
+    """Adapts `EventSequence` to the interface of a core, so that `CorePump` runs its gap timeouts."""
 
     def __init__(self, sequence: EventSequence[tuple[str, Spread]]) -> None:
         self._sequence = sequence

@@ -1,7 +1,8 @@
-"""The events that a node publishes before it has met its cluster, kept until it knows whether a stream stores them.
+"""A buffer for the events that a node publishes before it has met its cluster, and so before it knows the streams.
 
 A node without a data directory cannot tell a new cluster from one whose other nodes are down. Refusing such events
-would stop the first node of every new cluster. So subscribers get them at once, and a stream gets them later.
+would stop the first node of every new cluster. So subscribers get them at once, and `StreamGate` passes them to their
+streams later.
 """
 
 import asyncio
@@ -22,12 +23,12 @@ __all__ = ("UnplacedEvents",)
 
 _log = logging.getLogger(__name__)
 _EVENT_BYTES: Final = 256  # counted for each event beside its payload
-_STORE_S: Final = 120.0  # the cluster may still be electing its leaders
+_STORE_S: Final = 120.0  # the timeout for storing; long, because the cluster may still be electing its leaders
 _HINT: Final = "declare the stream in the app or the settings, or publish with durable=True"
 
 
 class UnplacedEvents:
-    """A bounded buffer, on the user's loop.
+    """A bounded buffer of early events, on the user's loop.
 
     Attributes:
         is_full: Whether an event did not fit. Later events are not kept either.
@@ -36,7 +37,7 @@ class UnplacedEvents:
     def __init__(self, loop: asyncio.AbstractEventLoop, bytes_max: int) -> None:
         self._loop = loop
         self._bytes_left = bytes_max
-        self._events: list[tuple[str, Any, str | bytes | None, Any]] = []  # with the key and the scope
+        self._events: list[tuple[str, Any, str | bytes | None, Any]] = []  # subject, body, key and scope
         self._storing: set[asyncio.Future[Any]] = set()
         self.is_full = False
 

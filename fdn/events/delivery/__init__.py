@@ -1,3 +1,7 @@
-"""Delivery classes: at least once, effectively once, ordered by key, causal; pure cores, and one driver (`courier`)."""
+"""Acknowledged delivery of events and casts: at least once, effectively once, ordered by key, and causal.
+
+The protocol logic is in pure cores, mainly `Sender` and `Receiver`. `Courier` connects them to links, timers and
+handlers; start reading there.
+"""
 
 __all__ = ()

@@ -1,4 +1,4 @@
-"""Exponential back-off with jitter, for retransmissions."""
+"""Exponential backoff with jitter, for retransmissions."""
 
 import random
 
@@ -8,14 +8,14 @@ __all__ = ("Backoff", "RetransmitPauses")
 
 
 class RetransmitPauses:
-    """Exponential, with equal jitter: a fixed half and a random half.
+    """Exponential backoff with equal jitter: half of each delay is fixed, and half is random.
 
-    The certain half gives an acknowledgement that is under way its time; the other keeps senders that lost one receiver
-    together from coming back together (Exponential Backoff and Jitter, AWS Architecture Blog, 2015).
+    The fixed half leaves time for an acknowledgement that is in flight. The random half keeps senders that lost the
+    same receiver from retrying in step (Exponential Backoff and Jitter, AWS Architecture Blog, 2015).
 
     Args:
-        least_s: Before the first repetition.
-        most_s: Never longer.
+        least_s: The base delay, before the first retransmission.
+        most_s: The upper limit of the delay.
         rng: The source of randomness.
     """
 
@@ -27,10 +27,11 @@ class RetransmitPauses:
         self._random = rng.random
 
     def pause(self, sends: int, usual_s: float = 0.0) -> float:
-        """Seconds to wait after it was sent `sends` times, at least 1.
+        """Return the delay in seconds before a message is sent again.
 
         Args:
-            usual_s: How long an answer takes; where that is long, the first pause is, too.
+            sends: How often the message has been sent, at least 1.
+            usual_s: The timeout derived from measured round trips. It replaces the base delay if it is longer.
         """
         return backoff.Backoff(max(self._least_s, usual_s), self._most_s, 0.5).pause_s(sends, self._random())
 

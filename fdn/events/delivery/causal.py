@@ -1,14 +1,19 @@
-"""Causal delivery: the dependency clocks that record, for each label, which messages precede a new one.
+"""Causal delivery: the dependency tables that record, for each label, which messages precede a new one.
 
-Schiper, Eggli and Sandoz, "A New Algorithm to Implement Causal Ordering" (1989): a message carries, for each
-destination, which messages to it come before; it is handed over there when those were. Partisan's causality backend
-does the same. A destination is here one stream of one sender, and what comes before is one number in it: that message
-was itself handed over only behind those before it. So no node waits for a message that was not sent to it, and a label
-costs nothing where it is not used.
+The algorithm is from Schiper, Eggli and Sandoz, "A New Algorithm to Implement Causal Ordering" (1989), and Partisan's
+causality backend uses it too. A message lists its predecessors for each destination, and a destination delivers it only
+after the predecessors that were addressed to it. So no node waits for a message that was not sent to it, and a label
+costs nothing on nodes that do not use it.
 
-The table of one label would grow with the square of the nodes that use it. It is kept small: what we know to be
-acknowledged leaves, as does what concerns nodes that are gone; and beyond `dependencies_max` the oldest leaves. Order
-is not kept towards what has left at the bound, which is counted; by then it has most likely been handed over.
+A table has one entry for each sender's stream to each receiver. One sequence number per stream is enough, because that
+message was itself delivered only after its own predecessors.
+
+A table would grow with the square of the number of nodes that use its label. Three rules keep it small:
+
+- This node's own messages are removed once they are acknowledged.
+- Entries from or to a node that is gone are removed.
+- Beyond `dependencies_max`, the oldest entry is evicted and counted. Order relative to that message is lost, but it has
+  most likely been delivered by then.
 """
 
 import collections
@@ -18,20 +23,20 @@ from fdn.events.delivery.frames import Dependency
 
 __all__ = ("CausalPast",)
 
-_Stream = tuple[str, str, int]  # origin, dest, and the number that names it
+_Stream = tuple[str, str, int]  # sender's node id, receiver's node id, and stream id
 
 
 class CausalPast:
-    """Everything that this node has sent or been handed, by label.
+    """The causal predecessors of this node's next message, by label: the messages that it has sent or received.
 
     Args:
-        me: Our own node id.
-        labels_max: Beyond it the label that was not used for longest is forgotten, and what is sent with it next begins
-            a new past.
-        dependencies_max: Of one label.
+        me: This node's id.
+        labels_max: The number of labels tracked. The least recently used label is evicted, and starts again without
+            predecessors.
+        dependencies_max: The number of dependencies kept for one label.
 
     Attributes:
-        forgotten: Dependencies that left because of a bound.
+        forgotten: The number of dependencies evicted at a limit.
     """
 
     def __init__(self, me: str, labels_max: int, dependencies_max: int) -> None:
@@ -42,10 +47,10 @@ class CausalPast:
         self.forgotten = 0
 
     def before(self, label: str, is_open: Callable[[Dependency], bool]) -> list[Dependency]:
-        """What comes before a message of this label that is sent now.
+        """Return the predecessors of a message that is sent now with `label`.
 
         Args:
-            is_open: Whether one that we have sent ourselves is not acknowledged yet.
+            is_open: Returns whether a message that this node has sent is still unacknowledged. The others are pruned.
         """
         table = self._labels.get(label)
         if table is None:
@@ -56,11 +61,11 @@ class CausalPast:
         return [Dependency(*stream, number) for stream, number in table.items()]
 
     def on_sent(self, label: str, copies: Iterable[Dependency]) -> None:
-        """A message was sent: these are its copies, one for each node. They come before whatever is sent next."""
+        """Record the copies of a sent message, one for each receiver, as predecessors of later messages."""
         self._note(label, copies)
 
     def on_delivered(self, label: str, past: Iterable[Dependency]) -> None:
-        """A message that carried this was handed over here."""
+        """Merge the dependencies of a message that was delivered here, except those addressed to this node."""
         self._note(label, (each for each in past if each.dest != self._me))
 
     def on_gone(self, node: str) -> None:

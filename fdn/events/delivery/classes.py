@@ -16,15 +16,15 @@ _LABEL_CHARACTERS_MAX: Final = 256
 
 
 class Promise(msgspec.Struct, frozen=True):  # made for each message: a frozen dataclass costs five times as much
-    """What one message asks for beside being sent.
+    """The delivery guarantees and options that the sender of one message has requested.
 
     Attributes:
-        identified: It is handed over once, as far as receivers remember.
-        key: It stays behind those with the same key; empty for none.
-        label: It stays behind its causes with the same label; empty for none.
-        confirm: The sender waits until every receiver has it.
-        refuse: A full buffer is an error, and nothing to wait for.
-        priority: As in `SendOptions`.
+        identified: Whether the message gets a `MessageId`, so that receivers drop duplicates within their dedup window.
+        key: The ordering key: the message is delivered after earlier messages with this key. Empty for none.
+        label: The causal label: the message is delivered after its predecessors with this label. Empty for none.
+        confirm: Whether the sender waits until every receiver has acknowledged the message.
+        refuse: Whether a full buffer raises `Overloaded` instead of making the sender wait.
+        priority: The send priority, as in `SendOptions`.
         id: The id by which a durable stream deduplicates the event. An empty id only demands a stream.
     """
 
@@ -38,10 +38,10 @@ class Promise(msgspec.Struct, frozen=True):  # made for each message: a frozen d
 
 
 def promise(delivery: str | None, causal: str | None, confirm: bool, options: SendOptions) -> Promise | None:
-    """What the arguments of `publish` and `cast` ask for; None if that is nothing but to be sent.
+    """Return the guarantees that the arguments of `publish` or `cast` request, or None for at-most-once.
 
     Raises:
-        BadRequest: They do not fit together.
+        BadRequest: An argument is invalid, or the arguments contradict each other.
     """
     if delivery is not None and delivery not in _CLASSES:
         raise BadRequest(f"delivery={delivery!r}", hint=f"expected {', '.join(_CLASSES)}")

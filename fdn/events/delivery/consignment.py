@@ -1,4 +1,4 @@
-"""A message of acknowledged delivery, and its copies: one copy for each receiving node or queue group."""
+"""The sender's records of acknowledged delivery: a message, and one copy for each receiving node or queue group."""
 
 from typing import Any, Final, TypeAlias
 
@@ -8,27 +8,28 @@ from fdn.transports.wire.envelope import Kind
 
 __all__ = ("CHANNELS", "Consignment", "Message", "Way", "way_to")
 
-Way: TypeAlias = tuple[str, str]  # node id and channel
+Way: TypeAlias = tuple[str, str]  # a receiver's node id, and the name of the channel to it
 CHANNELS: Final = {channel.value: channel for channel in (Channel.EVENTS, Channel.DATA)}
-_ENVELOPE_BYTES: Final = 64  # what a message weighs beside its payload, for the bound only
+_ENVELOPE_BYTES: Final = 64  # estimated overhead of a message beside its payload; used only for the buffer limits
 
 
 class Message:
-    """One message.
+    """An outgoing event or cast, with the state that all its copies share.
 
     Attributes:
-        kind: Of envelope.
-        to: Subject, or target.
-        meta: What its envelopes have in common.
-        body: The payload, encoded.
-        deadline_at: When it expires, or 0.0.
-        key: Messages of one key stay in order; empty for none.
-        identity: For effectively once; else None.
-        priority: Higher leaves first.
-        copies: How many were made, redelivered ones not counted again.
-        open: Copies that are neither acknowledged nor given up.
-        unconfirmed: Node ids of those that were given up, as far as they are known, and why.
-        waiter: The driver's.
+        kind: The envelope kind: EVENT or CAST.
+        to: The subject of an event, or the target of a cast.
+        meta: The meta that the envelopes of all copies share.
+        body: The encoded payload.
+        size: The bytes that each copy counts towards the buffer limits.
+        deadline_at: The loop time at which the message expires, or 0.0.
+        key: The ordering key: messages with one key stay in order. Empty for none.
+        identity: The id for deduplication under effectively-once delivery, or None.
+        priority: Messages with a higher priority are sent first.
+        copies: The number of copies submitted. A redelivery does not add to it.
+        open: The number of copies that are neither acknowledged nor given up.
+        unconfirmed: For each copy that was given up, the receiver's node id (empty if unknown) and the reason.
+        waiter: The future on which a sender with `confirm` waits, or None. The pure cores do not use it.
     """
 
     __slots__ = (
@@ -73,7 +74,7 @@ class Message:
         self.waiter: Any = None
 
     def copy(self) -> "Message":
-        """Return a copy for other receivers, to be submitted separately."""
+        """Return a new message with the same content and no copies, to be submitted separately."""
         return Message(
             self.kind,
             self.to,
@@ -87,16 +88,16 @@ class Message:
 
 
 class Consignment:
-    """One copy of a message.
+    """One copy of a message, addressed to one node, with its retransmission state.
 
     Attributes:
         message: The message.
-        way: Where it goes now.
-        group: The queue group, or the target of a cast, one member of which it is for; empty if it is for that node.
-        number: In the stream to that node.
-        previous: The number before it with the same key, or 0.
-        sends: How often it was sent on any way.
-        tried: The nodes that it went to before.
+        way: The node and channel to which the copy is currently addressed.
+        group: The queue group or the cast target, any member of which may take the copy. Empty if only this node may.
+        number: The copy's sequence number in the stream to its node.
+        previous: The sequence number of the preceding copy with the same key, or 0.
+        sends: How often the copy has been sent, to any node.
+        tried: The ids of the nodes to which the copy was addressed before.
         was_queued: Whether an earlier receiver has acknowledged the copy.
         parked_until: Loop time until which the copy waits for a member of its group, or 0.0.
     """
@@ -124,7 +125,7 @@ class Consignment:
         self.previous = 0
         self.sends = 0
         self.tried: list[str] = []
-        self.due = True  # to be sent as soon as there is room
+        self.due = True  # whether the copy is to be sent as soon as its link has capacity
         self.sent_at = 0.0
         self.resend_at = 0.0
         self.was_queued = False
@@ -132,5 +133,5 @@ class Consignment:
 
 
 def way_to(node: str, kind: int) -> Way:
-    """The way of a CAST or an EVENT to a node."""
+    """Return the destination of a message to `node`: casts use the data channel, and events the events channel."""
     return node, (Channel.DATA if kind == Kind.CAST else Channel.EVENTS).value

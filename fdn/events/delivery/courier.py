@@ -1,7 +1,15 @@
-"""The driver of acknowledged delivery: the pure cores between links, subscriptions and services.
+"""The driver of acknowledged delivery: it connects the pure cores to links, timers, subscriptions and services.
 
-What is published goes through `Sender` to the links of its nodes, one stream each, and stays there until it is
-acknowledged. `Redelivery` then keeps it until it is handled. This node's own subscriptions need no stream.
+`Node.publish` and `Node.cast` come here for every guarantee above at-most-once. A message passes these stages:
+
+1. `Sender` numbers one copy in the stream to each receiving node, and keeps it until the ACK arrives.
+2. `DeliveryPump` writes the copy to the link, and retransmits it.
+3. On the receiving node, `DeliveryIntake` queues the message for its handler, and sends the ACK.
+4. `Redelivery` keeps the acknowledged copy until the receiver reports it as HANDLED. If the receiver is lost first, the
+   copy goes to another member of its group.
+
+A *stream* here is the sequence numbering from one sender to one receiver, not a durable stream. Messages for this node
+itself need no stream: see `LocalDelivery`.
 """
 
 import asyncio
@@ -64,7 +72,7 @@ __all__ = ("Courier", "CourierStats")
 _log = logging.getLogger("fdn.messaging.delivery.courier")
 _EVENTS, _DATA = Channel.EVENTS.value, Channel.DATA.value
 _SEQUENCE_BITS: Final = 62
-_HAND_OVER_S: Final = 1.0  # for the ACKs of the messages that a draining node passes on
+_HAND_OVER_S: Final = 1.0  # how long a draining node waits for the ACKs of the messages that it passes on
 _LIVING: Final = ("alive", "suspect")
 
 
@@ -85,13 +93,13 @@ class Courier:
     """Drives acknowledged delivery for one node. All methods belong to the data plane's loop.
 
     Args:
-        node: Our own node id.
-        publish_fact: Tells what was given up.
+        node: This node's id.
+        publish_fact: Publishes a `DeliveryGivenUp` fact when copies are given up.
         here: This node, as the origin of its own casts.
-        allowances: The limits that full services have set.
+        allowances: The send limits that full services on other nodes have set.
 
     Attributes:
-        intake: Takes what comes in.
+        intake: The receiving side.
     """
 
     def __init__(
@@ -118,7 +126,7 @@ class Courier:
         self._timeout_s = settings.calls.timeout_s
         self._body_bytes_max = settings.data.body_bytes_max
         self._sends_per_pass_max = min(settings.data.sends_per_pass_max, bounds.buffer_max)
-        self._sends = 0  # since the loop last had its turn
+        self._sends = 0  # messages sent since this driver last yielded to the event loop
         self._backoff = RetransmitPauses(bounds.retransmit_min_s, bounds.retransmit_max_s, rng)
         self._sender = Sender(
             copies_max=bounds.buffer_max,
@@ -139,7 +147,7 @@ class Courier:
         )
         self._past_max = bounds.causal_past_max
         self._past = CausalPast(node, bounds.causal_labels_max, bounds.causal_past_max)
-        self._living: dict[str, int] = {}  # boot generations, by node
+        self._living: dict[str, int] = {}  # the boot generation of each alive or suspect member, by node id
         self._view = EMPTY_VIEW
         self._sequence = rng.getrandbits(_SEQUENCE_BITS)
         self._clock: asyncio.TimerHandle | None = None
@@ -162,35 +170,37 @@ class Courier:
         self._local: LocalDelivery = LocalDelivery(here, self._receiver, self._ledger, dispatcher, events, loop)
         self._room: list[asyncio.Future[None]] = []
         self._idle: list[asyncio.Future[None]] = []
-        self._n_malformed = 0  # ACKs
+        self._n_malformed = 0  # malformed ACK and HANDLED messages
         self._closed = self._stopping = False
 
-    # -- what is sent
+    # -- sending
 
     async def publish(self, subject: str, payload: Any, asked: Promise, identity: MessageId | None = None) -> int:
-        """Take over an event for every node that wants it; see `fdn.Node.publish`.
+        """Submit an event for every node that subscribes to `subject`; see `fdn.Node.publish`.
 
         Args:
-            identity: Of one that is not ours; None makes one where it is asked for.
+            identity: The id of an event that a client has published. With None, an id is generated if `asked` needs
+                one.
 
         Returns:
-            How many nodes, and members of groups, it is for.
+            The number of receivers: the nodes with plain subscribers, plus one for each queue group.
 
         Raises:
-            BadRequest: The subject is none, or the payload cannot be sent.
-            Overloaded: The buffer is full, and that is to be an error.
-            DeadlineExceeded: No room in time, or with `confirm` not every receiver has it in time.
-            Unreachable: With `confirm`: some are gone, and have not acknowledged it. Or this node has stopped while it
-                waited for room.
+            BadRequest: The subject is invalid, or the payload cannot be sent.
+            Overloaded: The retransmit buffer is full, and the caller has chosen not to wait.
+            DeadlineExceeded: The buffer stayed full. Or, with `confirm`, a receiver did not acknowledge in time.
+            Unreachable: With `confirm`, a receiver is gone without having acknowledged. Or this node stopped while the
+                caller waited for buffer space.
         """
         is_new = None
         if self._events.publisher.route(subject).is_stored or asked.id is not None:  # an invalid subject raises first
             is_new = await self._events.gate.store(subject, payload := encode(payload), asked.key or None, asked.id)
-            if is_new is False and asked.identified:  # otherwise the first attempt may have ended before its delivery
+            # at-least-once sends a duplicate again: the first attempt may have been stored and not delivered
+            if is_new is False and asked.identified:
                 return Published(0, duplicate=True)
         message, ends_at = await self._message(Kind.EVENT, subject, payload, asked, identity)
         copies: list[tuple[Way, str]] = []
-        route = self._events.publisher.route(subject)  # after the waiting: those that are known now
+        route = self._events.publisher.route(subject)  # look up again: the subscribers may have changed during the wait
         plain_here = self._node in route.nodes
         copies += (((node, _EVENTS), "") for node in route.nodes if node != self._node)
         groups_here = []
@@ -225,11 +235,12 @@ class Courier:
         return members if asked.id is None else Published(members, duplicate=not is_new)
 
     async def cast(self, target: str, payload: Any, asked: Promise) -> None:
-        """Take over a cast for one of the nodes that offer `target`; see `fdn.Node.cast`.
+        """Submit a cast for one of the nodes that offer `target`; see `fdn.Node.cast`.
+
+        It also raises the errors of `publish`.
 
         Raises:
             NotFound: No node offers `target`.
-            As `publish`.
         """
         if asked.label:
             raise BadRequest(f"causal={asked.label!r} for a cast", hint="only events have a causal order: publish it")
@@ -262,13 +273,13 @@ class Courier:
             await self._confirmed(message, ends_at)
 
     async def flush(self, timeout_s: float | None = None) -> int:
-        """Return when nothing waits for its acknowledgement any more.
+        """Wait until every copy is acknowledged or given up.
 
         Returns:
-            How many copies were given up since the last flush.
+            The number of copies given up since the last flush.
 
         Raises:
-            DeadlineExceeded: Some have not acknowledged in time; the message names them.
+            DeadlineExceeded: Some nodes have not acknowledged in time; the message names them.
         """
         ends_at = self.ends_at(self._timeout_s if timeout_s is None else timeout_s)
         try:
@@ -279,10 +290,10 @@ class Courier:
         given_up, self._redelivery.unflushed = self._redelivery.unflushed, 0
         return given_up
 
-    # -- the data plane, and the node, call these
+    # -- called by the data plane and the node
 
     def on_ack(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """An ACK came in."""
+        """Handle an ACK from another node. An ACK for an unknown stream is ignored."""
         ack = None if origin.is_client else read_ack(envelope.id, envelope.body)
         if ack is None:
             self._n_malformed += 1
@@ -294,7 +305,7 @@ class Courier:
             self._redelivery.on_ack(way, ack, hello.identity.incarnation[0] if HANDLED in hello.features else None)
 
     def on_handled(self, session: Session, envelope: Envelope) -> None:
-        """A HANDLED came in from a node: a report, or a query."""
+        """Handle a HANDLED from another node: a receiver's report, or a sender's query."""
         if envelope.to == QUERY and HANDLED in session.hello.features and (numbers := read_query(envelope.body)):
             self._ledger.on_query(session, envelope.id, numbers)
         elif not envelope.to and (report := read_handled(envelope.body)):
@@ -305,7 +316,7 @@ class Courier:
             self._n_malformed += 1
 
     def on_view(self, view: View) -> None:
-        """The cluster has changed."""
+        """Apply a membership change: redeliver the copies of members that have died, left or restarted."""
         former, self._view, ended = self._view, view, []
         for node in view.changed_since(former):
             member, generation = view.members.get(node), self._living.get(node)
@@ -327,11 +338,11 @@ class Courier:
 
     @property
     def unacked(self) -> int:
-        """Copies that wait for their acknowledgement."""
+        """The number of copies that wait for their acknowledgement."""
         return self._sender.unacked
 
     async def drain(self) -> None:
-        """Return when nothing waits for its acknowledgement; bound it with a timeout."""
+        """Wait until no copy is unacknowledged. The caller must apply a timeout."""
         while self._sender.unacked:
             await self._wait(self._idle)
 
@@ -357,7 +368,7 @@ class Courier:
             await done_within(_HAND_OVER_S, self.drain())
 
     async def close(self) -> None:
-        """Give up what is not acknowledged, and stop."""
+        """Give up all unacknowledged copies, and stop."""
         self._closed = True
         self.intake.close()
         self._redelivery.close()
@@ -379,12 +390,15 @@ class Courier:
             redelivery=self._redelivery.stats(),
         )
 
-    # -- taking over
+    # -- submitting
 
     async def _message(
         self, kind: Kind, to: str, payload: Any, asked: Promise, identity: MessageId | None
     ) -> tuple[Message, float]:
-        """The message, once there is room for it; and until when its sender waits."""
+        """Wait for buffer space, and build the message.
+
+        Return it with the loop time at which the caller's wait ends.
+        """
         body = encode(payload)
         if body is not None and len(body) > self._body_bytes_max:
             raise BadRequest(
@@ -392,7 +406,7 @@ class Courier:
                 hint="send less at once, or raise data.body_bytes_max on every node",
             )
         if type(body) is Parcel:
-            body = body.copy()  # it may be sent again long after this returns, and must be the same then
+            body = body.copy()  # a retransmission must not see later changes to the caller's buffers
         scope = scope_var.get()
         deadline_at = 0.0 if scope is None else scope.expires_at
         ends_at = (0.0 if scope is None else scope.deadline_at) or self._loop.time() + self._timeout_s
@@ -421,9 +435,10 @@ class Courier:
         return message, ends_at
 
     def _submit(self, message: Message, copies: Sequence[tuple[Way, str]], label: str) -> None:
+        """Put the copies into the retransmit buffer, attach the causal dependencies, and start sending."""
         if not copies:
             return
-        if self._closed:  # while it waited for room
+        if self._closed:  # the node has stopped while the caller waited for buffer space
             raise Unreachable("this node has stopped, and has not taken the message over", hint="create a new Node")
         before = self._past.before(label, self._is_open) if label else []
         consignments = self._sender.submit(message, copies)
@@ -446,6 +461,7 @@ class Courier:
         return self._sender.is_open((dependency.dest, _EVENTS), dependency.stream, dependency.sequence)
 
     async def _wait_room(self, refuse: bool, ends_at: float) -> None:
+        """Wait for space in the full retransmit buffer, or raise `Overloaded` at once if `refuse` is set."""
         self._sender.met_full()
         stats = self._sender.stats()
         held = f"{stats.unacked} messages of {stats.unacked_bytes} bytes wait for their acknowledgement"
@@ -465,6 +481,7 @@ class Courier:
             ) from None
 
     async def _confirmed(self, message: Message, ends_at: float) -> None:
+        """Wait until every copy of `message` is settled, and raise unless all were acknowledged."""
         if message.open:
             message.waiter = self._loop.create_future()
             try:
@@ -515,7 +532,7 @@ class Courier:
                 waiters.remove(waiter)
 
     def _set_clock(self) -> None:
-        """For deadlines, and for what waits for its causes."""
+        """Set the timer for the next message expiry, or the next timeout of a wait for causal predecessors."""
         ends = [at for at in (self._sender.next_expiry(), self._receiver.next_deadline()) if at is not None]
         if self._clock is not None:
             if not ends or self._clock.when() <= min(ends):
@@ -530,9 +547,10 @@ class Courier:
         self.intake.on_time(now)
         self._set_clock()
 
-    # -- what comes of it
+    # -- outcomes and local delivery
 
     def _on_change(self) -> None:
+        """Reset the timer, and wake the callers that wait for buffer space or for an empty buffer."""
         self._set_clock()
         if self._room and not self._sender.full:
             _wake(self._room)
@@ -540,7 +558,7 @@ class Courier:
             _wake(self._idle)
 
     def _members(self, kind: int, to: str, group: str) -> Sequence[str]:
-        """The living nodes that serve the target of a cast, or that belong to the queue group of an event."""
+        """Return the living nodes that serve the target of a cast, or that belong to the queue group of an event."""
         try:
             if kind == Kind.CAST:
                 nodes: Sequence[str] = self._directory.route(group).nodes
@@ -551,8 +569,10 @@ class Courier:
         return [node for node in nodes if (not self._stopping if node == self._node else node in self._living)]
 
     async def _give_group_here(self, message: Message, group: QueueGroup, asked: Promise) -> Message | None:
-        """Hand it to a member on this node. Should that end before it has room, the message goes to another one: what
-        is then to be acknowledged is returned.
+        """Deliver an event to a local member of a queue group, or to another node if the local member closes first.
+
+        Returns:
+            The message that was submitted to another node and awaits its ACK, or None.
         """
         publisher = self._events.publisher
         for _ in range(self._receivers_max):
@@ -562,7 +582,7 @@ class Courier:
                 return None
             left = next((each for each in publisher.route(message.to).groups if each.name == group.name), None)
             if left is None:
-                return None  # it has expired
+                return None  # the queue group has no members any more
             node = node_of_key(asked.key, left.nodes) if asked.key else left.next()
             if node != self._node:
                 copy = message.copy()
@@ -571,7 +591,7 @@ class Courier:
         return None
 
     async def _cast_here(self, message: Message, target: str, asked: Promise, ends_at: float) -> bool:
-        """Hand it to the service on this node, when that has room. False: it does not serve it any more."""
+        """Queue a cast at the local service, retrying while its mailbox is full. Return False if it is refused."""
         tries = 0
         while (outcome := self._local.take_cast(message, target, message.meta)) is Outcome.FULL:
             pause_s = self._backoff.pause(tries := tries + 1)

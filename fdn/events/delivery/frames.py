@@ -1,4 +1,8 @@
-"""The wire format of acknowledged delivery: spec 0001, section 4.8. The readers validate all input."""
+"""The wire format of acknowledged delivery: spec 0001, section 4.8. The `read_*` functions validate all input.
+
+A *stream* is the sequence numbering from one sender to one receiver. An ACK says that a message is queued at the
+receiver, and a HANDLED says that its handler has finished it or given it back.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Any, Final, NamedTuple
@@ -28,13 +32,13 @@ __all__ = (
     "read_tag",
 )
 
-ACK_RANGES_MAX: Final = 64  # in one ACK, and as many refusals
+ACK_RANGES_MAX: Final = 64  # the most ranges in one ACK, and the most refused numbers
 DEPENDENCIES_MAX: Final = 1024  # in one message
 _LABEL_CHARACTERS_MAX: Final = 256
 _NODE_CHARACTERS_MAX: Final = 256
 _NUMBER_MAX: Final = 2**63 - 1
 HANDLED: Final = "handled"  # the feature of peers that send and understand HANDLED
-QUERY: Final = "query"  # `to` of a HANDLED that asks for a report
+QUERY: Final = "query"  # the `to` of a HANDLED that requests a report
 _HANDLED_MAX: Final = 2048  # numbers in one array of a HANDLED
 _Numbers = Annotated[list[int], msgspec.Meta(max_length=_HANDLED_MAX)]
 _handled_decoder = msgspec.msgpack.Decoder(tuple[_Numbers, _Numbers])
@@ -43,12 +47,12 @@ _ack_decoder = msgspec.msgpack.Decoder(tuple[int, list[tuple[int, int]], list[in
 
 
 class Tag(NamedTuple):
-    """The value of `MetaKey.DELIVERY`.
+    """The delivery header of a message: the value of `MetaKey.DELIVERY`.
 
     Attributes:
-        stream: Names the sender's numbering of what it sends to this one receiver; a random number above 0.
-        floor: Nothing with a lower number will be sent any more: it was acknowledged, given up, or went elsewhere.
-        previous: The number of the message before this one with the same key; 0 if there is none to wait for.
+        stream: The id of the sender's stream to this receiver; a random number above 0.
+        floor: The lowest number that the sender may still send. Lower numbers were acknowledged, given up or rerouted.
+        previous: The number of the preceding message with the same key; 0 if there is none to wait for.
     """
 
     stream: int
@@ -60,9 +64,10 @@ class MessageId(NamedTuple):
     """The identity of a message, equal for every retransmission and route.
 
     Attributes:
-        origin: The original publisher: a node id, or a client's.
-        sequence: Its number there.
-        group: The queue group that this copy is for: one node may get a copy for its own sake, and one for a group.
+        origin: The id of the node or client that first published the message.
+        sequence: The number that the origin gave the message.
+        group: The queue group that this copy is for. One node may get one copy for its plain subscribers, and another
+            for a group.
     """
 
     origin: str
@@ -76,8 +81,8 @@ class Dependency(NamedTuple):
     Attributes:
         origin: Node id of the sender.
         dest: Node id of the receiver.
-        stream: The sender's stream to that receiver.
-        sequence: The message's number in it, or any later one that comes before, too.
+        stream: The id of the sender's stream to that receiver.
+        sequence: The highest number in that stream that precedes the message.
     """
 
     origin: str
@@ -87,13 +92,14 @@ class Dependency(NamedTuple):
 
 
 class DeliveryAck(NamedTuple):
-    """What a receiver has of one stream.
+    """A cumulative and selective acknowledgement for one stream.
 
     Attributes:
-        stream: The sender's.
-        upto: It has accepted this number and all below.
-        ranges: First and last number of what it has accepted above that.
-        refused: Numbers of messages without a subscriber here: they are settled here, and may go elsewhere.
+        stream: The id of the sender's stream.
+        upto: This number and all lower numbers are settled at the receiver.
+        ranges: The first and last number of each settled range above `upto`.
+        refused: The numbers of messages without a recipient at the receiver. They are settled there, and may be
+            rerouted.
     """
 
     stream: int
@@ -103,7 +109,7 @@ class DeliveryAck(NamedTuple):
 
 
 def read_tag(meta: Mapping[int, Any]) -> Tag | None:
-    """The tag in `meta`; None if there is none, or it is not what the specification says."""
+    """Return the delivery header in `meta`, or None if it is missing or malformed."""
     match meta.get(MetaKey.DELIVERY):
         case [int(stream), int(floor), int(previous)] if (
             0 < stream <= _NUMBER_MAX and 0 < floor <= _NUMBER_MAX and 0 <= previous <= _NUMBER_MAX
@@ -113,7 +119,7 @@ def read_tag(meta: Mapping[int, Any]) -> Tag | None:
 
 
 def read_message_id(meta: Mapping[int, Any]) -> MessageId | None:
-    """Origin, sequence and group, if the first two are there and what they should be."""
+    """Return the message id in `meta`, or None if its origin or sequence is missing or malformed."""
     match meta.get(MetaKey.ORIGIN), meta.get(MetaKey.SEQUENCE):
         case str(origin), int(sequence) if len(origin) <= _NODE_CHARACTERS_MAX and 0 < sequence <= _NUMBER_MAX:
             match meta.get(MetaKey.GROUPS):
@@ -124,12 +130,12 @@ def read_message_id(meta: Mapping[int, Any]) -> MessageId | None:
 
 
 def pack_causal(label: str, dependencies: Sequence[Dependency]) -> list[Any]:
-    """The value of `MetaKey.CAUSAL`."""
+    """Return the value of `MetaKey.CAUSAL`."""
     return [label, [list(dependency) for dependency in dependencies]]
 
 
 def read_causal(meta: Mapping[int, Any]) -> tuple[str, tuple[Dependency, ...]] | None:
-    """Label and dependencies; None if there are none, or they are not what the specification says."""
+    """Return the causal label and the dependencies in `meta`, or None if they are missing or malformed."""
     match meta.get(MetaKey.CAUSAL):
         case [str(label), list(packed)] if len(label) <= _LABEL_CHARACTERS_MAX and len(packed) <= DEPENDENCIES_MAX:
             dependencies = [_dependency(each) for each in packed]
@@ -151,12 +157,12 @@ def _dependency(packed: object) -> Dependency | None:
 
 
 def pack_ack(ack: DeliveryAck) -> tuple[int, Any]:
-    """`id` and body (not encoded yet) of an ACK."""
+    """Return the envelope's `id` and the unencoded body of an ACK."""
     return ack.stream, (ack.upto, tuple(ack.ranges), tuple(ack.refused))
 
 
 def read_ack(stream: int, body: Any) -> DeliveryAck | None:
-    """What an ACK says; None if it cannot be read."""
+    """Decode the body of an ACK, or return None if it is malformed."""
     try:
         upto, ranges, refused = _ack_decoder.decode(body)
     except (ValueError, RecursionError):
@@ -167,19 +173,19 @@ def read_ack(stream: int, body: Any) -> DeliveryAck | None:
 
 
 def pack_handled(stream: int, handled: Sequence[int], returned: Sequence[int]) -> Iterator[Envelope]:
-    """The HANDLED messages that report these numbers of a stream."""
+    """Yield the HANDLED messages that report the handled and the returned numbers of a stream."""
     for at in range(0, max(len(handled), len(returned)), _HANDLED_MAX):
         yield _handled("", stream, (handled[at : at + _HANDLED_MAX], returned[at : at + _HANDLED_MAX]))
 
 
 def pack_query(stream: int, numbers: Sequence[int]) -> Iterator[Envelope]:
-    """The HANDLED messages that ask about these numbers of a stream."""
+    """Yield the HANDLED messages that request a report on these numbers of a stream."""
     for at in range(0, len(numbers), _HANDLED_MAX):
         yield _handled(QUERY, stream, numbers[at : at + _HANDLED_MAX])
 
 
 def read_handled(body: Any) -> tuple[list[int], list[int]] | None:
-    """The handled and the returned numbers of a report; None if the body is malformed."""
+    """Return the handled and the returned numbers of a report, or None if the body is malformed."""
     try:
         return _handled_decoder.decode(body)
     except (ValueError, TypeError, RecursionError):
@@ -187,7 +193,7 @@ def read_handled(body: Any) -> tuple[list[int], list[int]] | None:
 
 
 def read_query(body: Any) -> list[int] | None:
-    """The numbers of a query; None if the body is malformed."""
+    """Return the numbers of a query, or None if the body is malformed."""
     try:
         return _query_decoder.decode(body)
     except (ValueError, TypeError, RecursionError):

@@ -1,6 +1,7 @@
 """The receiving driver of acknowledged delivery: it passes messages to subscriptions and services, and sends ACKs.
 
-One ACK and one HANDLED per stream answer for all messages of a loop pass.
+The pure `Receiver` decides the order and drops duplicates. Replies are batched: for each stream, one ACK and one
+HANDLED report cover all messages of one event loop iteration.
 """
 
 import asyncio
@@ -26,7 +27,7 @@ __all__ = ("DeliveryIntake",)
 
 
 class _Incoming:
-    """A message on its way in."""
+    """A received message with its context, as the opaque `item` that `Receiver` keeps for this driver."""
 
     __slots__ = ("deadline_at", "envelope", "handed", "holds", "label", "origin", "stream", "ticket")
 
@@ -40,22 +41,23 @@ class _Incoming:
         self.deadline_at = deadline_at
         self.label = label
         self.handed = False
-        self.holds = False  # the credit of its batch, because it waits
+        self.holds = False  # whether the message is held back, and so keeps the credit of its batch
 
 
 class DeliveryIntake:
     """Receives the acknowledged messages of one node, and acknowledges each once it is queued.
 
     Args:
-        past: Learns what was delivered under each causal label.
-        on_held: Called when a message has to wait for its causes, so that `on_time` comes in time.
+        past: Records the dependencies of each message that is delivered under a causal label.
+        on_held: Called when a message is held back for its predecessors, so that the caller can schedule `on_time`.
         on_orphans: Called with messages that were given back and that no other node keeps.
 
     Attributes:
         ledger: Tracks the queued messages until they are handled.
-        object_to: Why what a peer has sent must not be handled; None if it may. Without it everything may.
-        expired: Messages whose deadline had passed.
-        malformed: Those that could not be read.
+        object_to: Returns the error that denies a peer's message, or None to allow it. If unset, all messages are
+            allowed.
+        expired: The number of messages whose deadline had passed.
+        malformed: The number of messages without a valid delivery header.
     """
 
     def __init__(
@@ -83,9 +85,9 @@ class DeliveryIntake:
         self.expired = self.malformed = 0
 
     def on_message(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """A CAST or EVENT came in."""
+        """Handle a CAST or EVENT that needs an ACK."""
         if self._closed:
-            return  # no handler would run; its sender hears that we left
+            return  # no handler would run; the sender learns from membership that this node has left
         meta = envelope.meta or {}
         tag = read_tag(meta)
         if tag is None:
@@ -99,13 +101,13 @@ class DeliveryIntake:
         ready = self._receiver.on_message(peer, tag, envelope.id, item, self._loop.time(), read_message_id(meta), past)
         self._hand_over(ready)
         if not item.handed and self._receiver.holds(peer, tag.stream, envelope.id) is item:
-            item.holds = True  # what waits here counts against what its sender may send
+            item.holds = True  # a held message counts against its sender's credit
             ticket.held += 1
             envelope.body = envelope.body.copy()
             self._on_held()
 
     def on_time(self, now: float) -> None:
-        """What has waited too long for its causes is handed over without them."""
+        """Deliver the messages whose wait for causal predecessors has timed out."""
         self._hand_over(self._receiver.on_time(now))
 
     def on_gone(self, node: str) -> None:
@@ -120,18 +122,19 @@ class DeliveryIntake:
         answers, self._answers = self._answers, {}
         for peer, ack in self._receiver.take_acks():
             origin = answers.get((peer, ack.stream))
-            if origin is not None:  # else it is acknowledged when it comes again
+            if origin is not None:  # otherwise the message is acknowledged when it is retransmitted
                 stream, body = pack_ack(ack)
                 origin.answer(Envelope(Kind.ACK, "", stream, 0, None, encode(body)))
         if orphans := self.ledger.report():
             self._on_orphans(orphans)
 
     def close(self) -> None:
-        """Send the answers that are due, and take nothing more."""
+        """Send the pending ACK and HANDLED messages, and accept no further messages."""
         self.answer()
         self._closed = True
 
     def _hand_over(self, ready: Iterable[Arrival]) -> None:
+        """Deliver the ready messages and those that they unblock, then release the messages that `Receiver` dropped."""
         queue = collections.deque(ready)
         while queue:
             arrival = queue.popleft()
@@ -153,6 +156,7 @@ class DeliveryIntake:
             self._answer_soon()
 
     def _take(self, item: _Incoming) -> Outcome:
+        """Queue one message at its subscriptions or service, unless it has expired or is denied."""
         item.handed = True
         receipt = self._receipt(item)
         if item.deadline_at and self._loop.time() >= item.deadline_at:
@@ -185,6 +189,7 @@ class DeliveryIntake:
         return self.ledger.issue(session, item.stream, envelope, group, item.deadline_at)
 
     def _on_returned(self, receipt: Receipt) -> None:
+        """Remove a returned message from the dedup window, so that its redelivery is accepted."""
         identity = read_message_id(receipt.envelope.meta or {})
         if identity is not None:
             self._receiver.forget_identity(identity)

@@ -1,7 +1,9 @@
-"""The receiver's record of at-least-once messages: which are still queued or running, and which are handled.
+"""The receiver's tracking of at-least-once messages: which are still queued or running, and which are handled.
 
-The ledger reports to senders in HANDLED messages and answers their queries (spec 0001, section 4.8). It reports a
-number that it does not know as returned. Forgetting therefore causes a duplicate, never a loss.
+Each queued message has a `Receipt`, which ends as handled or as returned (given back). The tracker reports both results
+to the senders in HANDLED messages, and replies to their queries (spec 0001, section 4.8).
+
+Invariant: an unknown number is reported as returned. Forgetting a stream therefore causes a duplicate, never a loss.
 """
 
 import collections
@@ -17,10 +19,12 @@ __all__ = ("HandlingLedger",)
 
 
 class _Account:
-    """The messages of one sender's stream.
+    """The handling state of the messages in one sender's stream.
 
     Attributes:
-        session: Reaches the sender; None while the sender is dead or has left.
+        session: The session to the sender; None while the sender is dead or has left.
+        pending: The numbers of the messages that are queued or running.
+        handled: The handled numbers, kept for the sender's queries.
         handled_unsent: Handled numbers for the next report.
         returned_unsent: Returned numbers for the next report.
     """
@@ -37,7 +41,7 @@ class _Account:
 
 
 class HandlingLedger:
-    """Issues receipts, and collects their ends for `report`. The queues of the handlers bound the open receipts.
+    """Issues receipts, and collects their results for `report`. The handlers' queues bound the open receipts.
 
     Args:
         streams_max: Number of streams remembered; the least recently used stream is forgotten first.
@@ -78,7 +82,7 @@ class HandlingLedger:
             account.pending.discard(receipt.envelope.id)
 
     def receipts(self) -> list[Receipt]:
-        """The open receipts, oldest first."""
+        """Return the open receipts, oldest first."""
         return list(self._open)
 
     def has_sender(self, receipt: Receipt) -> bool:

@@ -21,7 +21,7 @@ _NO_TICKET: Final = NoTicket()
 
 
 class _Kept:
-    """The ticket of a message that is kept whatever waits already: the retransmit buffer was its bound."""
+    """A ticket without credit that lets a message enter a full queue. The retransmit buffer has bounded it."""
 
     __slots__ = ("held",)
 
@@ -33,7 +33,7 @@ class _Kept:
 
 
 class LocalDelivery:
-    """Hands messages to this node's subscriptions and services. `here` is this node as their origin."""
+    """Delivers this node's own messages to its subscriptions and services. `here` is this node as their origin."""
 
     def __init__(
         self,
@@ -52,11 +52,11 @@ class LocalDelivery:
         self._loop = loop
 
     def is_new(self, message: Message, group: str) -> bool:
-        """Whether this node has not accepted it before. From now on it has."""
+        """Return whether the message is not a duplicate for `group`, and add it to the dedup window."""
         return message.identity is None or self._receiver.accept_here(message.identity._replace(group=group))
 
     def take(self, consignment: Consignment) -> Outcome:
-        """Queue a copy that lost its receiver."""
+        """Queue a copy that lost its receiver, and is rerouted to this node."""
         message = consignment.message
         meta = {**message.meta, int(MetaKey.ATTEMPT): consignment.sends} if consignment.sends else message.meta
         if message.kind == Kind.CAST:
@@ -74,7 +74,8 @@ class LocalDelivery:
     def take_cast(self, message: Message, target: str, meta: dict[int, Any]) -> Outcome:
         """Put a cast into the mailbox of its service."""
         left_ms = max(1, int((message.deadline_at - self._loop.time()) * 1000)) if message.deadline_at else 0
-        envelope = Envelope(Kind.CAST, message.to, 0, left_ms, meta, message.body)  # a meta avoids the fast path
+        # any meta, even an empty one, avoids the dispatcher's fast path
+        envelope = Envelope(Kind.CAST, message.to, 0, left_ms, meta, message.body)
         arrive(envelope)
         receipt = self._ledger.issue_local(envelope, target, message.deadline_at)
         outcome = self._dispatcher.take(self._here, envelope, _NO_TICKET, receipt)

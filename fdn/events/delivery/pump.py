@@ -1,7 +1,7 @@
-"""Transmits and retransmits a `Sender`'s messages, as far as their links have room.
+"""Transmission and retransmission of a `Sender`'s messages, as far as their links have capacity.
 
-An open link with room costs no task. Where a link is not open, or has no room, one task for it waits; where something
-is not acknowledged, one timer.
+An open link with capacity needs no asyncio task. A destination gets one waiting task while its link is closed or full,
+and one retransmission timer while it has unacknowledged messages.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ class DeliveryPump:
     """Writes due messages to their links, and runs the retransmission timers.
 
     Args:
-        blocked_s: The pause before a retry on an open link that has no credit.
+        blocked_s: The delay before a retry on an open link that has no credit.
     """
 
     def __init__(
@@ -41,13 +41,13 @@ class DeliveryPump:
         self._backoff = backoff
         self._blocked_s = blocked_s
         self._loop = loop
-        self._connections: dict[Way, Connection] = {}  # that were last sent on
+        self._connections: dict[Way, Connection] = {}  # the connection last used for each destination
         self._timers: dict[Way, asyncio.TimerHandle] = {}
         self._carriers: dict[Way, asyncio.Task[None]] = {}
         self._closed = False
 
     def send(self, way: Way) -> None:
-        """Send what is due on one way, as far as there is room; see to the rest later."""
+        """Send the due messages for one destination while its link has capacity, and schedule the rest."""
         if not self._sender.has_open(way) or self._closed:
             return
         link = self._link(way)
@@ -56,10 +56,10 @@ class DeliveryPump:
         if connection is not None:
             if self._connections.get(way) is not connection:
                 if way in self._connections:
-                    self._sender.on_open(way)  # what was sent on the one before may be lost
+                    self._sender.on_open(way)  # messages sent on the previous connection may be lost
                 self._connections[way] = connection
             while not connection.full:
-                # What was sent before, and waits at the other side or for its credit, is not lost.
+                # Do not retransmit without credit: the earlier transmission is only waiting, here or at the peer.
                 transmission = self._sender.take(way, now, only_new=not connection.has_credit)
                 if transmission is None:
                     break
@@ -82,7 +82,7 @@ class DeliveryPump:
             self._set_timer(way, self._sender.next_deadline(way))
 
     def is_blocked(self, way: Way) -> bool:
-        """Return whether messages of this way wait for a link or for room."""
+        """Return whether messages for this destination wait for a link to open or for its capacity."""
         return way in self._carriers
 
     def send_exempt(self, way: Way, envelopes: Iterable[Envelope]) -> None:
@@ -93,21 +93,21 @@ class DeliveryPump:
                 link.send_exempt(envelope)
 
     def forget(self, way: Way) -> None:
-        """The node is gone."""
+        """Drop the connection and the timer of a destination whose node is gone."""
         self._connections.pop(way, None)
         timer = self._timers.pop(way, None)
         if timer is not None:
             timer.cancel()
 
     async def close(self) -> None:
-        """Send nothing more."""
+        """Stop sending, and cancel all timers and waiting tasks."""
         self._closed = True
         carriers = list(self._carriers.values())
         cancel(*carriers, *self._timers.values())
         await asyncio.gather(*carriers, return_exceptions=True)
 
     async def _carry(self, way: Way) -> None:
-        """Wait for the link, and for room on it, until all that is due has been sent."""
+        """Wait for the link to open and to have capacity, and send, until no message is due."""
         failures = 0
         try:
             while self._sender.has_due(way, self._loop.time()):
@@ -116,13 +116,13 @@ class DeliveryPump:
                     connection = await link.wait_open()
                     await connection.wait_room()
                 except Unreachable:
-                    failures += 1  # its own pauses apply, too; this one is for those that have none
+                    failures += 1  # a link has its own redial backoff; this one covers failures that have none
                     await pause(self._loop, self._backoff.pause(failures))
                     continue
                 failures = 0
                 self.send(way)
                 if link.connection is connection and not connection.full:
-                    return  # what is left has no credit: the timer sees to it
+                    return  # the remaining messages lack credit; the timer retries them
         finally:
             del self._carriers[way]
             if not self._closed:
@@ -146,7 +146,8 @@ class DeliveryPump:
         timer = self._timers.pop(way)
         now = self._loop.time()
         if now - timer.when() > self._blocked_s / 2:
-            self._set_timer(way, now + self._blocked_s / 2)  # this loop stood still: what is unread may be the ACK
+            # the event loop was blocked, so the ACK may be waiting unread
+            self._set_timer(way, now + self._blocked_s / 2)
         else:
             self._sender.remind(way, now)
             self.send(way)

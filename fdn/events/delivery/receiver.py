@@ -1,16 +1,20 @@
-"""The receiving core of acknowledged delivery: it orders messages and drops duplicates.
+"""The receiving core of acknowledged delivery: it orders messages and drops duplicates. Pure.
 
-A message is handed over when those before it are: the one with the same key (`previous`), and those that its causal
-past names for this node. Until then it is held, within bounds. It is acknowledged once it was accepted, that is, put
-into the queue of its handler; what was not accepted is forgotten, and comes again.
+A message is delivered after its predecessors: the previous message with the same key (`previous`), and the causal
+dependencies that are addressed to this node. Until then it is held back. A message is acknowledged once it is
+*accepted*, which means queued for its handler. If the queue is full, the message is forgotten, and its sender
+retransmits it. A number is *settled* when its message is accepted or refused, or lies below the sender's floor.
 
-What the driver does, in this order: `on_message` for each that comes in; for every `Arrival` that is returned, hand it
-over and tell with `on_outcome` what became of it, which may return further ones; then `take_acks`, and send them.
-`take_dropped` names what will never be handed over, so that the driver can release its resources.
+The driver's duties, in order:
 
-Bounds: `window_max` numbers of one stream past the first that is missing, `held_max` messages held in all, and
-`hold_max_s` for what waits for its causal past. Beyond the first two a message is dropped, and its sender sends it
-again. Beyond the last it is handed over all the same, and counted: order is given up then, the message is not.
+1. Call `on_message` for each received message.
+2. Deliver each returned `Arrival`, and report the result with `on_outcome`, which may return further arrivals.
+3. Call `take_acks`, and send the ACKs.
+4. Call `take_dropped`, and release the resources of the messages that will never be delivered.
+
+A message beyond `window_max` or `held_max` is dropped, and its sender retransmits it. A message that has waited
+`hold_max_s` for its causal predecessors is delivered without them, and counted: the order is sacrificed, not the
+message.
 """
 
 import collections
@@ -26,20 +30,21 @@ from fdn.messages.outcome import Outcome
 
 __all__ = ("Arrival", "Outcome", "Receiver", "ReceiverStats")
 
-_Stream = tuple[str, int]  # the sender's node id, and the stream's number
-_Number = tuple[str, int, int]  # a stream, and a number in it
+_Stream = tuple[str, int]  # the sender's node id, and the stream id
+_Number = tuple[str, int, int]  # the sender's node id, the stream id, and a sequence number
 
 
 class Arrival:
-    """One message.
+    """A received message that is held back, or ready for delivery.
 
     Attributes:
         peer: Node id of the sender.
-        stream: The sender's stream.
-        number: In that stream.
-        identity: Origin and sequence, for effectively once; else None.
-        past: What its causal past names, for any node.
-        item: The driver's.
+        stream: The id of the sender's stream.
+        number: The sequence number in that stream.
+        identity: The id for deduplication under effectively-once delivery, or None.
+        past: The message's causal dependencies, including those addressed to other nodes.
+        item: The driver's own record of the message, opaque to `Receiver`.
+        waits_for: The predecessors that are not settled yet.
     """
 
     __slots__ = ("identity", "item", "number", "past", "peer", "previous", "stream", "waits_for")
@@ -59,7 +64,7 @@ class Arrival:
         self.identity = identity
         self.past = past
         self.item = item
-        self.previous = 0  # with the same key, while it waits for that
+        self.previous = 0  # the number of the predecessor with the same key, if the message had to wait for it
         self.waits_for: set[_Number] = set()
 
 
@@ -78,7 +83,7 @@ class ReceiverStats:
 
 
 class _Inbound:
-    """What is known of one stream."""
+    """The receiver's state of one stream: its settled numbers, held messages, and refusals for the next ACK."""
 
     __slots__ = ("held", "progress", "refused")
 
@@ -92,12 +97,12 @@ class Receiver:
     """Decides which received messages are delivered now, held back, or dropped as duplicates.
 
     Args:
-        me: Our own node id.
-        is_member: Whether a node may still send something: no message waits for a node that cannot.
+        me: This node's id.
+        is_member: Returns whether a node may still send. No message waits for a node that cannot.
         window_max: Numbers of one stream that are accepted past the first missing one.
         held_max: Messages held back, over all streams.
         hold_max_s: Longest wait of a message for its causal predecessors.
-        streams_max: Streams known at once; past it the one unused for longest is forgotten.
+        streams_max: The number of streams tracked. The least recently used stream is forgotten first.
         dedup: Remembers messages by origin and sequence.
     """
 
@@ -120,12 +125,13 @@ class Receiver:
         self._streams_max = streams_max
         self._dedup = dedup
         self._streams: collections.OrderedDict[_Stream, _Inbound] = collections.OrderedDict()
-        self._waiting: dict[_Stream, dict[int, list[Arrival]]] = {}  # by what they wait for
+        # held messages, by the stream and the number that they wait for
+        self._waiting: dict[_Stream, dict[int, list[Arrival]]] = {}
         self._overdue_at: list[tuple[float, int, Arrival]] = []
         self._serial = itertools.count()
         self._to_acknowledge: dict[_Stream, None] = {}
-        self._dropped: list[Any] = []  # items that were held
-        self._offered: set[MessageId] = set()  # handed over, with no outcome reported yet
+        self._dropped: list[Any] = []  # the driver's items, for `take_dropped`
+        self._offered: set[MessageId] = set()  # passed to the driver, with no outcome reported yet
         self._held = 0
         self._accepted = self._refused = self._duplicates = self._overflowed = self._overdue = 0
 
@@ -139,7 +145,7 @@ class Receiver:
         identity: MessageId | None = None,
         past: Sequence[Dependency] = (),
     ) -> list[Arrival]:
-        """A message came in. Returns what can be handed over now, in order."""
+        """Process a received message. Return the messages that can be delivered now, in order."""
         key = (peer, tag.stream)
         inbound = self._streams.get(key)
         if inbound is None:
@@ -152,7 +158,7 @@ class Receiver:
         held = inbound.held.get(number)
         if held is not None or inbound.progress.has(number):
             self._duplicates += 1
-            if held is not None and held.previous != tag.previous:  # the one before it was given up meanwhile
+            if held is not None and held.previous != tag.previous:  # the sender has given up the former predecessor
                 freed += self._wait_for_another(held, inbound, tag.previous)
             return self._ready(freed)
         if number > inbound.progress.upto + self._window_max:
@@ -162,7 +168,7 @@ class Receiver:
         return self._ready(freed) + self._admit(arrival, inbound, tag.previous, now)
 
     def on_outcome(self, arrival: Arrival, outcome: Outcome, now: float) -> list[Arrival]:
-        """What became of one that was handed over. Returns what can be handed over because of that."""
+        """Record the outcome of a delivery. Return the held messages that it unblocks."""
         if arrival.identity is not None:
             self._offered.discard(arrival.identity)
         if outcome is Outcome.FULL:
@@ -185,14 +191,14 @@ class Receiver:
         return self._ready(self._stop_waiting_all(key, arrival.number))
 
     def on_gone(self, peer: str) -> list[Arrival]:
-        """A node is dead, or has left. What it sent and waits for what will not come is handed over."""
+        """Forget the streams of a node that is dead or has left. Return the held messages that this unblocks."""
         freed: list[Arrival] = []
         for key in [key for key in {**self._streams, **self._waiting} if key[0] == peer]:
             freed += self._forget(key)
         return self._ready(freed)
 
     def on_time(self, now: float) -> list[Arrival]:
-        """Time has passed. Returns what has waited for its causal past for long enough."""
+        """Return the messages that become deliverable because their wait for causal predecessors has timed out."""
         freed: list[Arrival] = []
         while self._overdue_at and self._overdue_at[0][0] <= now:
             _, _, arrival = heapq.heappop(self._overdue_at)
@@ -203,7 +209,7 @@ class Receiver:
         return self._ready(freed)
 
     def next_deadline(self) -> float | None:
-        """When `on_time` has something to do."""
+        """Return the time of the next call of `on_time`, or None."""
         return self._overdue_at[0][0] if self._overdue_at else None
 
     def take_acks(self) -> list[tuple[str, DeliveryAck]]:
@@ -219,18 +225,18 @@ class Receiver:
         return acks
 
     def holds(self, peer: str, stream: int, number: int) -> Any:
-        """The item of a message that waits for those before it; None if that one does not."""
+        """Return the driver's item of a message that is held back, or None if the message is not."""
         inbound = self._streams.get((peer, stream))
         held = None if inbound is None else inbound.held.get(number)
         return None if held is None else held.item
 
     def take_dropped(self) -> list[Any]:
-        """The items of messages that will not be handed over, since the last time: they were, or went elsewhere."""
+        """Return and forget the items of messages that will never be delivered: duplicates, and those below a floor."""
         dropped, self._dropped = self._dropped, []
         return dropped
 
     def accept_here(self, identity: MessageId) -> bool:
-        """Whether a message that did not come over a stream is new here. From now on it is not."""
+        """Return whether a message from this node itself is not a duplicate, and add it to the dedup window."""
         if self._dedup.has(identity):
             self._duplicates += 1
             return False
@@ -238,7 +244,7 @@ class Receiver:
         return True
 
     def forget_identity(self, identity: MessageId) -> None:
-        """Accept this message again: it was given back unhandled."""
+        """Remove a message from the dedup window, because it was given back unhandled and may arrive again."""
         self._dedup.discard(identity)
 
     def is_settled(self, peer: str, stream: int, number: int) -> bool:
@@ -258,14 +264,16 @@ class Receiver:
             remembered=len(self._dedup),
         )
 
-    # -- waiting
+    # -- holding back
 
     def _admit(self, arrival: Arrival, inbound: _Inbound, previous: int, now: float) -> list[Arrival]:
+        """Return a new message if it is deliverable. Otherwise hold it back, or drop it at `held_max`."""
         if previous and not inbound.progress.has(previous) and previous < arrival.number:
             arrival.previous = previous
             arrival.waits_for.add((arrival.peer, arrival.stream, previous))
         past = {wait for wait in map(self._wait_for, arrival.past) if wait is not None}
-        past.discard((arrival.peer, arrival.stream, arrival.number))  # it names its own copies, too
+        # a message lists its own copies as dependencies too
+        past.discard((arrival.peer, arrival.stream, arrival.number))
         arrival.waits_for |= past
         if not arrival.waits_for:
             return self._ready([arrival])
@@ -277,7 +285,7 @@ class Receiver:
         for peer, stream, number in sorted(arrival.waits_for):
             self._waiting.setdefault((peer, stream), {}).setdefault(number, []).append(arrival)
         if past:
-            if len(self._overdue_at) > 2 * self._held_max:  # most have long been handed over
+            if len(self._overdue_at) > 2 * self._held_max:  # compact the heap: most entries were delivered long ago
                 self._overdue_at = [entry for entry in self._overdue_at if entry[2].waits_for]
                 heapq.heapify(self._overdue_at)
             heapq.heappush(self._overdue_at, (now + self._hold_max_s, next(self._serial), arrival))
@@ -288,7 +296,7 @@ class Receiver:
         if not inbound.progress.raise_floor(floor):
             return []
         for number in [number for number in inbound.held if number < floor]:
-            arrival = inbound.held.pop(number)  # it went elsewhere, or is of no use any more
+            arrival = inbound.held.pop(number)  # the sender has rerouted it or given it up
             self._held -= 1
             self._dropped.append(arrival.item)
             for wait in sorted(arrival.waits_for):
@@ -296,9 +304,7 @@ class Receiver:
         return self._freed(key, inbound)
 
     def _wait_for_another(self, arrival: Arrival, inbound: _Inbound, previous: int) -> list[Arrival]:
-        """Make a held message wait for another predecessor of its key, or for none. Return it if it is now
-        deliverable.
-        """
+        """Replace the same-key predecessor of a held message. Return the message if it is now deliverable."""
         former, arrival.previous = arrival.previous, previous
         key = (arrival.peer, arrival.stream)
         if previous and not inbound.progress.has(previous) and previous < arrival.number:
@@ -309,6 +315,7 @@ class Receiver:
         return []
 
     def _wait_for(self, dependency: Dependency) -> _Number | None:
+        """Return the position that a message must wait for, or None if the dependency does not block it here."""
         origin, dest, stream, number = dependency
         if dest != self._me or origin == self._me or not self._is_member(origin):
             return None
@@ -324,12 +331,13 @@ class Receiver:
         return [arrival for number in settled for arrival in self._stop_waiting_all(key, number)]
 
     def _stop_waiting_all(self, key: _Stream, number: int) -> list[Arrival]:
+        """Note that a number is settled. Return the held messages that have no other predecessor to wait for."""
         wait = (*key, number)
         waiting = self._waiting.get(key, {}).get(number, ())
         return [arrival for arrival in list(waiting) if self._stop_waiting(arrival, wait)]
 
     def _stop_waiting(self, arrival: Arrival, wait: _Number) -> bool:
-        """Whether it waits for nothing else."""
+        """Remove one predecessor from a held message. Return whether the message waits for no other."""
         arrival.waits_for.discard(wait)
         key, number = wait[:2], wait[2]
         waiting = self._waiting[key]
@@ -341,7 +349,7 @@ class Receiver:
         return not arrival.waits_for
 
     def _ready(self, freed: Iterable[Arrival]) -> list[Arrival]:
-        """What of these is to be handed over; what was accepted before is settled instead, which may free others."""
+        """Return the unblocked messages without duplicates. Settling a duplicate may unblock further messages."""
         ready: list[Arrival] = []
         queue = collections.deque(freed)
         while queue:
@@ -353,7 +361,8 @@ class Receiver:
             if arrival.identity is None:
                 ready.append(arrival)
             elif arrival.identity in self._offered:
-                self._duplicates += 1  # on two ways at once; should the first not be taken, this one comes again
+                # it came over two routes at once; if the first is not accepted, this one is retransmitted
+                self._duplicates += 1
                 self._dropped.append(arrival.item)
             elif self._dedup.has(arrival.identity):
                 self._duplicates += 1

@@ -1,6 +1,9 @@
 """Redelivery: keeps each copy until it is handled, and finds another member for a copy that lost its receiver.
 
-A copy loses its receiver when that node dies, restarts, leaves, refuses the copy, or gives it back.
+A copy loses its receiver when that node dies, restarts, leaves, refuses the copy, or gives it back. Only a copy for a
+queue group or a cast target can be rerouted. If no member can take a copy that was once acknowledged, the copy is
+*parked* for up to `delivery.member_wait_s`. Any other copy without a receiver is given up, logged, and reported as a
+`DeliveryGivenUp` fact.
 """
 
 import asyncio
@@ -86,7 +89,8 @@ class Redelivery:
         self._publish_fact = publish_fact
         self._on_change = on_change
         self._copies = UnhandledCopies(settings.unhandled_max, settings.unhandled_bytes_max)
-        self._astray: dict[Consignment, asyncio.TimerHandle] = {}  # copies that wait for room on this node
+        # the retry timers of rerouted copies that found their local queue full
+        self._astray: dict[Consignment, asyncio.TimerHandle] = {}
         self._query_timer: asyncio.TimerHandle | None = None
         self._park_timer: asyncio.TimerHandle | None = None
         self._handled = self._dropped = self._dropped_logged = self._lost = 0
@@ -94,7 +98,10 @@ class Redelivery:
         self.unflushed = 0
 
     def holder(self, group: str, key: str | bytes) -> Way | None:
-        """The way that a message must take so that it does not overtake unhandled messages of its key."""
+        """Return the destination that has unhandled messages of this group and key, or None.
+
+        Later messages of the key must use that destination, or they could overtake the earlier ones.
+        """
         return self._sender.holder(group, key) or self._copies.holder(group, key)
 
     def on_ack(self, way: Way, ack: DeliveryAck, generation: int | None) -> None:
@@ -184,10 +191,12 @@ class Redelivery:
     # -- finding another member
 
     def _recall(self, node: str, generation: float, reason: str) -> list[Effect]:
+        """Take back the copies that `node` acknowledged in a boot generation below `generation`."""
         copies = [copy for channel in CHANNELS for copy in self._copies.take_older((node, channel), generation)]
         return self._sender.readmit(copies, reason)
 
     def _reroute(self, copy: Consignment, reason: str) -> list[Effect]:
+        """Send a copy that lost its receiver to another member, or park it, or give it up."""
         message, now = copy.message, self._loop.time()
         if self._closed:
             return self._sender.give_up(copy, reason)
@@ -220,7 +229,7 @@ class Redelivery:
         self.carry_out([Reroute((copy,), reason)])
 
     def _candidates(self, copy: Consignment) -> list[str]:
-        """The nodes to try, in order. The last receiver gets another try only after the copy was parked."""
+        """Return the nodes to try, in order. The last receiver gets another try only after the copy was parked."""
         message, last = copy.message, "" if copy.parked_until else copy.tried[-1]
         held = self.holder(copy.group, message.key) if message.key else None
         if held is not None and held[0] != last:
@@ -236,6 +245,7 @@ class Redelivery:
     # -- limits, timers and the log
 
     def _watch_copies(self) -> None:
+        """Enforce the limits on unhandled copies, and start the query timer and the park timer if needed."""
         self._dropped += len(self._copies.trim())
         if not self._dropped_logged:  # later drops are summed up by the query timer
             self._log_dropped()
@@ -245,7 +255,7 @@ class Redelivery:
             self._park_timer = self._loop.call_later(self._backoff.pause(1), self._on_park_timer, 1)
 
     def _query(self) -> None:
-        """Ask the receivers about their copies: a HANDLED can be lost with its connection."""
+        """Request a report on all unhandled copies, because a HANDLED can be lost with its connection."""
         self._query_timer = None
         self._log_dropped()
         for way, numbers in self._copies.numbers().items():
@@ -296,7 +306,7 @@ class Redelivery:
 
 
 def _message_of(receipt: Receipt) -> Message:
-    """A received message in the form for sending."""
+    """Convert a received message back into an outgoing message, keeping only its end-to-end meta."""
     envelope = receipt.envelope
     meta = {key: value for key, value in (envelope.meta or {}).items() if key in _END_TO_END}
     options = options_from_wire(meta) or NO_OPTIONS

@@ -1,17 +1,22 @@
-"""The sending core of acknowledged delivery: the retransmit buffer, its routes and its timers.
+"""The sending core of acknowledged delivery: a sliding window with a retransmit buffer for each receiver. Pure.
 
-A message (`Message`) goes to one node or several; each copy (`Consignment`) is numbered in the stream to its node,
-without gaps, and is kept until it is acknowledged, its node is gone, or its deadline has passed. Numbers of one stream
-are never used again. One that is given up, or goes elsewhere, is skipped by the `floor` of all that follow.
+A `Message` has one copy (`Consignment`) for each receiving node or queue group. Each destination (`Way`) has a
+*stream*, which numbers its copies without gaps. A copy is *open* until it is acknowledged, its node is gone, or its
+deadline passes.
 
-What the driver does: `submit`, then for each `Way` that has something due `take` until there is nothing more or the
-connection has no room; `remind` at `next_deadline` of a way, and take again; `on_open` when a new connection is open
-(what was sent on the old one may be lost), `on_ack`, `on_gone`, and `on_time` at `next_expiry`. It carries out the
-effects that these return, in order.
+Invariant: a stream never reuses a number, so a receiver can drop duplicates by number. Each transmission carries the
+stream's `floor`, the lowest open number, so that the receiver skips copies that were given up or rerouted.
 
-Bounds: `copies_max` copies and `bytes_max` bytes of payload that are not acknowledged, over all nodes; past that `full`
-is true, and a submitter waits, or is refused. Up to `window_max` numbers of one stream are under way; the rest of it
-waits here.
+The driver's duties:
+
+1. Check `full`, and call `submit`. While `full` is true, a submitter waits or is refused.
+2. For each destination with due copies, call `take` until it returns None or the connection is full.
+3. At a destination's `next_deadline`, call `remind`, and then `take` again.
+4. Call `on_open` when a new connection replaces an old one, because messages on the old one may be lost.
+5. Call `on_ack` and `on_gone`, and `on_time` at `next_expiry`. Carry out the returned effects in order.
+
+`copies_max` and `bytes_max` bound the unacknowledged copies over all nodes. At most `window_max` numbers of one stream
+are in flight, and later copies wait in the buffer.
 """
 
 import collections
@@ -43,20 +48,20 @@ _STREAM_BITS: Final = 62
 
 
 class Reroute(NamedTuple):
-    """These lost their node; in this order find another for each, and `redirect` it, or `give_up`."""
+    """Effect: these copies lost their receiver. In this order, `redirect` each to another node, or `give_up`."""
 
     consignments: tuple[Consignment, ...]
     reason: str
 
 
 class MessageSettled(NamedTuple):
-    """Nothing of this message is open any more."""
+    """Effect: every copy of this message is acknowledged or given up."""
 
     message: Message
 
 
 class GaveUp(NamedTuple):
-    """A copy is given up."""
+    """Effect: a copy is given up."""
 
     consignment: Consignment
     reason: str
@@ -66,7 +71,7 @@ Effect: TypeAlias = Reroute | MessageSettled | GaveUp
 
 
 class Transmission(NamedTuple):
-    """A copy, to be sent now."""
+    """A copy to send now, with its delivery header."""
 
     consignment: Consignment
     tag: Tag
@@ -82,14 +87,14 @@ class SenderStats:
     transmitted: int  # copies sent for the first time
     retransmitted: int  # copies retransmitted
     acked: int
-    redelivered: int  # copies that went to another member, because the first was gone or did not want them
+    redelivered: int  # copies that went to another member, because the first was gone or refused them
     given_up: int  # copies whose node is gone, or that have no recipient left
     expired: int  # copies given up because their deadline had passed
     full: int  # times that a publisher met a full buffer
 
 
 class _Outbound:
-    """The stream to one node."""
+    """The sender's state of the stream to one destination."""
 
     __slots__ = ("again", "chain", "due", "floor", "next_number", "open", "resends", "round_trip", "stream", "usual_s")
 
@@ -100,13 +105,15 @@ class _Outbound:
         self.open: dict[int, Consignment] = {}
         self.chain: dict[tuple[str, str | bytes], int] = {}  # the last open number of each group and key
         self.due: collections.deque[Consignment] = collections.deque()
-        self.again: collections.deque[Consignment] = collections.deque()  # before `due`: its window may wait for them
-        self.resends: list[tuple[float, int]] = []  # a heap; what does not agree with its consignment is void
-        self.round_trip = (0.0, 0.0)  # smoothed, and how far it varies
-        self.usual_s = 0.0  # within which an acknowledgement comes, twice over
+        # retransmissions; they go before `due`, because the window may be waiting for them
+        self.again: collections.deque[Consignment] = collections.deque()
+        # a heap of (resend time, number); an entry that differs from its copy's `resend_at` is stale
+        self.resends: list[tuple[float, int]] = []
+        self.round_trip = (0.0, 0.0)  # the smoothed round-trip time and its variation (SRTT and RTTVAR)
+        self.usual_s = 0.0  # twice the retransmission timeout of RFC 6298
 
     def on_round_trip(self, seconds: float) -> None:
-        """Record a round trip (RFC 6298, section 2). The result is doubled, because half of each pause is random."""
+        """Record a round trip (RFC 6298, section 2). The timeout is doubled, because half of each backoff is random."""
         smoothed, varies = self.round_trip
         if smoothed:
             varies += (abs(seconds - smoothed) - varies) / 4
@@ -124,8 +131,8 @@ class Sender:
         copies_max: Unacknowledged copies, over all nodes.
         bytes_max: Unacknowledged payload bytes, over all nodes.
         window_max: Numbers of one stream that may be in flight.
-        backoff: The pause before a copy is sent again.
-        rng: Names streams.
+        backoff: Computes the delay before a copy is retransmitted.
+        rng: Generates stream ids.
 
     Attributes:
         full: Whether the buffer is full, so that submitters must wait.
@@ -140,7 +147,8 @@ class Sender:
         self._backoff = backoff
         self._rng = rng
         self._streams: dict[Way, _Outbound] = {}
-        self._holders: dict[tuple[str, str | bytes], tuple[Way, int]] = {}  # by group and key: where, and how many
+        # by group and key: the destination of the open copies, and their number
+        self._holders: dict[tuple[str, str | bytes], tuple[Way, int]] = {}
         self._deadlines: list[tuple[float, int, Consignment]] = []
         self._serial = itertools.count()
         self._unacked = self._bytes = 0
@@ -151,7 +159,7 @@ class Sender:
     # -- messages
 
     def submit(self, message: Message, copies: Sequence[tuple[Way, str]]) -> list[Consignment]:
-        """Take over a message, with a copy for each way (and group); number them. Check `full` before."""
+        """Buffer and number one copy of `message` for each pair of destination and group. Check `full` first."""
         self._messages += 1
         message.copies = message.open = len(copies)
         consignments = []
@@ -170,18 +178,19 @@ class Sender:
         self._met_full += 1
 
     def holder(self, group: str, key: str | bytes) -> Way | None:
-        """Where messages of a key for a group must go as long as some are not acknowledged there: else they would
-        overtake those.
+        """Return the destination that has unacknowledged copies of this group and key, or None.
+
+        Later messages of the key must use that destination, or they could overtake the earlier ones.
         """
         held = self._holders.get((group, key))
         return None if held is None else held[0]
 
     def stream_of(self, way: Way) -> int:
-        """The number that names the stream to a node; made if there is none."""
+        """Return the id of the stream to a destination, and create the stream if there is none."""
         return self._outbound(way).stream
 
     def redirect(self, consignment: Consignment, way: Way) -> None:
-        """It goes to another node now."""
+        """Put a copy that lost its receiver into the stream to another destination."""
         self._redelivered += 1
         consignment.way = way
         consignment.due = True
@@ -189,7 +198,7 @@ class Sender:
         self._set_deadline(consignment)  # `next_expiry` may have forgotten it while it had no node
 
     def accepted_here(self, consignment: Consignment) -> list[Effect]:
-        """One that lost its node was accepted on this one."""
+        """Count a copy that lost its receiver as acknowledged, because this node itself has accepted it."""
         self._redelivered += 1
         self._acked += 1
         return self.release(consignment)
@@ -201,7 +210,7 @@ class Sender:
         return [GaveUp(consignment, reason), *self.release(consignment)]
 
     def release(self, consignment: Consignment) -> list[Effect]:
-        """Stop counting a copy that is in no stream."""
+        """Free the buffer space of a copy that has left its stream."""
         message = consignment.message
         self._unacked -= 1
         self._bytes -= message.size
@@ -230,28 +239,32 @@ class Sender:
         return self._reroute({each: None for each in open_ if (each.group, each.message.key) in keys}, reason)
 
     def way_of(self, node: str, stream: int) -> Way | None:
-        """The way that carries this stream to a node; None for an unknown stream."""
+        """Return the destination of a node's stream with this id, or None for an unknown stream."""
         ways = ((node, channel) for channel in CHANNELS)
         return next((way for way in ways if way in self._streams and self._streams[way].stream == stream), None)
 
     # -- sending
 
     def ways(self) -> list[Way]:
-        """Those on which something is open."""
+        """Return the destinations that have open copies."""
         return [way for way, outbound in self._streams.items() if outbound.open]
 
     def has_open(self, way: Way) -> bool:
-        """Whether something is open on it."""
+        """Return whether a destination has open copies."""
         outbound = self._streams.get(way)
         return outbound is not None and bool(outbound.open)
 
     def has_due(self, way: Way, now: float) -> bool:
-        """Whether something is to be sent on it now."""
+        """Return whether a copy for this destination is due to be sent now."""
         outbound = self._streams.get(way)
         return outbound is not None and bool(self._next_due(outbound, now))
 
     def take(self, way: Way, now: float, *, only_new: bool = False) -> Transmission | None:
-        """The next that is to be sent on it now; None if there is nothing, or only something that was sent before."""
+        """Return the next due copy for a destination, and schedule its retransmission. Return None if none is due.
+
+        Args:
+            only_new: Return only a copy that has never been sent.
+        """
         outbound = self._streams.get(way)
         if outbound is None:
             return None
@@ -271,7 +284,7 @@ class Sender:
         return Transmission(consignment, Tag(outbound.stream, outbound.floor, consignment.previous))
 
     def remind(self, way: Way, now: float) -> None:
-        """It is `next_deadline`, and nothing that could acknowledge them is unread: send them again."""
+        """Mark the copies whose retransmission time has passed as due. The driver must first read any waiting ACKs."""
         outbound = self._streams.get(way)
         if outbound is None:
             return
@@ -284,7 +297,7 @@ class Sender:
                 outbound.again.append(consignment)
 
     def next_deadline(self, way: Way) -> float | None:
-        """When to `remind` of it, unless all of it is acknowledged before."""
+        """Return the time of the next retransmission to a destination, for `remind`, or None."""
         outbound = self._streams.get(way)
         if outbound is None:
             return None
@@ -298,16 +311,16 @@ class Sender:
         return None
 
     def next_expiry(self) -> float | None:
-        """When `on_time` has something to do."""
+        """Return the earliest deadline of an open copy, for `on_time`, or None."""
         deadlines = self._deadlines
         while deadlines and not self._is_open(deadlines[0][2]):
             heapq.heappop(deadlines)
         return deadlines[0][0] if deadlines else None
 
-    # -- what happens
+    # -- inputs
 
     def on_time(self, now: float) -> list[Effect]:
-        """Give up what has passed its deadline."""
+        """Give up the copies whose deadline has passed."""
         effects: list[Effect] = []
         while (expires_at := self.next_expiry()) is not None and expires_at <= now:
             _, _, consignment = heapq.heappop(self._deadlines)
@@ -320,7 +333,7 @@ class Sender:
         return effects
 
     def on_open(self, way: Way) -> None:
-        """A new connection is open: what was sent on the one before may be lost, and goes again, in order."""
+        """Mark all open copies as due, in order, because those sent on the previous connection may be lost."""
         outbound = self._streams.get(way)
         if outbound is None:
             return
@@ -360,18 +373,16 @@ class Sender:
         return effects
 
     def on_gone(self, node: str, reason: str) -> list[Effect]:
-        """A node is dead, or has left: what it has not acknowledged goes to other members of its group, or is
-        given up.
-        """
+        """Reroute the open copies for a node that is dead or has left, and give up those without a group."""
         effects: list[Effect] = []
         for way in [way for way in self._streams if way[0] == node]:
             outbound = self._streams[way]
             effects += self._reroute(dict.fromkeys(outbound.open.values()), reason)
-            del self._streams[way]  # should it come back, that is another stream
+            del self._streams[way]  # if the node returns, it gets a new stream
         return effects
 
     def abandon(self, reason: str) -> list[Effect]:
-        """This node stops: give up everything."""
+        """Give up all open copies, because this node stops."""
         effects: list[Effect] = []
         for outbound in self._streams.values():
             for consignment in list(outbound.open.values()):
@@ -381,17 +392,17 @@ class Sender:
         return effects
 
     def is_open(self, way: Way, stream: int, number: int) -> bool:
-        """Whether this number of a stream to a node is not settled yet."""
+        """Return whether this number of a stream is still open."""
         outbound = self._streams.get(way)
         return outbound is not None and outbound.stream == stream and number in outbound.open
 
     @property
     def unacked(self) -> int:
-        """Copies that wait for their acknowledgement."""
+        """The number of copies that wait for their acknowledgement."""
         return self._unacked
 
     def unacked_by(self, message: Message | None = None) -> dict[str, int]:
-        """How many each node has not acknowledged, of one message or of all."""
+        """Return the number of unacknowledged copies by node id, for one message or for all."""
         counts: collections.Counter[str] = collections.Counter()
         for (node, _), outbound in self._streams.items():
             count = sum(message is None or each.message is message for each in outbound.open.values())
@@ -457,22 +468,22 @@ class Sender:
     def _next_due(
         self, outbound: _Outbound, now: float, only_new: bool = False
     ) -> "collections.deque[Consignment] | None":
-        """The queue whose first is to be sent next, or None."""
+        """Return the queue whose head is to be sent next, or None if no copy within the window is due."""
         for due in (outbound.due,) if only_new else (outbound.again, outbound.due):
             while due:
                 consignment = due[0]
                 if not consignment.due or outbound.open.get(consignment.number) is not consignment:
-                    due.popleft()  # acknowledged, or gone elsewhere, meanwhile
+                    due.popleft()  # acknowledged or rerouted meanwhile
                 elif consignment.number >= outbound.floor + self._window_max:
                     break
                 elif consignment.message.deadline_at and consignment.message.deadline_at <= now:
-                    due.popleft()  # `on_time` sees to it
+                    due.popleft()  # expired; `on_time` gives it up
                 else:
                     return due
         return None
 
     def _reroute(self, astray: Mapping[Consignment, None], reason: str) -> list[Effect]:
-        """Those of a group go elsewhere, the others are given up."""
+        """Remove copies from their streams. Reroute those that have a group, and give up the others."""
         effects: list[Effect] = []
         for consignment in astray:
             self._leave(consignment)
@@ -486,8 +497,9 @@ class Sender:
         return effects
 
     def _behind(self, consignment: Consignment) -> list[Consignment]:
-        """Return the later copies with the same key. They must move with this copy, or they would be
-        handled before it.
+        """Return the later copies of the same group and key.
+
+        They must move with this copy, or they would overtake it.
         """
         message = consignment.message
         outbound = self._streams[consignment.way]
@@ -526,7 +538,7 @@ class Sender:
 
 
 def _within(open_: dict[int, Consignment], first: int, last: int) -> list[int]:
-    """The open numbers from `first` to `last`. A peer may name any range: at most all that are open are looked at."""
+    """Return the open numbers from `first` to `last`. A peer may send a huge range, so `open_` bounds the work."""
     if last - first < len(open_):
         return [number for number in range(first, last + 1) if number in open_]
     return [number for number in open_ if first <= number <= last]

@@ -22,7 +22,7 @@ class _Backlog:
     __slots__ = ("copies", "generation", "size")
 
     def __init__(self, generation: int) -> None:
-        self.generation = generation  # of the receiver's boot
+        self.generation = generation  # the receiver's boot generation
         self.copies: collections.OrderedDict[int, Consignment] = collections.OrderedDict()
         self.size = 0
 
@@ -39,7 +39,8 @@ class UnhandledCopies:
         self._copies_max = copies_max
         self._bytes_max = bytes_max
         self._backlogs: dict[Way, _Backlog] = {}
-        self._holders: dict[tuple[str, str | bytes], dict[Way, int]] = {}  # copies per way, by group and key
+        # by group and key: the number of copies at each destination
+        self._holders: dict[tuple[str, str | bytes], dict[Way, int]] = {}
         self._serial = itertools.count()
         self.count = self.size = 0
 
@@ -85,11 +86,11 @@ class UnhandledCopies:
         return dropped
 
     def holder(self, group: str, key: str | bytes) -> Way | None:
-        """The way to the member that has unhandled messages of this key; the latest member if several have."""
+        """Return the destination that has unhandled messages of this group and key; the latest one if several have."""
         return next(reversed(self._holders.get((group, key), {})), None)
 
     def numbers(self) -> dict[Way, list[int]]:
-        """The numbers of the copies that each receiver has queued."""
+        """Return the numbers of the unhandled copies, by destination."""
         return {way: list(backlog.copies) for way, backlog in self._backlogs.items() if way != _PARKED}
 
     @property
@@ -103,6 +104,7 @@ class UnhandledCopies:
         return max(len(backlog.copies) / self._copies_max, backlog.size / self._bytes_max)
 
     def _account(self, way: Way, backlog: _Backlog, copy: Consignment, change: int) -> None:
+        """Update the totals and the key index for a copy that is added (`change` is 1) or removed (-1)."""
         message = copy.message
         self.count += change
         self.size += change * message.size

@@ -1,7 +1,7 @@
-"""Deduplication windows: the accepted message numbers of each stream, and the recent ones of each origin.
+"""Deduplication windows: the settled message numbers of each stream, and the recent message ids of each origin.
 
-A stream has no gaps, so one number and a few above it describe it exactly, and nothing is forgotten. An origin's
-messages arrive over several routes and with gaps, so only a bounded number of the latest are remembered.
+A stream has no gaps, so a cumulative number and a few numbers above it describe it exactly, and nothing is forgotten.
+An origin's messages arrive over several routes and with gaps, so only a bounded number of the latest are remembered.
 """
 
 import bisect
@@ -16,10 +16,10 @@ _FIRST: Final = 1
 
 
 class SettledNumbers:
-    """The numbers of one stream that are settled here.
+    """The settled numbers of one stream: those that were accepted or refused here, or skipped by the sender.
 
     Attributes:
-        upto: This one and all below.
+        upto: This number and all lower numbers are settled.
     """
 
     __slots__ = ("_above", "upto")
@@ -29,17 +29,20 @@ class SettledNumbers:
         self._above: set[int] = set()
 
     def has(self, number: int) -> bool:
-        """Whether it is settled."""
+        """Return whether a number is settled."""
         return number <= self.upto or number in self._above
 
     def settle(self, number: int) -> None:
-        """It was accepted, or refused for good."""
+        """Record that the message with this number was accepted, or finally refused."""
         if number > self.upto:
             self._above.add(number)
             self._close_up()
 
     def raise_floor(self, floor: int) -> bool:
-        """Nothing below is sent any more. Returns whether that settles any number."""
+        """Settle all numbers below `floor`, which the sender will not send again.
+
+        Return whether `upto` has advanced.
+        """
         if floor - 1 <= self.upto:
             return False
         self.upto = floor - 1
@@ -48,7 +51,7 @@ class SettledNumbers:
         return True
 
     def ranges(self) -> list[tuple[int, int]]:
-        """First and last number of what is settled above `upto`, the lowest first; at most `ACK_RANGES_MAX`."""
+        """Return the settled ranges above `upto` as (first, last), the lowest first; at most `ACK_RANGES_MAX`."""
         found: list[tuple[int, int]] = []
         for number in sorted(self._above):
             if found and found[-1][1] == number - 1:
@@ -94,11 +97,11 @@ class NumberRanges:
 
 
 class DedupWindow:
-    """The messages that were accepted here, by origin and sequence: the last `messages_max` of the last `origins_max`.
+    """The ids of recently accepted messages, for effectively-once delivery.
 
     Args:
-        messages_max: Of one origin.
-        origins_max: Beyond it the origin that was silent for longest is forgotten.
+        messages_max: The number of ids remembered for one origin.
+        origins_max: The number of origins remembered. The origin that has been silent for longest is forgotten first.
     """
 
     def __init__(self, messages_max: int, origins_max: int) -> None:
@@ -107,11 +110,11 @@ class DedupWindow:
         self._seen: collections.OrderedDict[str, collections.OrderedDict[MessageId, None]] = collections.OrderedDict()
 
     def has(self, message: MessageId) -> bool:
-        """Whether it was accepted here, as far as is remembered."""
+        """Return whether the window holds this id."""
         return message in self._seen.get(message.origin, ())
 
     def add(self, message: MessageId) -> None:
-        """It is accepted."""
+        """Remember the id of an accepted message, and evict the oldest entries beyond the limits."""
         seen = self._seen.setdefault(message.origin, collections.OrderedDict())
         self._seen.move_to_end(message.origin)
         if len(self._seen) > self._origins_max:

@@ -19,7 +19,14 @@ _HINT: Final = 'under [patterns] or [rules], write name = "sentence", or a table
 
 
 class NamedSentence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One pattern or rule. `severity`, `text` and `look` describe its alert."""
+    """One named pattern or alert rule.
+
+    Attributes:
+        when: The text of the pattern or rule, such as `login.failed 5 times within 1m`.
+        severity: The severity of its alert.
+        text: The description in its alert.
+        look: The alert's hint on where to investigate.
+    """
 
     name: str
     when: str

@@ -1,4 +1,4 @@
-"""The four forms of a pattern, and the fields of an event that they can name. Pure."""
+"""The parser for the four forms of a pattern, and the lookup of the event fields that a pattern names. Pure."""
 
 import re
 from collections.abc import Mapping
@@ -28,7 +28,16 @@ class PatternStep(NamedTuple):
 
 
 class PatternForm(NamedTuple):
-    """A parsed pattern. `verb` is `holds`, `times`, `then` or `without`."""
+    """A parsed pattern.
+
+    Attributes:
+        verb: The form: `holds`, `times`, `then` or `without`.
+        steps: The selected events: two steps for `then` and `without`, and otherwise one.
+        holds: The comparisons of a `holds` pattern.
+        times: The count of a `times` pattern, or 0.
+        seconds: The length of the window.
+        by: The fields whose values form the key. Each key has its own window.
+    """
 
     verb: str
     steps: tuple[PatternStep, ...]
@@ -65,7 +74,10 @@ def parse_pattern(text: str) -> PatternForm:
 
 
 def field_of(event: Any, path: str) -> Any:
-    """Return the value at a dotted path, or `ABSENT`. A path starts in the payload, unless it names the event's own."""
+    """Return the value at a dotted path, or `ABSENT`.
+
+    A path starts in the payload, unless its first name is an attribute of the event itself, such as `headers`.
+    """
     names = path.split(".")
     value = getattr(event, names.pop(0), ABSENT) if names[0] in _OF_THE_EVENT else event.payload
     if path.startswith("subject."):

@@ -1,6 +1,7 @@
-"""Runs a pattern against a node's live events.
+"""Matching of a pattern against a node's live events.
 
-A silent partition looks like missing events. Before time alone completes a match, the node therefore pings the members.
+A silent network partition looks like missing events. So before a timeout completes a `holds` or `without` match, the
+node pings the members. It reports no such match while it reaches at most half of them.
 """
 
 import asyncio
@@ -22,11 +23,14 @@ __all__ = ("PatternWatch", "report_losses")
 _log = logging.getLogger(__name__)
 _TICK_S: Final = 0.5
 _PING_S: Final = 2.0
-_STABLE_S: Final = 60.0  # in the majority, after which dead members stop counting against it
+# a dead member counts towards the cluster size for this long, or for as long as the node is cut off
+_STABLE_S: Final = 60.0
 _REPORT_S: Final = 60.0
 
 
 class _Arrived(NamedTuple):
+    """A live event, with the attributes that `field_of` reads."""
+
     subject: str
     payload: Any
     origin: str
@@ -35,7 +39,7 @@ class _Arrived(NamedTuple):
 
 
 def report_losses(name: str, matcher: PatternMatcher) -> None:
-    """Log and reset the counts of what a matcher could not judge."""
+    """Log and reset a matcher's counts of the events, windows and matches that it had to discard."""
     for reason, count in matcher.lost.items():
         _log.warning("pattern %s: %d %s", name, count, reason, extra={"pattern": name})
     matcher.lost.clear()
@@ -59,7 +63,8 @@ class PatternWatch:
         self._more = asyncio.Event()
         self._held = contextlib.AsyncExitStack()
         self._ticks: asyncio.Task[None] | None = None
-        self._members: dict[str, float] = {}  # the names that count towards a majority, and when each last lived
+        # the names of the members that count towards a majority, and when each was last seen alive
+        self._members: dict[str, float] = {}
         self.cut_off = False
 
     def __repr__(self) -> str:
@@ -72,7 +77,8 @@ class PatternWatch:
                 await held.enter_async_context(await self._node.subscribe(subject, self._handler(index)))
             self._held = held.pop_all()
         if not any(each.standing and each.standing.role == "leader" for each in self._node.reachable()):
-            # Nothing shows that this side is the majority, and a cut may be older than this watch.
+            # No leader shows that this side is the majority, and a partition may predate this watch. So dead members
+            # count too.
             self._members = {member.name: self._now() for member in self._node.members()}
         self._check_members(())
         self._ticks = start_task(self._tick(), name="fdn-pattern", context=contextvars.Context())
@@ -127,6 +133,7 @@ class PatternWatch:
             self._more.set()
 
     async def _tick(self) -> None:
+        """Advance the matcher's time periodically, unless the node is cut off. End when the node stops."""
         matcher, report_at = self._matcher, 0.0
         while True:
             slept_at = self._now()
@@ -144,7 +151,7 @@ class PatternWatch:
             self._check_members(tuple(silent))
             if self.cut_off or was_cut_off:
                 matcher.interrupt(self._now())
-            elif self._now() - slept_at < 2 * _TICK_S + (_PING_S if silent else 0):  # after a delay, events still queue
+            elif self._now() - slept_at < 2 * _TICK_S + (_PING_S if silent else 0):  # if late, events may be unread
                 self._emit(matcher.advance(now))
             else:
                 self._emit(matcher.advance(slept_at - _TICK_S))
@@ -153,6 +160,7 @@ class PatternWatch:
                 report_at = now + _REPORT_S
 
     def _check_members(self, silent: tuple[str, ...]) -> None:
+        """Update `cut_off` from the membership and from the `silent` members, which did not reply to the ping."""
         members, now = self._node.members(), self._now()
         self._members |= {each.name: now for each in members if each.status in ("alive", "suspect")}
         counted = self._members.keys() & {each.name for each in members if each.status != "left"}

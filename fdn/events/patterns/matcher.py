@@ -1,6 +1,7 @@
-"""Matches one pattern against events in time order. Pure, and bounded.
+"""The state machine that matches one pattern against events in time order. Pure, and bounded by `state_max`.
 
-All windows of a pattern have one length, so the order of insertion is the order of their ends, and no heap is needed.
+All windows of a pattern have the same length. They therefore end in the order of their insertion, and no heap is
+needed.
 """
 
 import collections
@@ -17,7 +18,7 @@ from fdn.messages.subjects import Patterns
 __all__ = ("PatternMatch", "PatternMatcher")
 
 _KEY_CHARACTERS_MAX: Final = 128
-_OVERTAKE_S: Final = 1.0  # by which the second event may arrive before the first, if another node published it
+_OVERTAKE_S: Final = 1.0  # how much earlier than the first event the second may arrive, if another node published it
 
 
 class PatternMatch(msgspec.Struct, frozen=True):
@@ -41,8 +42,8 @@ class PatternMatcher:
 
     Attributes:
         lasting: For a lasting pattern, each recent key's current match, or None if its last event ended the match.
-        lost: Counts of what could not be judged, by the reason.
-        unknown_fields: The fields that the pattern has looked for, and that no event has had so far.
+        lost: The numbers of events, windows and matches that were discarded, by reason.
+        unknown_fields: The fields that the pattern names, and that no event has had so far.
     """
 
     def __init__(self, name: str, form: PatternForm, state_max: int) -> None:
@@ -71,7 +72,10 @@ class PatternMatcher:
         return self._subjects.matching(subject)
 
     def feed(self, event: Any, now: float) -> list[PatternMatch]:
-        """Take an event. `now` never decreases. Only `advance` finds the matches of `holds` and `without`."""
+        """Process an event, and return the matches that it completes. `now` must never decrease.
+
+        Only `advance` finds the matches of `holds` and `without`.
+        """
         form = self._form
         steps = [
             index
@@ -145,6 +149,7 @@ class PatternMatcher:
         return value is not ABSENT and test.passes(value)
 
     def _count(self, key: str, now: float) -> list[PatternMatch]:
+        """Add an event to the sliding window of a `times` pattern, and return a match if the count is reached."""
         times = self._close(key)
         times.append(now)
         while now - times[0] > self._form.seconds:
@@ -155,6 +160,10 @@ class PatternMatcher:
         return []
 
     def _await_second(self, key: str, steps: list[int], origin: str, now: float) -> None:
+        """Process an event of `A without B`: A opens the key's window, and B closes it.
+
+        A B without a window is remembered, because it may have overtaken its A from another node.
+        """
         if 1 in steps and not self._close(key) and 0 not in steps:
             self._remember(self._early, key, (now, origin))
         if 0 in steps and key not in self._open:
@@ -184,6 +193,7 @@ class PatternMatcher:
 
 
 def _key(values: list[Any]) -> str:
+    """Return the `by` values as one text. A key that is too long is cut, and ends with a digest."""
     parts = [str(int(it) if isinstance(it, float) and it.is_integer() else it) for it in values]
     key = parts[0] if len(parts) == 1 else ",".join(it.replace("\\", "\\\\").replace(",", "\\,") for it in parts)
     if len(key) <= _KEY_CHARACTERS_MAX:

@@ -1,4 +1,4 @@
-"""`fdn.Pattern`: a sentence about events, matched against live or recorded events."""
+"""`fdn.Pattern`: an event pattern in a small text language, matched against live or recorded events."""
 
 import math
 import os

@@ -1,4 +1,4 @@
-"""Reads the sentences that patterns and alert rules are written in. A sentence is data, and is never executed. Pure."""
+"""The scanner for *sentences*, the text form of patterns and alert rules. Pure; a sentence is never executed."""
 
 import contextlib
 import operator
@@ -39,7 +39,14 @@ class AmbiguousSentence(ConfigError):
 
 
 class FieldTest(NamedTuple):
-    """A comparison such as `amount > 100`."""
+    """A comparison such as `amount > 100`.
+
+    Attributes:
+        field: The dotted path on the left side.
+        sign: The comparison operator.
+        value: The parsed right side.
+        written: The right side as it was written.
+    """
 
     field: str
     sign: str
@@ -134,10 +141,10 @@ class SentenceReader:
         self._equalities.clear()
 
     def test(self, field: str, *, is_number: bool = False) -> FieldTest:
-        """Consume a sign and a value: a number, duration, size, percentage, constant or text.
+        """Consume a comparison operator and a value: a number, duration, size, percentage, constant or text.
 
         Args:
-            field: The left side, whose name may say that it holds seconds or bytes.
+            field: The left side. Its name may show that it holds seconds or bytes.
             is_number: Whether the left side is never text.
         """
         sign = self.take("|".join(_OPERATORS)) or self.fail("one of == != < <= > >=")

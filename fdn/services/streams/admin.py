@@ -1,4 +1,10 @@
-"""Creates, changes, deletes and describes streams, for operators and for the streams in a node's settings."""
+"""Stream administration: creates, changes, deletes and describes streams.
+
+The changes come from operators' requests, and from the streams that a node's settings or apps declare. Each stream has
+one metadata record (`StreamRow`) in the catalog, which consensus stores. A change is a function from the current record
+to the new one. After an operator's change, the node waits for the members to learn it, so that they store the stream's
+subjects.
+"""
 
 import asyncio
 import functools
@@ -110,6 +116,7 @@ class StreamDeclarations:
         return name
 
     async def _change(self, name: str, decide: Callable[[StreamRow], StreamRow], done: str) -> None:
+        """Apply `decide` to the record of an existing stream, and announce the change. `done` is the journal's verb."""
         await self._existing(name)
         async with self._turn:
             await self._catalog.declare(name, decide)
@@ -141,6 +148,12 @@ class StreamDeclarations:
             await asyncio.sleep(_ASK_S if warned else _RETRY_S)
 
     async def _create(self, name: str, policy: StreamPolicy, *, replaces: bool) -> None:
+        """Create a stream, and place its replicas.
+
+        Args:
+            replaces: Whether the node's own settings or apps declare the stream. An existing stream with another policy
+                is then updated. Otherwise it raises `Conflict`.
+        """
         catalog, limit = self._catalog, self._part.settings.streams_max
         await self._part.settled()
         apps = self._declared_by_apps(name) if replaces else ()
@@ -163,10 +176,10 @@ class StreamDeclarations:
             if name not in catalog and len(catalog) >= limit:
                 raise Overloaded(f"the cluster has streaming.streams_max={limit} streams", hint="delete a stream")
             count = policy.copies or COPIES_DEFAULT
-            # Consensus may have answered after an outage, and the few stores from before it may be gone.
+            # Consensus may have replied after an outage, so a short list of stores from before it may be stale.
             if is_outdated := len(stores) < count and asked != self._part.disk_processes():
                 return row
-            # One copy less than an odd number has the same majority, so the last node may come later.
+            # An odd replica count has the same majority with one replica missing, so the last node may join later.
             if len(stores) < max(1, policy.copies // 2 * 2):
                 raise NoQuorum(
                     f"stream {name} needs {policy.copies or 1} nodes with a data_dir and free disk space, "
@@ -182,7 +195,8 @@ class StreamDeclarations:
             async with self._turn:
                 await catalog.declare(name, decide)
         except Denied:
-            # A node without the permission may declare what holds already. Only its record is missing then.
+            # A node without the permission may declare a policy that is already in force. Only its app's declaration
+            # then goes unrecorded.
             if not apps or _declared(catalog.row(name), policy, apps).policy != catalog.row(name).policy:
                 raise
         if is_outdated:
@@ -196,11 +210,12 @@ class StreamDeclarations:
         )
 
     def _report_replaced(self, row: StreamRow, policy: StreamPolicy, apps: tuple[AppDeclaration, ...]) -> None:
-        """Say what a declaration is about to replace. Under `strict`, raise `Conflict` if it contradicts an app."""
+        """Log the values that a declaration replaces. Under `strict`, raise `Conflict` if it contradicts an app."""
         warnings = self._part.kernel.warnings
         is_own_change = not apps
         for new in apps:
-            neighbours = {it.app for it in apps} - {new.app}  # their records are about to change too
+            # this node's other apps, whose stored declarations are about to change too
+            neighbours = {it.app for it in apps} - {new.app}
             records = tuple(it for it in row.apps if it.app not in neighbours)
             is_own_change |= any(it.app == new.app and it != new for it in records)
             replaced = list(replaced_values(msgspec.structs.replace(row, apps=records), new))
@@ -215,6 +230,7 @@ class StreamDeclarations:
             _log.log(level, "[streams.%s] of this node replaces %s", row.name, differing, extra={"stream": row.name})
 
     async def _purge(self, name: str) -> None:
+        """Have the leader forget the events' ids, and then record the purge point in the catalog."""
         uid = self._catalog.row(name).uid
         try:
             last = await self._part.ask(name, "purge", None)
@@ -227,13 +243,13 @@ class StreamDeclarations:
             )
 
     def _recovered(self, row: StreamRow) -> StreamRow:
-        """Return a row whose only copies are the surviving ones."""
+        """Return the stream's record with only the surviving replicas."""
         if (found := recovered(row, self._part.health.up)) is None:
             raise NoQuorum(f"no copy of stream {row.name} is running", hint="start one of its nodes, or delete it")
         return found
 
     def _changed(self, row: StreamRow, options: Mapping[str, Any] | None) -> StreamRow:
-        """Return the row with other settings, or without `options` the row of a deleted stream."""
+        """Return the record with `options` applied, or the tombstone of a deleted stream if `options` is None."""
         if not row.uid:
             raise no_such_stream(row.name)
         if options is None:
@@ -252,7 +268,7 @@ class StreamDeclarations:
                     )
 
     async def _tell_members(self) -> list[str]:
-        """Wait until the members know this node's declarations. Returns the stores that can take a copy."""
+        """Wait until the members have this node's version of the catalog. Return the stores that can take a replica."""
         asked = await self._part.ask_all(AwaitCatalog(self._catalog.serial), timeout_s=_ASK_S)
         for name, why in asked.missing.items():
             if why.reason == "failed" and name not in self._warned:
@@ -286,12 +302,13 @@ class StreamDeclarations:
 
 
 def _declared(row: StreamRow, policy: StreamPolicy, apps: tuple[AppDeclaration, ...]) -> StreamRow:
-    """Return a row after a declaration. Apps add to an existing stream, and any other declaration sets its policy."""
+    """Return a record after a declaration. Apps merge into an existing stream; other declarations set its policy."""
     if apps and row.uid:
         return functools.reduce(with_declaration, apps, row)
     return msgspec.structs.replace(row, policy=policy)
 
 
 def _differing(stored: StreamPolicy, wanted: StreamPolicy) -> str:
+    """Return the stored options that differ from `wanted`, as text for a message."""
     values = msgspec.structs.asdict(stored).items()
     return ", ".join(f"{key}={value!r}" for key, value in values if value != getattr(wanted, key))

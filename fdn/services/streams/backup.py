@@ -1,5 +1,9 @@
 """Backup and restore of streams: the items `streams/NAME`, each with its events, consumer groups and dead letters.
 
+`StreamsBackup` drives a backup or a restore, and `StreamBackupServer` serves its requests on each stream's leader. Most
+events are copied before the *cut*, the point in time that the backup represents. The rest, and the replicated state,
+are exported as of the cut.
+
 A restored stream keeps the sequence numbers and times of its events. A gap follows, so that no number is used twice.
 """
 
@@ -30,9 +34,10 @@ from fdn.values.entropy import random_bytes
 __all__ = ("RestoringStream", "StreamBackupServer", "StreamsBackup")
 
 _PREFIX: Final = "streams/"
-_PUBLISHERS: Final = "fdn.p/"  # state keys of processes, which end with their cluster
-_IDS: Final = "fdn.i/"  # state keys that end with a batch's index, which the restored log uses anew
-_STATE_KEPT_S: Final = 600.0  # after the last request for a stream's state at a cut
+_PUBLISHERS: Final = "fdn.p/"  # state keys for publisher processes; not backed up, because those end with their cluster
+# state keys for event ids; a restore renames them, because the new log reuses their batch indexes
+_IDS: Final = "fdn.i/"
+_STATE_KEPT_S: Final = 600.0  # how long a leader keeps the state at a cut after the last request for it
 _POLL_S: Final = 0.005
 _ASK_S: Final = 3.0
 _encode = msgspec.msgpack.Encoder().encode
@@ -41,7 +46,7 @@ _Events = tuple[int, float, bytes]  # a batch's last sequence number, its time, 
 
 
 class _End(msgspec.Struct):
-    """A stream at the cut."""
+    """A stream's policy and its range of sequence numbers at the cut."""
 
     policy: StreamPolicy
     first: int
@@ -69,7 +74,7 @@ def _groups_checksum(state: dict[str, bytes]) -> int:
 
 
 class RestoringStream(LedStream):
-    """The leadership of a stream that a restore fills. Its batches have the times of the backup."""
+    """The leader of a stream that a restore is filling. Its batches keep their times from the backup."""
 
     def __init__(
         self,
@@ -103,14 +108,16 @@ class RestoringStream(LedStream):
 
 
 class StreamBackupServer(LogBackupServer):
-    """The leader's side: `events`, `state`, `fill` and `state_sum`."""
+    """Serves the backup requests `events`, `state`, `fill` and `state_sum` on a stream's leader."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._states: dict[tuple[str, str], list[list[BackupRow]]] = {}  # pages by cut and uid
+        # pages of the replicated state, by cut and stream uid
+        self._states: dict[tuple[str, str], list[list[BackupRow]]] = {}
         self._timers: dict[str, asyncio.TimerHandle] = {}
 
     def _position(self, led: LedStream, cut: str) -> _End:
+        """Snapshot a stream's replicated state for a cut, and return the stream's position."""
         rows = (row for row in led.state.items() if not row[0].startswith(_PUBLISHERS))
         self._states[cut, led.uid] = list(paged(rows))
         self._keep(cut)
@@ -146,16 +153,17 @@ class StreamBackupServer(LogBackupServer):
 
 
 class StreamsBackup(LogsBackup):
-    """The records of a stream are `policy`, `events`, `state` and `end`."""
+    """Backs up and restores all streams. A stream's backup records are `policy`, `events`, `state` and `end`."""
 
     def __init__(self, run: BackupRun, part: str) -> None:
         super().__init__(run, part)
         self._uids: dict[str, str] = {}
-        self._copied: dict[str, int] = {}  # the last sequence number, by uid
-        self._removed: dict[str, int] = {}  # up to where retention has overtaken the backup, by uid
+        self._copied: dict[str, int] = {}  # the last copied sequence number, by uid
+        # the last sequence number that retention removed before it was copied, by uid
+        self._removed: dict[str, int] = {}
         self._stores: list[str] = []
         self._ends: dict[str, _End] = {}
-        self._written: dict[str, _Checksums] = {}  # by name
+        self._written: dict[str, _Checksums] = {}  # the checksums of the restored data, by stream name
 
     async def copy(self) -> AsyncIterator[BackupRecord]:
         for row in await self.rows():
@@ -189,6 +197,7 @@ class StreamsBackup(LogsBackup):
                 await self.ask_log(row, "state", 0, timeout_s=_ASK_S)
 
     def _begin(self, row: StreamRow) -> Iterator[BackupRecord]:
+        """Yield a stream's `policy` record once. If the stream was created anew, first void its earlier records."""
         if row.restoring:
             raise Conflict(f"the restore of stream {row.name} is unfinished", hint="repeat `fdn restore` first")
         if self._uids.get(row.name, row.uid) != row.uid:
@@ -283,6 +292,7 @@ class StreamsBackup(LogsBackup):
         await self.logs.ask_all(AwaitCatalog(self.logs.catalog.serial), timeout_s=_ASK_S)
 
     def _floor(self, end: _End) -> int:
+        """Return the sequence number at which the gap after the restored events ends."""
         return max(self.run.floor, end.last + 1)
 
     async def _create(self, name: str, policy: StreamPolicy) -> None:
@@ -300,7 +310,7 @@ class StreamsBackup(LogsBackup):
                     text = f"the subjects of stream {name} overlap those of stream {other}"
                     raise Conflict(text, hint=f"delete or change {other}, and repeat the restore")
             uid = random_bytes(8).hex()
-            whole = policy.without_retention()  # a holder before 0.5.0 applies retention during a restore
+            whole = policy.without_retention()  # a node before 0.5.0 would apply retention during the restore
             return StreamRow(name, uid, row.version + 1, whole, epoch=1, copies=copies, restoring=True)
 
         await catalog.declare(name, created)

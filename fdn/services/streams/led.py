@@ -1,4 +1,10 @@
-"""A stream on its leader, for one epoch: takes events and state changes, and serves reads."""
+"""The leader's side of one stream, for one epoch: it appends events and state changes, and serves reads.
+
+Writes use group commit. One batch is in flight to the replicas at a time, and `Sequencer` collects new writes for the
+next batch meanwhile. Publishers and writers are acknowledged when their batch is committed.
+
+A new leader first appends an empty batch. Its commit also commits the batches of earlier epochs, and sets `is_ready`.
+"""
 
 import asyncio
 import contextlib
@@ -23,8 +29,8 @@ __all__ = ("LedStream",)
 _log = logging.getLogger(__name__)
 _ORDERS: Final = "fdn.o/"
 _WAIT_S_MAX: Final = 300.0
-_DISK_LAG_S: Final = 0.1  # before a reader asks again for events that only the followers' disks hold
-_FAILOVER_S: Final = 10.0  # for which a reader waits on a damaged leader
+_DISK_LAG_S: Final = 0.1  # the delay before a reader retries for events that only the followers' disks hold
+_FAILOVER_S: Final = 10.0  # how long a reader on a damaged leader waits for the failover
 _RECENT_MAX: Final = 32
 _RECENT_BYTES_MAX: Final = 512 * 1024
 _Done = Callable[[list[int] | Error], None]
@@ -45,8 +51,9 @@ class LedStream:
     """One leadership of one stream, on the user's loop.
 
     Args:
+        copy: This node's replica of the stream.
         loaded: The result of `StreamStore.load`.
-        touch: Asks the host to tend the copy.
+        touch: Marks the replica as active, so that its owner services it.
 
     Attributes:
         state: The replicated state, which survives retention. Keys that start with `fdn.` are reserved.
@@ -70,7 +77,8 @@ class LedStream:
         self.copy = copy
         self.name, self.uid, self.epoch = copy.row.name, copy.row.uid, copy.row.epoch
         self.base, tip, state = loaded
-        # A recovered copy may end before the last purge, which would remove its new events too.
+        # A recovered replica may end before the last purge point. Skip to that point, or the purge would remove new
+        # events too.
         tip = msgspec.structs.replace(tip, last=max(tip.last, copy.row.purged))
         self.state: Mapping[str, bytes] = state
         self.last, self._total_bytes = tip.last, tip.total_bytes
@@ -85,7 +93,7 @@ class LedStream:
         self._sequencer = Sequencer(self.epoch, tip, state, settings.ids_max)
         self._state_bytes = sum(_size(key, value) for key, value in state.items())
         self._refusal = ""
-        self._warns_at = 1  # forgotten ids
+        self._warns_at = 1  # the number of forgotten ids at which the next warning is logged
         self._readers: set[asyncio.Future[None]] = set()
         self._recent: list[tuple[int, EventBatch]] = []  # committed batches, each with its first sequence
         self._next = _Waiters()
@@ -106,7 +114,7 @@ class LedStream:
 
     @functools.cached_property
     def orders(self) -> OrderAnswers:
-        """The answers to the stream's latest orders."""
+        """The stored replies to the stream's latest idempotent requests."""
         rows = (row for row in self.state.items() if row[0].startswith(_ORDERS))
         return OrderAnswers(_ORDERS, rows, self._settings.answer_bytes)
 
@@ -193,7 +201,7 @@ class LedStream:
             )
 
     async def forget_ids(self) -> int:
-        """Begin a purge: forget the events' ids, and return the sequence number up to which the events must go."""
+        """Begin a purge: forget the events' ids, and return the last sequence number that the purge must remove."""
         last = self._sequencer.forget_ids()
         await self.write({})
         return last
@@ -205,7 +213,7 @@ class LedStream:
             self._fail_publishers(may_have_run(self._full()))
 
     def on_progress(self) -> None:
-        """Acknowledge the batch under way if it is committed, and begin the next one."""
+        """Acknowledge the batch in flight if it is committed, and begin the next one."""
         if self._sent is not None and self.copy.commit >= self._sent[0].index:
             (batch, waiters), self._sent, self.is_ready = self._sent, None, True
             if batch.events:
@@ -216,11 +224,11 @@ class LedStream:
         self._flush()
 
     def on_swept(self, base: EventBatch) -> None:
-        """Take the result of retention, and release the cached batches."""
+        """Record the new `base` after retention has removed batches, and release the cached batches."""
         self.base, self._recent = base, []
 
     def end(self) -> None:
-        """End the leadership. Publishers repeat their submissions at the next leader."""
+        """End the leadership, and fail all waiters. Publishers retry their submissions at the next leader."""
         self.ended = True
         self._fail_publishers(NotLeader(f"this node has stopped leading stream {self.name}"))
         for waiters in self._waiters():
@@ -241,7 +249,7 @@ class LedStream:
             self._loop.call_soon(callback, batch)
 
     async def _read_disk(self, start: int, since: float, limit: int) -> tuple[int, int, list[EventBatch]]:
-        """Read from the store. Damage ends this leadership, and the reader's node then asks the next leader."""
+        """Read from the store. Damage ends this leadership, and the reader's node then retries at the next leader."""
         try:
             return await self._disk.run(self._disk.store.read, self.uid, start, since, limit, self.copy.commit)
         except Corrupt as error:
@@ -253,6 +261,7 @@ class LedStream:
             raise damage_for_caller(error, self.copy.row) from error
 
     async def _wait(self, seconds: float) -> None:
+        """Wait until new events are committed, the leadership ends, or `seconds` have passed."""
         self._readers.add(grown := self._loop.create_future())
         try:
             with contextlib.suppress(TimeoutError):
@@ -275,7 +284,7 @@ class LedStream:
 
     def _fail_publishers(self, error: Error) -> None:
         for waiters in self._waiters():
-            # The entries stay, because their events are in the sequencer and need a batch.
+            # Placeholders stay in the list, because the events are in the sequencer and still need a batch.
             failed, waiters.publishers = waiters.publishers, [(lambda _: None, []) for _ in waiters.publishers]
             for done, _ in failed:
                 done(error)

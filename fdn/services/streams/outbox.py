@@ -1,8 +1,10 @@
-"""The events that one node publishes to one stream.
+"""The publisher's queue for one stream: it batches a node's events into submissions to the stream's leader.
 
-One submission is under way at a time, and the next takes all events that wait. That keeps the order through failovers,
-and one answer acknowledges many events. If the publishers need longer than a round trip, they run in two halves: one
-half publishes while the other waits.
+Only one submission is in flight at a time, which keeps the order through failovers. The next submission takes the
+events that have queued up meanwhile, so one reply acknowledges many events.
+
+If publishing a batch takes longer than a round trip, the queue submits half batches. One half of the publishing tasks
+then runs while the other half waits for its reply.
 """
 
 import asyncio
@@ -26,16 +28,17 @@ _SUBMISSION_BYTES: Final = 512 * 1024  # a submission ends with the event that p
 _EVENT_BYTES: Final = 128  # counted for each event beside its payload
 _EXPIRE_S: Final = 0.02  # the shortest time between two searches for expired events
 _PUBLISH_S: Final = 20e-6  # about the time in which a woken task publishes its next event
-_HALVED_MIN: Final = 64  # events in flight
+_HALVED_MIN: Final = 64  # the least number of outstanding events for which half batches are used
 _decode_duplicates = msgspec.msgpack.Decoder(frozenset[int]).decode
-_Entry = tuple[NewEvent | list[NewEvent], asyncio.Future[Any], int, float]  # with the size and the deadline
+# the event or events, their future, size and deadline
+_Entry = tuple[NewEvent | list[NewEvent], asyncio.Future[Any], int, float]
 
 
 class StreamOutbox:
     """The queue of one stream on a publishing node.
 
     Args:
-        boot: Names this process to the leader.
+        boot: Identifies this process to the leader, for deduplication.
         numbers: Rising numbers for the submissions of this process.
         why_late: Describes the stream's state for an error.
     """
@@ -62,7 +65,8 @@ class StreamOutbox:
         self._queued_events = 0
         self._is_busy = False
         self._sent_at = 0.0
-        self._enough = math.inf  # queued events that leave without waiting for the end of the loop's pass
+        # this many queued events are submitted at once, without waiting for the end of the loop iteration
+        self._enough = math.inf
         self._timer: asyncio.TimerHandle | None = None
         self._expires_at = math.inf
 
@@ -121,6 +125,7 @@ class StreamOutbox:
             future.set_exception(error)
 
     def _submit(self) -> None:
+        """Send the queued events as one submission of bounded size, unless a submission is in flight."""
         if self._sent:
             return
         queue, size = self._queue, 0
@@ -152,6 +157,7 @@ class StreamOutbox:
                 self._on_answer(Error(f"events for stream {self._name} cannot be encoded: {error}"))
 
     def _on_answer(self, answer: msgspec.Raw | Error) -> None:
+        """Resolve the futures of the submission in flight, choose the next batch size, and submit again."""
         duplicates = () if isinstance(answer, Error) else _decode_duplicates(answer)
         position = 0
         for events, future, _, _ in self._sent:
@@ -182,6 +188,7 @@ class StreamOutbox:
         self._timer = None if at == math.inf else self._loop.call_at(at, self._expire)
 
     def _expire(self) -> None:
+        """Fail the events whose deadline has passed, and abandon a submission for which no publisher waits."""
         now, earliest, why = max(self._loop.time(), self._expires_at), math.inf, self._why_late(self._name)
         for entries, was_sent in ((self._sent, True), (self._queue, False)):
             for _, future, _, deadline_at in entries:

@@ -1,4 +1,4 @@
-"""The feeds of durable streams and their dead letters, and the actions on dead letters."""
+"""The dashboard's data feeds for durable streams and their dead letters, and its actions on dead letters."""
 
 import asyncio
 import functools
@@ -63,7 +63,7 @@ async def stream(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
 
 
 async def stream_search(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The streams whose names contain `text`. Unlike the list of streams, the catalog needs no answer of a leader."""
+    """The streams whose names contain `text`. It reads the catalog, which needs no reply from any leader."""
     names: list[str] = []
     after = ""
     has_streams = await ask("fdn.stream.subjects", {})

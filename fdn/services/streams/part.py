@@ -1,4 +1,9 @@
-"""Durable streams as a part of a node. It loads on every member of a cluster that has a stream."""
+"""The streams part of a node. It loads on every member of a cluster that has a stream.
+
+It builds on `LogsPart`, which provides the catalog, the replicas and their leaders. On a publishing node, it is the
+`EventSink` of `StreamGate`, with one `StreamOutbox` for each stream. On a stream's leader, it runs a `LedStream`, whose
+requests `LeaderResponder` serves.
+"""
 
 import asyncio
 import contextlib
@@ -67,20 +72,20 @@ class StreamsStats:
 
 @runtime_checkable
 class StreamReader(Protocol):
-    """A part that keeps state beside the streams that this node leads. It imports this module, not the reverse."""
+    """A part that keeps state in the streams that this node leads. It imports this module, not the reverse."""
 
     def on_leading(self, led: LedStream) -> object:
-        """Restore the state of a stream."""
+        """Restore the part's state from a stream that this node has begun to lead."""
 
     async def answer_stream(self, led: LedStream, sender: str, request: str, body: msgspec.Raw) -> Any:
-        """Answer a member's request `PART.VERB`."""
+        """Reply to a member's request named `PART.METHOD`."""
 
 
 class StreamsPart(LogsPart[LedStream]):
-    """Connects the publishers' outboxes and the streams' logs, on the user's loop.
+    """Connects the publishers' queues and the streams' logs, on the user's loop.
 
     Attributes:
-        on_change: Callbacks that get the name of a stream whose row has changed.
+        on_change: Callbacks that get the name of a stream whose metadata record has changed.
     """
 
     NOUN = "stream"
@@ -219,11 +224,11 @@ class StreamsPart(LogsPart[LedStream]):
         return page
 
     async def ask(self, name: str, request: str, payload: Any, reply: Any = Any, timeout_s: float | None = None) -> Any:
-        """Ask a stream's leader, at least once. The request `PART.VERB` goes to that part's `answer_stream`.
+        """Send a request to a stream's leader, at least once. `PART.METHOD` goes to that part's `answer_stream`.
 
         Raises:
             NotFound: There is no such stream.
-            DeadlineExceeded: No leader answered in time.
+            DeadlineExceeded: No leader replied in time.
         """
         if not self._is_closed and not await self.exists(name):
             raise no_such_stream(name)
@@ -244,7 +249,7 @@ class StreamsPart(LogsPart[LedStream]):
         return super().why_late(name)
 
     def route(self, name: str) -> None:
-        """Capture a stream's subjects, and those that a member's settings are about to give it."""
+        """Route a stream's subjects to it, including those that a member's settings are about to add."""
         subjects = {*self.catalog.row(name).policy.subjects, *self._catch_up.planned(name)}
         if name in self._declarations.pending:
             subjects.update(self.kernel.settings.streams[name].subjects)
@@ -256,7 +261,7 @@ class StreamsPart(LogsPart[LedStream]):
             consumers.on_subjects(subjects)
 
     def announce_planned(self) -> None:
-        """Tell the members which streams of this node's settings do not exist yet."""
+        """Gossip a checksum of this node's declared streams that the cluster does not store yet."""
         planned = self._declarations.planned()
         self._planned = zlib.crc32(_encode(planned)) | 1 if planned else 0
         self._gossip()
@@ -282,7 +287,7 @@ class StreamsPart(LogsPart[LedStream]):
     def _on_behind(self) -> None:
         self._gate.changed()
 
-    # -- a leader
+    # -- on a stream's leader
 
     def _lead(self, copy: StreamCopy, loaded: Any, holder: CopyHolder[LedStream]) -> LedStream:
         name = copy.row.name
@@ -300,10 +305,11 @@ class StreamsPart(LogsPart[LedStream]):
     def _on_request(self, sender: str, request: LeaderRequest) -> None:
         led = self._holder.led.get(request.stream) if self._holder else None
         if led is not None and led.copy.row.restoring and request.request != "fingerprint":
-            led = None  # the sender repeats its request
+            led = None  # refused with `NotLeader` during a restore; the sender retries
         self._responder.on_request(sender, request, led)
 
     async def _answer_stream(self, led: LedStream, sender: str, request: str, body: msgspec.Raw) -> Any:
+        """Reply to `fingerprint` and `info`, and pass any other request to the part that its name begins with."""
         if request == "fingerprint" and self._disk is not None and self._is_trusted(sender):
             return await self._disk.run(self._disk.store.fingerprint, led.uid, msgspec.msgpack.decode(body, type=int))
         if request == "info":

@@ -65,6 +65,8 @@ class StreamInfo:
 
 
 class _OfStream(Request[A]):
+    """A request about the stream `name`."""
+
     name: str
 
     @classmethod
@@ -75,7 +77,10 @@ class _OfStream(Request[A]):
 
 
 class _Declaration(_OfStream[StreamInfo]):
-    """On the wire, the settings stand beside the name. The node checks them as it checks its own settings."""
+    """A request with a stream's settings, which the node checks as it checks its own.
+
+    On the wire, the settings and the name form one flat map.
+    """
 
     settings: dict[str, Any]
 
@@ -95,7 +100,7 @@ class _Declaration(_OfStream[StreamInfo]):
         return cls.from_payload(payload)
 
 
-# Consensus checks a node's right to change the streams' rows, so a node's own handle needs no further rule.
+# Consensus checks a node's right to change the streams' metadata records, so a node's own handle needs no further rule.
 @request("fdn.stream.create", ADMIN, "idempotent", trusts_own_node=True)
 class CreateStream(_Declaration):
     """Creates a stream, unless it exists with these settings."""
@@ -113,7 +118,7 @@ class PurgeStream(_OfStream[StreamInfo]):
 
 @request("fdn.stream.recover", ADMIN, "never", audited=True, trusts_own_node=True)
 class RecoverStream(_OfStream[StreamInfo]):
-    """Continues a stream from its running copies."""
+    """Continues a stream from its running replicas."""
 
 
 @request("fdn.stream.delete", ADMIN, "never", audited=True, trusts_own_node=True)
@@ -123,12 +128,12 @@ class DeleteStream(_OfStream[None]):
 
 @request("fdn.stream.info", ADMIN, "read", trusts_own_node=True)
 class DescribeStream(_OfStream[StreamInfo]):
-    """Asks for the settings and the state of a stream."""
+    """Requests the settings and the state of a stream."""
 
 
 @request("fdn.stream.ls", ADMIN, "read", trusts_own_node=True)
 class ListStreams(Request[list[StreamInfo]]):
-    """Asks for the streams whose names follow `after`."""
+    """Requests the streams whose names follow `after`."""
 
     after: str = ""
     limit: int | None = None
@@ -136,13 +141,16 @@ class ListStreams(Request[list[StreamInfo]]):
 
 @request("fdn.stream.known", Permission("write", "fdn.streams/>"), "read")
 class AwaitCatalog(Request[str]):
-    """Waits until a member knows the declaration `serial`. The answer names its store, if that can take a copy."""
+    """Waits until a member's catalog has reached version `serial`.
+
+    The reply names the member's store, if that can take a replica.
+    """
 
     serial: int
 
 
 @request("fdn.stream.rows", FREE, "read")  # a member that cannot learn the streams could publish nothing
 class ReadCatalog(Request[tuple[int, list[StreamRow], dict[str, tuple[str, ...]]]]):
-    """Asks a member for its serial, the rows that follow `after`, and the subjects of its planned streams."""
+    """Requests a member's catalog version, its records after the name `after`, and its planned streams' subjects."""
 
     after: str

@@ -1,4 +1,4 @@
-"""Answers members' requests on the leader of a stream."""
+"""The request handler on the leader of a stream: it checks permissions, dispatches, and sends the replies."""
 
 import asyncio
 import functools
@@ -25,11 +25,12 @@ _decode_range = msgspec.msgpack.Decoder(ReadRange).decode
 
 
 class LeaderResponder:
-    """Works on each request once at a time, however often its sender repeats it.
+    """Serves members' requests to the streams that this node leads. It ignores a retry of a request in progress.
 
     Args:
-        object_to: Returns why a member may not do an act to a subject. None in a cluster without keys.
-        answer_other: Answers the requests other than `submit`, `purge` and `read`.
+        object_to: Returns the error that denies a member an action on a subject. None in a cluster without keys.
+        answer_other: Handles the requests other than `submit`, `purge` and `read`.
+        standing: Tracks the long polls, which their senders renew.
     """
 
     def __init__(
@@ -52,7 +53,7 @@ class LeaderResponder:
         self._open: set[tuple[str, int]] = set()
 
     def on_request(self, sender: str, request: LeaderRequest, led: LedStream | None) -> None:
-        """Take a request for a stream, which this node leads as `led` or not at all."""
+        """Handle a request for a stream. `led` is None if this node does not lead the stream."""
         if (sender, request.number) in self._open:
             return
         self._open.add((sender, request.number))
@@ -110,6 +111,7 @@ class LeaderResponder:
 def _on_answered(
     led: LedStream, cancel: Callable[[], Any], done: Callable[[Any], None], task: asyncio.Task[msgspec.Raw]
 ) -> None:
+    """Pass a finished request task's result to `done`, or `NotLeader` if it was cancelled or lost its leadership."""
     del led.on_end[cancel]
     if task.cancelled() or (task.exception() is not None and led.ended):
         done(NotLeader(f"this node has stopped leading stream {led.name}"))

@@ -1,5 +1,8 @@
 """A leader's ordering of events and state changes into batches, with deduplication. Pure: the caller supplies time.
 
+There are two kinds of deduplication. A retried submission is recognised by its process and its number, and gets its
+first result. An event with an `id` is dropped if that id was stored within the dedup window.
+
 The deduplication records are part of the replicated state, so they survive failover, retention and repair.
 """
 
@@ -16,12 +19,15 @@ from fdn.services.log.records import EventBatch, NewEvent, apply_changes
 
 __all__ = ("Sequencer",)
 
-_PUBLISHER: Final = "fdn.p/"  # and a process: the index, the number and the duplicates of its last submission
-_IDS: Final = "fdn.i/"  # and an index: the time and the digests of the batch's ids, then their subjects
+# key prefix, before a process; the value has the batch index, number and duplicates of its last submission
+_PUBLISHER: Final = "fdn.p/"
+# key prefix, before a batch index; the value has the time, the ids' digests, and their subjects' checksums
+_IDS: Final = "fdn.i/"
 _PUBLISHERS_MAX: Final = 4096  # a count and not an age, because a new leader's clock may be far ahead
 _DIGEST_BYTES: Final = 16
-_CHECKSUM_BYTES: Final = 4  # of a subject
-# Begins the entry with the subjects' checksums. No digest has its odd length, so an older leader sees an unused id.
+_CHECKSUM_BYTES: Final = 4  # the size of a subject's checksum
+# The prefix of the entry with the subjects' checksums. That entry has an odd length, unlike every digest, so an older
+# leader takes it for an unused id.
 _SUBJECTS: Final = b"s"
 _encode = msgspec.msgpack.Encoder().encode
 _decode_publisher = msgspec.msgpack.Decoder(tuple[int, int, list[int]]).decode
@@ -29,7 +35,7 @@ _decode_ids = msgspec.msgpack.Decoder(tuple[float, list[bytes]]).decode
 
 
 class Sequencer:
-    """Gathers the next batch of one epoch.
+    """Collects the events and state changes for the next batch of one epoch.
 
     Attributes:
         tip: The header of the log's last batch.
@@ -47,7 +53,7 @@ class Sequencer:
         self._changes: dict[str, bytes | None] = {}
         self._new_ids: dict[bytes, bytes] = {}
         self._ids: dict[bytes, bytes] = {}  # the checksum of each id's subject; empty if an older leader stored it
-        # Both orders have the oldest key first.
+        # Both ordered dicts have the oldest key first.
         self._id_keys: collections.OrderedDict[str, float] = collections.OrderedDict()
         for key in sorted(key for key in state if key.startswith(_IDS)):
             self._id_keys[key], digests = _read_ids(state[key])
@@ -56,7 +62,7 @@ class Sequencer:
         self._publishers = collections.OrderedDict.fromkeys(key for _, key in seen)
 
     def repeated(self, origin: str, submission: Submission) -> list[int] | None:
-        """Return the earlier result of a submission that was taken or superseded; None for a new submission."""
+        """Return the stored result if a submission is a retry or is superseded, or None if it is new."""
         known = self.state.get(f"{_PUBLISHER}{origin}/{submission.boot}")
         if known is None:
             return None
@@ -107,7 +113,7 @@ class Sequencer:
         self._changes.update(changes)
 
     def cut(self, wall: float) -> EventBatch:
-        """Return the next batch, which may be empty."""
+        """Close and return the next batch, which may be empty."""
         tip = self.tip
         if self._new_ids:
             key = f"{_IDS}{tip.index + 1:016x}"
@@ -122,6 +128,7 @@ class Sequencer:
         return EventBatch(*header, events, changes)
 
     def _expire(self, wall: float, window_s: float) -> None:
+        """Forget the ids of the oldest batches that have left the dedup window, or that exceed `ids_max`."""
         while self._id_keys:
             key, time = next(iter(self._id_keys.items()))
             is_early = time > wall - window_s

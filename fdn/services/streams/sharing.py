@@ -1,10 +1,10 @@
-"""Combines the declarations of the apps that share a stream. Pure.
+"""Merging of the declarations of several apps that share one stream. Pure.
 
-A stream's row records what each app has declared last. A declaration changes only what its app states, or has stated
-before: a three-way merge of the former declaration, the new one and the stored policy.
+A stream's metadata record stores each app's last declaration. A new declaration changes only the values that its app
+states, or has stated before. This is a three-way merge of the former declaration, the new one and the stored policy.
 
-An older node or a restore drops the records. The stored values then belong to no app, so a lost record never removes
-a subject or lowers a limit.
+An older node or a restore drops the stored declarations. The stored values then belong to no app, so a lost declaration
+never removes a subject or lowers a limit.
 """
 
 import dataclasses
@@ -18,7 +18,7 @@ from fdn.settings.streams import StreamSettings
 
 __all__ = ("ReplacedValue", "policy_of", "replaced_values", "with_declaration")
 
-_APPS_MAX: Final = 32  # records in one row; the oldest gives way
+_APPS_MAX: Final = 32  # declarations stored for one stream; the oldest is dropped first
 
 
 class ReplacedValue(NamedTuple):
@@ -37,7 +37,7 @@ _DEFAULTS: Final = policy_of(StreamSettings())
 
 
 def with_declaration(row: StreamRow, new: AppDeclaration) -> StreamRow:
-    """Return a row with the policy and the records after a declaration. The version stays."""
+    """Return a stream's record with a declaration merged in. The record's version is unchanged."""
     former, others = _records(row, new.app)
     withdrawn = set(former.subjects).difference(*(it.subjects for it in others))
     subjects = set(row.policy.subjects) - withdrawn | set(new.subjects)

@@ -1,4 +1,4 @@
-"""`fdn events`: everything that happened to one business key or trace."""
+"""The command `fdn events`: the timeline of one business key or trace."""
 
 import json
 from typing import Any, Final

@@ -44,7 +44,7 @@ _yes = click.option("--yes", "-y", "--force", "-f", is_flag=True, help="Do not a
 
 
 def groups_of(client: "Client", streams: Sequence[str], *, partial: bool) -> Iterator[dict[str, Any]]:
-    """Ask the leader of each stream. With `partial`, a stream without an answer is a note instead of an error."""
+    """Yield the groups of each stream from its leader. With `partial`, a missing reply is a note, not an error."""
     for stream in streams:
         try:
             yield from ask(client, ListGroups(stream))
@@ -171,6 +171,7 @@ def show_letter(invocation: Invocation, /, words: tuple[str, ...]) -> None:
 
 
 def _add_resolution(verb: str, kind: type[GroupQuery[int]], done: str, line: str) -> None:
+    """Register the command `fdn stream dead VERB`, which sends the request `kind` for the selected letters."""
     @examples(f"fdn stream dead {verb} orders/billing/17", f"fdn stream dead {verb} orders/billing")
     @dead.command(verb, help=f"{line}\n\nName one letter, or a stream or group for all its letters.")
     @cluster_options

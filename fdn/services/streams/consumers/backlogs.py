@@ -1,4 +1,4 @@
-"""The problems of a stream's durable groups: a backlog, no consumer, and new dead letters. Pure."""
+"""Problem detection for a stream's durable groups: a backlog, a missing consumer, and new dead letters. Pure."""
 
 import bisect
 import shlex
@@ -11,15 +11,15 @@ from fdn.services.streams.consumers.store import DeadLetter
 
 __all__ = ("GroupWatch",)
 
-_UNSERVED_S: Final = 10.0  # a consumer that restarts is back sooner
+_UNSERVED_S: Final = 10.0  # how long a group may lack a consumer; a consumer that restarts is back sooner
 _UNSERVED_HOLD_S: Final = 30.0
 _BEHIND_S: Final = 30.0
 _STUCK_S: Final = 600.0
-_NEW_S: Final = 60.0  # for which a dead letter or an expired event is new
+_NEW_S: Final = 60.0  # how long a dead letter or an expired event counts as new
 
 
 class GroupWatch:
-    """Follows the figures of one group during one leadership, which `began` on the loop's clock."""
+    """Samples the counters of one group during one leadership. `began` is the loop time at which that started."""
 
     def __init__(self, began: float) -> None:
         self._began = began
@@ -28,17 +28,18 @@ class GroupWatch:
     def problems(
         self, row: Mapping[str, Any], dead: Sequence[int], letter: Callable[[int], DeadLetter], now: float, wall: float
     ) -> Iterator[Problem]:
-        """Take a sample, and judge the group.
+        """Take a sample of the group's counters, and yield its current problems.
 
         Args:
-            row: The group's row of `fdn.stream.groups`.
-            dead: The sequence numbers of its dead letters.
-            letter: Reads one of them.
+            row: The group's description, as `fdn.stream.groups` returns it.
+            dead: The sequence numbers of the group's dead letters.
+            letter: Returns the dead letter with a sequence number.
         """
         for samples, field in ((self._lag, "lag"), (self._dead, "dead"), (self._expired, "expired")):
             samples.add(now, row[field])
         yield from self._behind(row, now)
-        # An old event that is retried and fails again is only in the samples. They lack what came before the first.
+        # Count new letters by their times, and else by the samples. Only the samples show an old event that was retried
+        # and failed again, but they miss everything before the first sample.
         new: float = len(dead) - bisect.bisect_left(dead, wall - _NEW_S, key=lambda sequence: letter(sequence).at)
         rise, span_s = self._dead.rise(_NEW_S)
         new, span_s = (rise, span_s) if not new and span_s < 2 * _NEW_S else (new, _NEW_S)
@@ -53,6 +54,7 @@ class GroupWatch:
             )
 
     def _behind(self, row: Mapping[str, Any], now: float) -> Iterator[Problem]:
+        """Yield a problem if the group has a backlog and no consumer, or if it falls behind."""
         lag, lag_s, growth = row["lag"], row["lag_s"], self._lag.growth()
         shared: dict[str, Any] = {
             "subject": f"{row['stream']}/{row['group']}",

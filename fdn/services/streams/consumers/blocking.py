@@ -60,7 +60,8 @@ class BlockingDurableSubscription(Generic[T]):
         self._do(lambda: self._subscription.__aexit__(kind, error, traceback))
 
     def __iter__(self) -> Self:
-        is_after_error = isinstance(sys.exception(), Exception)  # in this thread, and not in the node's
+        # read in the caller's thread, because the loop's thread cannot see its exception
+        is_after_error = isinstance(sys.exception(), Exception)
         self._do(lambda: self._subscription._begin_loop(is_after_error))
         return self
 
@@ -102,7 +103,10 @@ class BlockingDurableSubscription(Generic[T]):
         self._do(self._subscription._abort)
 
     def _do(self, act: Callable[[], Any]) -> Any:
-        """Run `act` on the loop. Returns None if the subscription has ended, since its loop may end with it."""
+        """Run `act` on the subscription's loop, and return its result.
+
+        Return None if the subscription has ended, because its loop may end with it.
+        """
 
         async def there() -> Any:
             result = act()

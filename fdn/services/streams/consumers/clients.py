@@ -1,4 +1,4 @@
-"""Durable subscriptions for clients, whose node passes each request on to the stream's leader."""
+"""Durable subscriptions for clients. A client's node forwards each request to the stream's leader."""
 
 import os
 from collections.abc import Callable
@@ -38,7 +38,7 @@ async def client_subscription(
     checked = durable_options(pattern, handler, **options)
     consumer = f"{os.uname().nodename} pid {os.getpid()}//{random_bytes(5).hex()}"
     adapted = None if handler is None else event_handler(handler, payload)
-    has_no_key = not port.client.key_file  # with a key, only an operator may list groups
+    has_no_key = not port.client.key_file  # in a cluster with CURVE keys, only an operator may list groups
     subscription = DurableSubscription[Any](
         port, checked, consumer, adapted, payload, on_closed, may_list_groups=has_no_key
     )

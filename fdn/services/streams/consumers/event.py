@@ -44,7 +44,7 @@ def opened(
     """Decode a stored event.
 
     Raises:
-        BadRequest: The payload does not fit the decoder's type.
+        BadRequest: The payload does not match the decoder's type.
     """
     meta, more = event.meta, dict[str, Any]()
     if meta:

@@ -1,4 +1,11 @@
-"""A consumer's side of one stream: one task pulls events, and another reports their outcomes in batches."""
+"""A consumer's connection to one stream: one task long-polls for events, and another reports outcomes in batches.
+
+Pulls are numbered, and double as the consumer's heartbeat. A retry reuses its number, so the leader returns the same
+events and none are lost with a reply. Each pull lists the earlier pulls whose events the consumer still holds.
+
+A reply that was long in transit is confirmed by pulling again, because the leader may have given its events to another
+consumer.
+"""
 
 import asyncio
 import contextlib
@@ -30,16 +37,16 @@ from fdn.services.streams.consumers.requests import (
 __all__ = ("UNBEGUN_S", "ConsumerIdentity", "EventRun", "GroupFeed")
 
 _log = logging.getLogger("fdn.services.consumers.feed")
-UNBEGUN_S: Final = 1.0  # for which a consumer keeps events that it has not begun
-_TRANSIT_S: Final = 0.5  # the age above which an answer is confirmed before its events begin
+UNBEGUN_S: Final = 1.0  # how long a consumer keeps events that it has not started
+_TRANSIT_S: Final = 0.5  # a reply older than this is confirmed before its events start
 _RETRY_PAUSE_S: Final = 0.5
 _PATIENCE_S_MAX: Final = 45.0
 _TRACEBACK_CHARACTERS_MAX: Final = 6000
-_REPORT_CHARACTERS_MAX: Final = 300_000  # a request takes 2 MiB
+_REPORT_CHARACTERS_MAX: Final = 300_000  # a request may have 2 MiB
 
 
 class ConsumerIdentity(NamedTuple):
-    """The first fields of each request of a consumer."""
+    """The fields that begin each request of a consumer. `id` is the group's id, from `JoinGroup`."""
 
     stream: str
     pattern: str
@@ -49,11 +56,11 @@ class ConsumerIdentity(NamedTuple):
 
 
 class EventRun(NamedTuple):
-    """Unbegun events with one key, each with its attempt number. An event begins when the one before has succeeded."""
+    """Unstarted events with one key, each with its attempt number. Each starts after the previous one succeeds."""
 
     feed: "GroupFeed"
     pull: int
-    events: list[tuple[StoredEvent, int]]  # the next event last
+    events: list[tuple[StoredEvent, int]]  # in reverse order: the next event is last
     stale_at: float  # the loop time from which the events may belong to another consumer, and must not begin
 
 
@@ -62,12 +69,12 @@ class GroupFeed:
 
     Args:
         wanted: Returns the number of events to pull.
-        on_runs: Takes the events of one pull.
-        may_stand: Whether the port renews standing requests, as a member's does.
+        on_runs: Called with the events of each pull.
+        may_stand: Whether the port renews long polls, as a member's port does.
 
     Attributes:
         problem: Why the last request has failed, or empty.
-        room: Set it when `wanted` may have grown.
+        room: An event that the owner sets when the result of `wanted` may have grown.
     """
 
     def __init__(
@@ -109,21 +116,22 @@ class GroupFeed:
         self._has_outcomes.set()
 
     async def leave(self) -> None:
-        """Report the last outcomes, and leave the group. `run` has ended."""
+        """Report the last outcomes, and leave the group. Call it after `run` has ended."""
         while await self._settle(leave=True):
             pass
 
     async def _pull_forever(self) -> None:
         beat_s, number, transit_s = 0.0, 1, _TRANSIT_S
         while True:
-            # A repetition has the same number, which finds the events of a late answer.
+            # A retry has the same number, so it gets the events of a late or lost reply.
             pull = functools.partial(self._pull, number, beat_s)
             asked_at, answer = await repeat(pull, _RETRY_PAUSE_S, on_retry=self._note)
             beat_s = answer["beat_s"]
             age_s = loop_time() - asked_at - answer.get("waited_s", min(POLL_S, 2 * beat_s))
-            is_old, transit_s = age_s > transit_s, max(_TRANSIT_S, 2 * age_s)  # a slow leader must not starve the group
+            # adapt the threshold, so that a slow leader does not starve the group
+            is_old, transit_s = age_s > transit_s, max(_TRANSIT_S, 2 * age_s)
             if events := unpack_events(answer["events"]):
-                if is_old:  # the group may have passed the events on; the same number finds those that it has not
+                if is_old:  # the events may be reassigned; pulling the same number again returns those that are not
                     continue
                 self._holding[number], take = len(events), iter(events).__next__
                 runs = ([(take(), attempt) for attempt in run][::-1] for run in answer["runs"])
@@ -131,7 +139,7 @@ class GroupFeed:
             number += 1
 
     async def _pull(self, number: int, beat_s: float) -> tuple[float, PulledEvents]:
-        """Wait for room, and pull. Return the time of the request, and its answer."""
+        """Wait for capacity or for the next heartbeat, and pull. Return the time of the request, and its reply."""
         if not self._wanted():
             with contextlib.suppress(TimeoutError):  # a pull for no events is the heartbeat
                 async with asyncio.timeout(beat_s):
@@ -161,11 +169,12 @@ class GroupFeed:
         return bool(self._outcomes)
 
     async def _ask(self, request: Request[A], wait_s: float = 0.0) -> A:
+        """Send a request with an adaptive timeout. `wait_s` is how long the leader may wait for events."""
         began, stands = loop_time(), isinstance(request, PullEvents) and request.stands
         try:
             answer = await self._port.ask(request, self._patience_s + wait_s)
             began = loop_time() if stands else began
-        finally:  # with a fixed timeout, an overloaded leader would only see repeated requests
+        finally:  # with a fixed timeout, an overloaded leader would see only retries
             self._patience_s = min(max(POLL_S, 3 * (loop_time() - began - wait_s)), _PATIENCE_S_MAX)
         if self.problem:
             _log.info("durable subscription %s reads stream %s again", self._options.group, self.stream)
@@ -173,6 +182,7 @@ class GroupFeed:
         return answer
 
     def _note(self, error: Error) -> None:
+        """Record a failed request in `problem`, and log the first failure of an outage."""
         if not self.problem:
             _log.warning("durable subscription %s waits for stream %s: %s", self._options.group, self.stream, error)
         self.problem = str(error)
@@ -189,5 +199,6 @@ def _described(error: BaseException) -> tuple[str, str]:
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:  # as a task group raises it
         error = error.exceptions[0]
     lines = traceback.format_exception_only(error)
-    line = clipped(next(each for each in lines if not each.startswith(" ")).strip(), 300)  # after a SyntaxError's place
+    # skip the indented location lines of a SyntaxError
+    line = clipped(next(each for each in lines if not each.startswith(" ")).strip(), 300)
     return redacted(line)[:1024], redacted(text)[-_TRACEBACK_CHARACTERS_MAX:]

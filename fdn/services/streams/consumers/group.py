@@ -1,7 +1,14 @@
-"""A durable consumer group: which events are unacknowledged, and which consumer holds each. Pure.
+"""The state machine of a durable consumer group: the unacknowledged events, and the consumer that holds each. Pure.
 
-The position is a cursor and the unacknowledged events before it, so it never runs ahead of the handlers. Events with
-one key form a chain. A consumer gets the front of a chain as one run, and the chain waits until that run is settled.
+The group's position is a cursor, plus the unacknowledged events before it. So an event stays in the state until it is
+handled, dead or expired, although the cursor has passed it.
+
+The events with one key form a *chain*, and an event without a key is a chain of its own. A consumer gets the front of a
+chain as one *run*. Invariant: a chain is not delivered while any of its events is held, which keeps the key's order
+across consumers.
+
+An event whose consumers have vanished `_CRASHES_TO_ISOLATE` times may be a poison message. It is delivered alone, so
+that the next crash can be attributed to it.
 """
 
 import bisect
@@ -22,9 +29,9 @@ class UnackedEvent(msgspec.Struct, array_like=True, eq=False, gc=False):
     """An event before the cursor that no handler has finished."""
 
     sequence: int
-    key: bytes  # a digest; empty for an event without order
+    key: bytes  # a digest of the ordering key; empty for an unordered event
     size: int
-    is_revived: bool = False  # an operator has retried its dead letter, which holds the payload
+    is_revived: bool = False  # whether an operator has retried its dead letter, which holds the payload
     attempts: int = 0
     failures: int = 0
     crashes: int = 0  # consumers that vanished while they held it
@@ -34,7 +41,7 @@ class UnackedEvent(msgspec.Struct, array_like=True, eq=False, gc=False):
 
     @property
     def chain(self) -> bytes | int:
-        """The name of the event's chain."""
+        """The key of the event's chain: its ordering key, or its sequence number if it has none."""
         return self.key or self.sequence
 
 
@@ -71,7 +78,7 @@ class DurableGroup:
         # Heaps of the chains' first events. Their readers skip outdated entries.
         self._ready: list[int] = []
         self._paused: list[tuple[float, int]] = []
-        self._changed: set[int] = set()  # shards
+        self._changed: set[int] = set()  # the numbers of the shards that must be saved
         for shard in shards:
             saved_at, events = _SHARD.decode(shard)
             for event in events:
@@ -92,7 +99,7 @@ class DurableGroup:
 
     @property
     def due_at(self) -> float:
-        """The time at which the next pause ends."""
+        """The time at which the next retry backoff ends; infinity if no event is in backoff."""
         return self._paused[0][0] if self._paused else math.inf
 
     def held_by(self, consumer: str) -> Collection[UnackedEvent]:
@@ -131,7 +138,7 @@ class DurableGroup:
             self.admit(event)
 
     def take(self, consumer: str, pull: int, count: int, bytes_max: int, now: float) -> list[list[UnackedEvent]]:
-        """Give a consumer up to `count` events as runs, the oldest first. A suspect of crashes goes alone."""
+        """Assign up to `count` events to a consumer as runs, oldest first. A suspected poison message goes alone."""
         runs: list[list[UnackedEvent]] = []
         if self.is_isolated(consumer):
             return runs
@@ -153,7 +160,7 @@ class DurableGroup:
         return runs
 
     def holding(self, consumer: str, sequence: int, pull: int) -> UnackedEvent | None:
-        """Return the event of a consumer's report, or None if the report is repeated or outdated."""
+        """Return the event that a consumer holds from this pull, or None if its report is a duplicate or outdated."""
         event = self.unacked.get(sequence)
         return event if event is not None and (event.holder, event.pull) == (consumer, pull) else None
 
@@ -167,13 +174,13 @@ class DurableGroup:
         self.release(event)
 
     def give_back(self, event: UnackedEvent) -> None:
-        """Release an event that no handler has begun. The delivery does not count."""
+        """Release an event that no handler has started. The delivery does not count as an attempt."""
         self.position.redelivered -= event.attempts > 1
         event.attempts -= 1
         self.release(event)
 
     def release(self, event: UnackedEvent, due_at: float | None = None) -> None:
-        """Take an event from its holder, and offer it again from `due_at`."""
+        """Take an event from its consumer, and make it deliverable again, from `due_at` if that is given."""
         if event.holder:
             del self._held[event.holder][event.sequence]
             if not self._held[event.holder]:
@@ -192,6 +199,7 @@ class DurableGroup:
         self._out[event.chain] = self._out.get(event.chain, 0) + 1
 
     def _offer(self, chain: bytes | int) -> None:
+        """Put a chain into the ready heap or the backoff heap, unless one of its events is held."""
         if chain in self._chains and chain not in self._out:
             first = self._chains[chain][0]
             if first.due_at is None:
@@ -200,7 +208,7 @@ class DurableGroup:
                 heapq.heappush(self._paused, (first.due_at, first.sequence))
 
     def _free_chains(self, now: float) -> Iterator[list[UnackedEvent]]:
-        """Yield the chains that may go out. A chain leaves the heap when the next one is requested."""
+        """Yield the deliverable chains, oldest first. A chain leaves the heap when the next one is requested."""
         while self.due_at <= now:
             heapq.heappush(self._ready, heapq.heappop(self._paused)[1])
         while self._ready:

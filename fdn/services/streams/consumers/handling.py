@@ -1,4 +1,4 @@
-"""Runs a user's handler for a stored event, in the event's trace and with its headers."""
+"""Adapters that run a user's handler for a stored event, in the event's trace and with its headers."""
 
 import inspect
 from collections.abc import Callable
@@ -20,7 +20,7 @@ __all__ = ("event_handler", "payload_handler", "stored_handler")
 
 
 def payload_handler(handler: Callable[..., Any], pattern: str, kernel: "Kernel") -> StoredHandler:
-    """Adapt a node's handler, whose annotations ask for the payload and the `Context`."""
+    """Adapt a node's handler, whose annotations declare the payload's type and any `Context` parameter."""
     signature = signature_of(f"of {pattern}", handler, checks=False)  # an event may be older than a constraint
     function, intercept, identity = signature.adapt(handler), kernel.events.intercept, kernel.identity
 
@@ -67,6 +67,7 @@ def stored_handler(handler: StoredHandler, kernel: "Kernel") -> StoredHandler:
 
 
 def _scoped(call: Callable[[str, StoredEvent, int, Scope], Any], kernel: "Kernel | None") -> StoredHandler:
+    """Return a handler that runs `call` in the event's scope, awaits its result, and notifies the observer."""
     observer = None if kernel is None else kernel.recorder.beside(kernel.events.observer)
 
     async def handle(stream: str, event: StoredEvent, attempt: int) -> None:

@@ -1,4 +1,8 @@
-"""Notices a durable subscription whose handler holds up its group. Only the group's leader knows that events wait."""
+"""Detection of a *holdup* in a durable subscription: a long handler run for which the group's other events wait.
+
+Only the stream's leader knows that events wait. So the consumer queries it once all its handlers have run for
+`LASTING_S`.
+"""
 
 import asyncio
 import contextlib
@@ -18,7 +22,7 @@ _LOOK_S: Final = 5.0
 
 
 class ConsumerHoldups:
-    """The runs of one consumer.
+    """Watches the handler runs of one consumer.
 
     Args:
         streams: Returns the names of the streams that the consumer reads.
@@ -37,12 +41,12 @@ class ConsumerHoldups:
 
     @property
     def current(self) -> Holdup | None:
-        """The lasting holdup of the last look, unless its run has ended."""
+        """The holdup that the last check found, unless its run has ended."""
         runs: Container[object] = self.began.items()
         return self._found if self._found is not None and self._found.run in runs else None
 
     async def watch(self) -> None:
-        """Look now and then, until no handler runs. Set `is_watching` before the call."""
+        """Check periodically until no handler runs, and log each new holdup. Set `is_watching` before the call."""
         try:
             while True:
                 await asyncio.sleep(_LOOK_S)
@@ -58,6 +62,7 @@ class ConsumerHoldups:
             self.is_watching = False
 
     async def _look(self) -> Holdup | None:
+        """Return a holdup if even the newest run is long, events wait, and no other consumer makes progress."""
         task, began = max(self.began.items(), key=lambda run: run[1])
         if (ran_s := asyncio.get_running_loop().time() - began) < LASTING_S:
             return None

@@ -1,7 +1,11 @@
-"""Runs one durable group on its stream's leader: feeds it from the log, serves pulls, and watches the consumers.
+"""The coordinator of one durable group, on its stream's leader: it serves pulls, retries and dead letters.
 
-An answer leaves only when its effect is on a majority of the disks. The next leader therefore knows every holder and
-every attempt, and a deposed leader delivers nothing.
+`GroupHost` reads the log into the pure `DurableGroup`, and assigns events to the consumers' long polls. It applies the
+reported outcomes, retries failed events with backoff, and dead-letters them after the last retry. It also takes events
+back from consumers that vanish.
+
+Invariant: a reply is sent only when its effect is on a majority of the disks. The next leader therefore knows every
+assignment and every attempt, and a deposed leader delivers nothing.
 """
 
 import asyncio
@@ -32,9 +36,10 @@ if TYPE_CHECKING:
 __all__ = ("GroupHost", "answer_bytes_max")
 
 _log = logging.getLogger("fdn.services.consumers.host")
-_BEATS: Final = 5  # in `consumers.timeout_s`. Silence is counted in beats, so a stalled leader expires nobody.
+# heartbeats in `consumers.timeout_s`. Silence is counted in timer ticks, so a stalled leader expires nobody.
+_BEATS: Final = 5
 _PULL_BYTES_MAX: Final = 2**20
-_EVENT_BYTES: Final = 256  # an estimate of what an event takes in an answer beside its payload
+_EVENT_BYTES: Final = 256  # the estimated size of an event in a reply, beside its payload
 _SCAN_EVENTS_MIN: Final = 64
 _PAGE_EVENTS_MIN: Final = 256
 _WARNING_PAUSE_S: Final = 60.0
@@ -42,39 +47,50 @@ _Runs = list[list[UnackedEvent]]
 
 
 def answer_bytes_max(kernel: "Kernel") -> int:
-    """Return a size for the events of one answer that a node can pass on to a client, with room to spare."""
+    """Return a byte limit for the events of one reply, low enough that a node can forward the reply to a client."""
     return min(kernel.settings.data.body_bytes_max, kernel.settings.data.frame_bytes_max) // 2
 
 
 class _Consumer(msgspec.Struct):
-    number: int = 0  # of its newest pull
+    """The leader's liveness record of one consumer."""
+
+    number: int = 0  # the number of its newest pull
     silent_beats: int = 0
-    stands: bool = False  # whether its member's renewals vouch for it
-    generation: int = 0  # of its member at its first pull; its name has a lower one after an older `data_dir`
+    stands: bool = False  # whether it waits in a long poll that its member renews, which replaces its heartbeats
+    # its member's boot generation at its first pull; its name may have a lower one after a start from an older
+    # `data_dir`
+    generation: int = 0
 
 
 class GroupHost:
-    """One group for the duration of one leadership. A group whose consumers all stand has no timer."""
+    """Coordinates one group for the duration of one leadership.
+
+    The heartbeat timer stops while all consumers wait in long polls that their members renew, so an idle group is
+    cheap.
+    """
 
     def __init__(
         self, name: str, group: DurableGroup, led: "LedStream", store: GroupStore, tail: StreamTail, kernel: "Kernel"
     ) -> None:
         self._place = f"group {name} of stream {led.name}"
         self._tail = tail
-        self._follows = False  # whether the group wants no event up to `tail.examined`
+        self._follows = False  # whether the group is caught up, so that its cursor may skip to `tail.examined`
         self.name, self.group, self.position = name, group, group.position
-        self.former_pattern = ""  # its consumers may still report their last events
+        self.former_pattern = ""  # the pattern before the last change; its consumers may still report their last events
         self._led, self._store, self._kernel, self._loop = led, store, kernel, kernel.loop
         self._settings: ConsumerSettings = kernel.settings.section("consumers")
         self._beat_s = self._settings.timeout_s / _BEATS
-        self._events: dict[int, StoredEvent] = {}  # of `group.unacked`; a new leader reads them on demand
+        # the stored events of `group.unacked`; a new leader reads them on demand
+        self._events: dict[int, StoredEvent] = {}
         self._consumers = {each.holder: _Consumer() for each in group.unacked.values() if each.holder}
-        self._waiting: dict[str, tuple[PullEvents, asyncio.Future[_Runs]]] = {}  # the longest wait first
+        # the waiting pull of each consumer, the longest wait first
+        self._waiting: dict[str, tuple[PullEvents, asyncio.Future[_Runs]]] = {}
         self._saved_cursor = self.position.cursor
         self._oldest = 0  # no unacknowledged event of the log has a lower sequence number
         self._has_seen_field = False  # whether any event has had the field `ordered_by`
         self._warned_at: dict[str, float] = {}
-        self._oldest_event: tuple[int, float] | None = None  # its sequence number and wall time
+        # the sequence number and wall time of the oldest unfinished event
+        self._oldest_event: tuple[int, float] | None = None
         self._lacks_room = self._is_closed = False
         self._beat: asyncio.TimerHandle | None = None
         self._pause: asyncio.TimerHandle | None = None
@@ -101,7 +117,7 @@ class GroupHost:
             self._serving = start_task(self._serve(), self._loop, name=f"fdn-group-{self.name}")
 
     def on_wanted(self) -> None:
-        """Note that the events behind `tail.examined` may match the pattern."""
+        """Note that the events after `tail.examined` may match the pattern, and serve the waiting pulls."""
         self._follow()
         self._follows = False
         self.wake()
@@ -113,6 +129,7 @@ class GroupHost:
             self._save_soon()
 
     def _follow(self) -> None:
+        """Move the cursor of a caught-up group over the events that the tail has found not to match."""
         if self._follows:
             self.position.cursor = max(self.position.cursor, self._tail.examined)
 
@@ -124,21 +141,21 @@ class GroupHost:
         return bool(self._consumers)
 
     async def pull(self, pull: PullEvents) -> PulledEvents:
-        """Wait for events, and answer with them and with the attempt numbers of each run."""
+        """Serve a pull: wait for events, persist their assignment, and return them with their attempt numbers."""
         began = self._loop.time()
         if pull.consumer not in self._consumers and len(self._consumers) >= self._settings.group_consumers_max:
             raise Overloaded(f"group {self.name} has {len(self._consumers)} consumers (consumers.group_consumers_max)")
         if (consumer := self._consumers.get(pull.consumer)) is None:
             member = self._kernel.view().members.get(pull.consumer.partition("/")[0])
             consumer = self._consumers[pull.consumer] = _Consumer(generation=member.incarnation[0] if member else 0)
-        runs = self.group.runs_of(pull.consumer, pull.number)  # a repeated pull gets the same events
+        runs = self.group.runs_of(pull.consumer, pull.number)  # a retried pull gets the same events
         self._beat_later()
         consumer.silent_beats = 0
         if pull.number > consumer.number:
             consumer.number, consumer.stands = pull.number, False
             self._answer(pull.consumer, [])
             for event in self.group.held_by(pull.consumer):
-                if event.pull < pull.number and event.pull not in pull.holding:  # the answer was lost
+                if event.pull < pull.number and event.pull not in pull.holding:  # the reply to that pull was lost
                     self.group.give_back(event)
                     self.wake()
             if pull.count and not runs:
@@ -219,7 +236,10 @@ class GroupHost:
             await self._load(unread)
 
     async def redefine(self, pattern: str, ordered_by: str) -> None:
-        """Change the pattern and the order, from the group's position on. Waiting events outside the pattern go."""
+        """Change the pattern and the ordering field from the group's position on.
+
+        Unacknowledged events outside the new pattern are removed.
+        """
         group, position = self.group, self.position
         await self.load_unacked()
         if pattern != position.pattern:
@@ -272,7 +292,7 @@ class GroupHost:
             self._oldest_event = None if event is None else (sequence, event.time)
 
     def describe(self) -> dict[str, Any]:
-        """Return the group's row of `fdn.stream.groups`."""
+        """Return the group's description for `fdn.stream.groups`."""
         self._follow()
         self._drop_removed()
         position, unacked = self.position, self.group.unacked
@@ -311,6 +331,7 @@ class GroupHost:
         return len(self.group.unacked) >= limits.unacked_max or self.group.size >= limits.unacked_bytes_max
 
     async def _wait(self, pull: PullEvents, consumer: _Consumer) -> _Runs:
+        """Wait until `_serve` assigns events to a pull. Return no runs if the poll times out."""
         answer: asyncio.Future[_Runs] = self._loop.create_future()
         self._waiting[pull.consumer] = pull, answer
         consumer.stands = pull.stands and not self.group.unacked
@@ -326,10 +347,12 @@ class GroupHost:
         return answer.result()
 
     def _answer(self, consumer: str, runs: _Runs) -> None:
+        """Complete a consumer's waiting pull with `runs`, if it has one."""
         if consumer in self._waiting:
             self._waiting.pop(consumer)[1].set_result(runs)
 
     async def _serve(self) -> None:
+        """Assign events to the waiting pulls, oldest pull first, and scan the log when no event is ready."""
         group, bytes_max = self.group, min(_PULL_BYTES_MAX, answer_bytes_max(self._kernel))
         while pull := next((it for it, _ in self._waiting.values() if not group.is_isolated(it.consumer)), None):
             self._follow()
@@ -353,7 +376,10 @@ class GroupHost:
                 return
 
     async def _scan(self, count: int) -> None:
-        """Move the cursor over one page of the log."""
+        """Read one page of the log, admit up to `count` matching events, and advance the cursor.
+
+        `count` is raised to at least `_SCAN_EVENTS_MIN`.
+        """
         position, count = self.position, max(count, _SCAN_EVENTS_MIN)
         self._follows = False
         page = await self._led.read(position.cursor + 1, limit=max(count, _PAGE_EVENTS_MIN))
@@ -408,7 +434,8 @@ class GroupHost:
             self._oldest = min(kept, default=self.position.cursor + 1)
 
     def _keep(self, event: StoredEvent) -> None:
-        self._events[event.sequence] = msgspec.structs.replace(event, body=event.body.copy())  # not its whole batch
+        # a copy, so that the body does not keep its whole batch alive
+        self._events[event.sequence] = msgspec.structs.replace(event, body=event.body.copy())
 
     def _remove(self, event: UnackedEvent) -> None:
         self.group.remove(event)
@@ -417,6 +444,7 @@ class GroupHost:
             self._store.drop_letter(self.name, event.sequence)
 
     def _bury(self, event: UnackedEvent, error: str, traceback: str) -> None:
+        """Turn an event into a dead letter. If the dead letters are at their limit, retry the event later instead."""
         stored = self._events[event.sequence]
         history = self._kernel.wall(), event.attempts, _name_of(event.holder), error, traceback
         letter = DeadLetter(event.sequence, stored.subject, *history, event.key, event.size, stored)
@@ -425,7 +453,7 @@ class GroupHost:
             self.group.release(event, self._loop.time() + self._settings.backoff_max_s)
             self._warn("has no room for dead letters", "retry or drop some, or raise consumers.dead_bytes_max")
         else:
-            event.is_revived = False  # the new letter stays
+            event.is_revived = False  # so that `_remove` keeps the new dead letter
             self._remove(event)
             self._warn("has new dead letters", f"event {event.sequence}: {error}; see `fdn stream dead ls`")
             policy = self._led.copy.row.policy
@@ -438,6 +466,7 @@ class GroupHost:
         self._warn("has missed events", f"retention removed up to {count} before they were handled")
 
     def _on_beat(self) -> None:
+        """Count one silent heartbeat interval for each consumer, expire the silent ones, and save the cursor."""
         self._beat = None
         for consumer in self._consumers.values():
             consumer.silent_beats += not consumer.stands
@@ -452,7 +481,7 @@ class GroupHost:
 
     def _save_soon(self) -> None:
         self.wake()
-        with contextlib.suppress(Error):  # the next write takes the changes along
+        with contextlib.suppress(Error):  # the next write includes these changes
             self._write()
 
     def _write(self) -> "asyncio.Future[None]":
@@ -466,6 +495,7 @@ class GroupHost:
             raise NotFound(f"group {self.name} of stream {self._led.name} was removed")
 
     def _warn(self, what: str, cause: str) -> None:
+        """Log and journal a warning, at most once per `_WARNING_PAUSE_S` for each `what`."""
         if self._loop.time() >= self._warned_at.get(what, -math.inf) + _WARNING_PAUSE_S:
             self._warned_at[what] = self._loop.time()
             text = f"{self._place} {what}"
@@ -474,5 +504,6 @@ class GroupHost:
 
 
 def _name_of(consumer: str) -> str:
+    """Return the display name in a consumer id: a member's node name, or a client's host and process."""
     node, generation, *_ = *consumer.split("/"), ""
     return node.rpartition("-")[0] if generation else node

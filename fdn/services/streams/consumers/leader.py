@@ -1,4 +1,8 @@
-"""Answers the requests of readers and operators on the leader of one stream."""
+"""The handlers of consumers', readers' and operators' requests on the leader of one stream.
+
+`ConsumersPart` creates one `LedGroups` for each stream that the node leads. It has one `GroupHost` for each durable
+group.
+"""
 
 import asyncio
 import functools
@@ -63,7 +67,7 @@ class LedGroups:
             host.close()
 
     def problems(self) -> Iterator[Problem]:
-        """Take a sample of each group, and judge it."""
+        """Sample each group's counters, and yield its current problems."""
         now, wall = self._kernel.loop.time(), self._kernel.wall()
         self._watches = {host: self._watches.get(host) or GroupWatch(self._began) for host in self.hosts.values()}
         for host, watch in self._watches.items():
@@ -93,7 +97,11 @@ class LedGroups:
         await asyncio.shield(self._store.delete(query.group))
 
     def _keep(self, order: str, answer: Any) -> None:
-        """Store an order's answer. Its effect must be written before the next wait, so that both share a batch."""
+        """Store the reply to an idempotent request under its request id, if it has one.
+
+        The caller must write the request's effect before its next `await`, so that the reply and the effect share a
+        batch.
+        """
         if order:
             self._led.write(self._led.orders.keep(order, msgspec.msgpack.encode(answer)))
 
@@ -107,7 +115,12 @@ class LedGroups:
         return self.hosts[name]
 
     def _joined(self, request: PullEvents | SettleEvents) -> GroupHost:
-        host = self.hosts.get(request.group)  # the caller's permission covers the request's pattern
+        """Return the coordinator of a consumer's group.
+
+        Raise `NotFound` if the group is removed, or has a new pattern.
+        """
+        # the pattern is compared below, because the caller's permission covers only the request's pattern
+        host = self.hosts.get(request.group)
         if host is None or host.position.id != request.id:
             raise NotFound(f"group {request.group[:200]} of stream {self._led.name} was removed")
         is_last_report = isinstance(request, SettleEvents) and request.pattern == host.former_pattern
@@ -150,6 +163,7 @@ class LedGroups:
 
     @answers(JoinGroup)
     async def _join(self, join: JoinGroup) -> int:
+        """Create a group unless it exists, check or adapt its definition, and return its id once it is stored."""
         led, name = self._led, valid_queue(join.group)
         if not name:
             raise BadRequest("the group has no name", hint="pass `group`")
@@ -178,7 +192,7 @@ class LedGroups:
     async def _list_letters(self, query: ListDeadLetters) -> dict[str, Any]:
         letters = self._letters(query)
         total, end = len(letters), query.offset + query.limit
-        if query.newest:  # a group buries its events roughly in order, so the last ones of each group suffice
+        if query.newest:  # a group dead-letters its events roughly in order, so the last ones of each group suffice
             hosts = self._selected(query)
             letters = [(host.name, each) for host in hosts for each in _dead_sequences(host, query)[-end:]]
             letters.sort(key=lambda each: (self._store.letter(*each).at, each[1]), reverse=True)
@@ -203,6 +217,7 @@ class LedGroups:
         return count
 
     def _letters(self, query: GroupQuery, *, needs_one: bool = False) -> list[tuple[str, int]]:
+        """Return the group and the sequence number of each selected dead letter."""
         letters = [(host.name, each) for host in self._selected(query) for each in _dead_sequences(host, query)]
         if needs_one and not letters:
             hint = "`fdn stream dead ls` lists the dead letters"

@@ -7,14 +7,15 @@ __all__ = ("Moment", "read_moment", "resolve_moment")
 
 
 async def resolve_moment(name: str, value: Moment, port: Port) -> float:
-    """Return the seconds since 1970 of any moment.
+    """Return the time that `value` names, in seconds since 1970. `name` is the argument's name, for errors.
 
     Raises:
-        BadRequest: `value` names no moment.
+        BadRequest: `value` is not a valid time.
         NotFound: No member has the journal entry.
     """
     moment = read_moment(name, value, now := port.wall())
-    if moment != read_moment(name, value, now + 1):  # an age, which a client must not count on its own clock
+    # a relative time such as "2h", which must use the cluster's clock and not the client's
+    if moment != read_moment(name, value, now + 1):
         moment = read_moment(name, value, await port.cluster_time())
     if not isinstance(moment, str):
         return moment

@@ -17,7 +17,7 @@ _BACKOFF_S: Final = 0.5
 
 
 class DurableOptions(NamedTuple):
-    """The result of `durable_options`."""
+    """The validated options of a durable subscription, as `durable_options` returns them."""
 
     pattern: str
     group: str

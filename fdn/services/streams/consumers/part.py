@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 __all__ = ("ConsumerStats", "ConsumersPart")
 
 _PREFIX: Final = "fdn.stream."
-_AT_LEADER: Final = "consumers."  # replaces the prefix between a node and a stream's leader
+_AT_LEADER: Final = "consumers."  # replaces `_PREFIX` in a request's name when a node forwards it to a stream's leader
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,11 +54,14 @@ class ConsumerStats:
 
     subscriptions: int
     stopped: int  # subscriptions that have stopped by themselves
-    groups: tuple[dict[str, Any], ...]  # of the streams that this node leads
+    groups: tuple[dict[str, Any], ...]  # the groups of the streams that this node leads
 
 
 class ConsumersPart(Part):
-    """Loaded by the first durable subscription, replay or request."""
+    """Runs the node's durable subscriptions, forwards consumer requests, and coordinates groups on a leader.
+
+    The first durable subscription, replay or request loads this part.
+    """
 
     def __init__(self, kernel: "Kernel", declared: "PartOf") -> None:
         super().__init__(kernel, declared)
@@ -67,7 +70,8 @@ class ConsumersPart(Part):
         self._subscriptions: dict[DurableSubscription[Any], None] = {}
         self._by_pattern: Patterns[DurableSubscription[Any]] = Patterns()
         self._unstarted: list[DurableSubscription[Any]] = []
-        self._failed: dict[str, DurableSubscription[Any]] = {}  # by group
+        # the subscriptions that have stopped with an error, by group
+        self._failed: dict[str, DurableSubscription[Any]] = {}
         self._stopped = 0
 
     async def declare(self, declarations: Sequence[DeclaredSubscription]) -> tuple[()]:
@@ -111,7 +115,7 @@ class ConsumersPart(Part):
             self._unstarted.pop(0)._start()
 
     def on_subjects(self, subjects: Iterable[str]) -> None:
-        """Have the subscriptions look for their streams, because a stream has begun to store these subjects."""
+        """Wake the matching subscriptions to join again, because a stream has begun to store these subjects."""
         for pattern in sorted(subjects):
             for subscription in self._by_pattern.overlapping(pattern):
                 subscription._rejoin.set()
@@ -159,7 +163,8 @@ class ConsumersPart(Part):
                 raise Unreachable(message, hint="start the other nodes; see `fdn members`")
             return names
         assert isinstance(request, LeaderQuery)
-        if isinstance(request, JoinGroup):  # the permission covers the pattern, which must not open every stream
+        # the permission covers only the pattern, so the stream must store that pattern
+        if isinstance(request, JoinGroup):
             await streams.settled()
             if request.stream not in streams.overlapping(valid_pattern(request.pattern)):
                 message = f"no stream {request.stream[:200]!r} stores a subject of {request.pattern!r}"
@@ -179,7 +184,7 @@ class ConsumersPart(Part):
         return self._led[led]
 
     async def answer_stream(self, led: "LedStream", sender: str, request: str, body: msgspec.Raw) -> Any:
-        """Answer a member's request to a stream that this node leads."""
+        """Reply to a member's request for a stream that this node leads. A duplicate gets the stored first reply."""
         name, payload = request.replace(_AT_LEADER, _PREFIX, 1), msgspec.msgpack.decode(body)
         found = typed_request(name)
         if found is None or not issubclass(found[1], LeaderQuery):
@@ -194,6 +199,7 @@ class ConsumersPart(Part):
         return answer
 
     def _check(self, member: str, request: str, payload: Any) -> None:
+        """Raise the denial if `member` lacks a permission that the request needs."""
         if (object_to := self.kernel.events.object_to) is not None:
             for act, subject in acts_of(request, payload):
                 if denied := object_to(member, act, subject):

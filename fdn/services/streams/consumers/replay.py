@@ -1,4 +1,4 @@
-"""Reads stored events again, page by page. The events of several streams are merged by time."""
+"""Replay: reads stored events page by page. The events of several streams are merged by time."""
 
 import collections
 import functools
@@ -33,12 +33,12 @@ if TYPE_CHECKING:
 __all__ = ("ReplayCursor", "find_streams", "replay")
 
 _log = logging.getLogger("fdn.services.consumers.replay")
-_FOLLOW_PAUSE_S: Final = 0.1  # between polls of several streams; one stream answers as soon as it has an event
-_OUTAGE_S: Final = 30.0  # longer than a change of leader
+_FOLLOW_PAUSE_S: Final = 0.1  # between polls of several streams; a single stream uses a long poll instead
+_OUTAGE_S: Final = 30.0  # how long a failed read is retried; longer than a change of leader
 
 
 class ReplayCursor:
-    """A reader's place in one stream.
+    """A reader's position in one stream.
 
     Attributes:
         events: The events that are fetched and not yet read.
@@ -83,7 +83,7 @@ class ReplayCursor:
 
         query = replace(self._query, start=self._next or 1, wait=wait)
         read = functools.partial(self._port.ask, query, self._port.timeout_s + POLL_S * wait)
-        limit_s = 0.0 if self._uid is None else outage_s  # the first page fails at once
+        limit_s = 0.0 if self._uid is None else outage_s  # the first page is not retried
         return await repeat(read, 1.0, limit_s=limit_s, on_retry=warn, is_read=True, clock=self._port)
 
 

@@ -1,6 +1,7 @@
-"""The `fdn.stream.*` requests of readers and of groups. A node passes all but one on to the stream's leader.
+"""The `fdn.stream.*` requests of readers and consumer groups.
 
-Every request may arrive twice. Events travel as one packed list, so a node passes them on to a client unread.
+A node replies to `FindStreams` itself, and forwards every other request to the stream's leader. Every request may
+arrive twice. Events travel as one packed list, so a node forwards them to a client without decoding them.
 """
 
 import functools
@@ -39,26 +40,34 @@ _Count = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 _Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
 _Name = Annotated[str, msgspec.Meta(max_length=256)]
 _Row = dict[str, Any]
-# The leader checks the rules of the member that asks, so a node's own port needs no further check.
+# The leader checks the permissions of the requesting member, so a node's own port needs no further check.
 _reader = functools.partial(request, permission=Permission("subscribe", "{pattern}"), trusts_own_node=True)
 _operator = functools.partial(request, permission=ADMIN, trusts_own_node=True)
 
 
 @_reader("fdn.stream.find", repetition="read")
 class FindStreams(Request[list[str]]):
-    """Asks for the names of the streams that can hold subjects of `pattern`."""
+    """Requests the names of the streams that can hold subjects of `pattern`."""
 
     pattern: str
 
 
 class LeaderQuery(Request[A]):
-    """A request that the leader of `stream` answers."""
+    """A request that the leader of `stream` serves."""
 
     stream: str
 
 
 class ReadPage(TypedDict):
-    """Packed events, the sequence number to read next, and the range and the identity of the stream."""
+    """The reply to `ReadEvents`.
+
+    Attributes:
+        events: The packed list of `StoredEvent`s.
+        next: The sequence number to read next.
+        first: The stream's oldest retained sequence number.
+        last: The stream's newest sequence number.
+        uid: Distinguishes the stream from a later stream with the same name.
+    """
 
     events: bytes
     next: int
@@ -68,7 +77,14 @@ class ReadPage(TypedDict):
 
 
 class PulledEvents(TypedDict):
-    """Packed events, the attempt numbers of each run, the heartbeat's interval, and the leader's wait."""
+    """The reply to `PullEvents`.
+
+    Attributes:
+        events: The packed list of `StoredEvent`s, run after run. A run is a sequence of events with one key.
+        runs: For each run, the attempt numbers of its events.
+        beat_s: The heartbeat interval: the consumer should pull at least this often.
+        waited_s: How long the leader waited for events before it replied.
+    """
 
     events: bytes
     runs: list[list[int]]
@@ -89,9 +105,10 @@ class ReadEvents(LeaderQuery[ReadPage]):
 
 @_reader("fdn.stream.join", repetition="idempotent")
 class JoinGroup(LeaderQuery[int]):
-    """Creates a group unless it exists. With a `since` of None, it starts at the stream's end.
+    """Creates a group unless it exists, and returns the group's id.
 
-    With `adapt`, a group without consumers takes the order, and a pattern that includes its own.
+    With a `since` of None, a new group starts at the stream's end. With `adapt`, an existing group without consumers
+    adopts `ordered_by` and `pattern`, provided that `pattern` includes its current pattern.
     """
 
     pattern: str
@@ -103,7 +120,7 @@ class JoinGroup(LeaderQuery[int]):
 
 @_operator("fdn.stream.group.update", repetition="never", audited=True)
 class UpdateGroup(LeaderQuery[_Row]):
-    """Changes a group, which keeps its position. None leaves a field as it is."""
+    """Changes a group, which keeps its position. None leaves a field unchanged. `order` is the request id."""
 
     group: str
     pattern: str | None = None
@@ -112,6 +129,8 @@ class UpdateGroup(LeaderQuery[_Row]):
 
 
 class _OfConsumer(LeaderQuery[A]):
+    """A request of one consumer. `id` is the group's id, which `JoinGroup` has returned."""
+
     pattern: str
     group: str
     id: int
@@ -120,9 +139,15 @@ class _OfConsumer(LeaderQuery[A]):
 
 @_reader("fdn.stream.pull", repetition="deduplicated")
 class PullEvents(_OfConsumer[PulledEvents]):
-    """Takes events, and renews the hold on the events of the earlier pulls in `holding`.
+    """Fetches events for a consumer, and serves as its heartbeat.
 
-    A member's idle consumer sets `stands`: the leader then waits for an event for as long as the member renews it.
+    Attributes:
+        number: The consumer's count of its pulls. A retry has the same number, and gets the same events.
+        count: The most events to return; 0 for a pure heartbeat.
+        holding: The earlier pulls whose events the consumer still holds. The leader takes back the events of the
+            others.
+        stands: Whether this is a long poll, which an idle consumer on a member uses. The leader then waits for an event
+            for as long as the member renews the poll.
     """
 
     number: _Count
@@ -132,7 +157,16 @@ class PullEvents(_OfConsumer[PulledEvents]):
 
 
 class EventOutcome(NamedTuple):
-    """The end of one delivery."""
+    """The result of one delivery.
+
+    Attributes:
+        sequence: The event's sequence number.
+        pull: The number of the pull that returned the event.
+        kind: `handled` acknowledges the event, and `failed` uses up one retry. `interrupted` releases it without using
+            a retry, and `unbegun` without counting the attempt. `crashed` counts towards `consumers.crashes_max`.
+        error: One line that describes the failure.
+        traceback: The end of the failure's traceback.
+    """
 
     sequence: int
     pull: int
@@ -154,7 +188,7 @@ class SettleEvents(_OfConsumer[None]):
 class GroupQuery(LeaderQuery[A]):
     """An operator's request. An empty `group` selects all groups, and a `sequence` of 0 all dead letters.
 
-    A change acts once for each `order`. See `fdn.services.log.orders`.
+    `order` is the request id: a change takes effect once for each id. See `fdn.services.log.orders`.
     """
 
     group: str = ""
@@ -165,7 +199,7 @@ class GroupQuery(LeaderQuery[A]):
 
 @_operator("fdn.stream.groups", repetition="read")
 class ListGroups(GroupQuery[list[_Row]]):
-    """Asks for the consumers and the backlog of groups."""
+    """Requests the consumers and the backlog of groups."""
 
 
 @_operator("fdn.stream.group.delete", repetition="never", audited=True)
@@ -175,7 +209,7 @@ class DeleteGroup(GroupQuery[None]):
 
 @_operator("fdn.stream.dead.ls", repetition="read")
 class ListDeadLetters(GroupQuery[_Row]):
-    """Asks for the `total` of the dead letters, and for the first `letters`."""
+    """Requests one page of dead letters. The reply has their `total`, and the page as `letters`."""
 
     newest: bool = False  # list the newest dead letters first
     offset: _Count = 0  # dead letters to skip
@@ -183,14 +217,14 @@ class ListDeadLetters(GroupQuery[_Row]):
 
 @_operator("fdn.stream.dead.show", repetition="read")
 class ShowDeadLetter(GroupQuery[_Row]):
-    """Asks for one dead letter with its event and traceback."""
+    """Requests one dead letter with its event and traceback."""
 
 
 @_operator("fdn.stream.dead.retry", repetition="never", audited=True)
 class RetryDeadLetters(GroupQuery[int]):
-    """Delivers dead letters again. The answer counts them."""
+    """Delivers dead letters again. The reply is their number."""
 
 
 @_operator("fdn.stream.dead.drop", repetition="never", audited=True)
 class DropDeadLetters(GroupQuery[int]):
-    """Discards dead letters. The answer counts them."""
+    """Discards dead letters. The reply is their number."""

@@ -1,4 +1,4 @@
-"""The groups and dead letters of one stream, as values in the stream's replicated state."""
+"""The persistence of one stream's durable groups and dead letters, as values in the stream's replicated state."""
 
 import asyncio
 import collections
@@ -40,7 +40,8 @@ class GroupStore:
         self._led = led
         self._dead_bytes_left = dead_bytes_max
         self._tables: dict[tuple[str, str], dict[int, bytes]] = collections.defaultdict(dict)
-        self._unwritten: dict[str, bytes | None] = {}  # a refused write leaves its changes to the next one
+        # changes that are not written yet; a refused write leaves them to the next one
+        self._unwritten: dict[str, bytes | None] = {}
         for key, value in led.state.items():
             match key.split("/"):
                 case ["group" | "unacked" | "dead" as kind, group, number]:
@@ -58,7 +59,10 @@ class GroupStore:
         }
 
     def save(self, name: str, group: DurableGroup, now: float) -> "asyncio.Future[None]":
-        """Write a group's changes and dead letters atomically. The result is done at a majority of the disks."""
+        """Write a group's changes and dead letters atomically.
+
+        The future completes when a majority has them on disk.
+        """
         self._put("group", name, 0, _encode(group.position))
         for number, shard in group.changed_shards(now).items():
             self._put("unacked", name, number, shard)
@@ -77,11 +81,11 @@ class GroupStore:
         return sorted(self._tables["dead", name])
 
     def letter(self, name: str, sequence: int) -> DeadLetter:
-        """Return one of `dead_sequences`."""
+        """Return a group's dead letter. `sequence` must be one of `dead_sequences`."""
         return msgspec.msgpack.decode(self._tables["dead", name][sequence], type=DeadLetter)
 
     def add_letter(self, name: str, letter: DeadLetter) -> bool:
-        """Add or replace a letter, for the next `save`. Returns False if there is no room."""
+        """Add or replace a dead letter, for the next `save`. Return False if it exceeds `dead_bytes_max`."""
         if letter.size > _EMBEDDED_BYTES_MAX:
             letter.event = None
         encoded = _encode(letter)

@@ -1,6 +1,7 @@
-"""The story of a business key or a trace: its stored events, calls, handlers and errors from all nodes, in order.
+"""The timeline of a business key or a trace, for `fdn events story`: its stored events, calls and errors.
 
-The key selects events and spans. Their trace ids then select what these caused, and what caused them.
+The search has two steps. The key selects stored events, and spans from all nodes. Their trace ids then select the
+causes and the effects of those.
 """
 
 import collections
@@ -46,12 +47,15 @@ async def story(port: Port, key: str, since: Moment, limit: int) -> dict[str, An
 
 
 class _Search:
+    """The queries of one story. A source that fails is recorded in `missing`, and is not queried again."""
+
     def __init__(self, port: Port, since: float, limit: int) -> None:
         self._port, self.since, self._limit = port, since, limit
         self.missing: dict[str, Any] = {}
         self.is_cut = False
 
     async def events(self, words: list[str]) -> list[DurableEvent[Any]]:
+        """Return the newest stored events of all streams that mention one of `words`, oldest first."""
         events = []
         for stream in await self._ask("the streams", FindStreams(">")) or ():
             cursor, name = ReplayCursor(self._port, stream, ">", 0, self.since, words), f"stream {stream}"
@@ -65,6 +69,7 @@ class _Search:
         return sorted(events, key=lambda event: event.at)[-self._limit - 1 :]
 
     async def spans(self, key: str, traces: list[str]) -> list[_Row]:
+        """Return the spans from all members that mention `key` or belong to one of `traces`."""
         timeout_s, traces = min(self._port.timeout_s, 3600.0), list(dict.fromkeys(traces))
         query = {"key": key, "trace_ids": traces[-_TRACES_MAX:], "timeout_s": timeout_s * 0.4}
         answer = await self._port.ask_plain("fdn.trace.story", query, "read", 2 * timeout_s)
@@ -102,6 +107,7 @@ def _ordered(rows: list[_Row]) -> list[_Row]:
     stored = {(row["parent_id"], row["target"]): row for row in reversed(rows) if row["kind"] == "stored"}
 
     def place(row: Any) -> tuple[float, int]:
+        """Return a row's sort key: the latest time among the row and its ancestors, and then its depth."""
         at, depth = row["at"], len(rows) if row["kind"] == "dead" else 0
         while row is not None and depth < len(rows):
             at, depth = max(at, row["at"]), depth + 1

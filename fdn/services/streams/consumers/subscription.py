@@ -1,7 +1,11 @@
-"""A durable subscription as its user holds it: one consumer of a group, with a handler or as an iterator.
+"""`fdn.DurableSubscription`: one consumer of a durable group, with a handler or as an iterator.
 
-A consumer prefetches as many events as its handler finishes in a quarter of a second, and gives back what it has not
-begun within a second. A slow consumer therefore holds up only the events that it is running.
+The subscription joins its group in every stream that overlaps its pattern, and has one `GroupFeed` for each. The feeds
+deliver *runs*, which are sequences of events with one key. Workers or iterating tasks take one event at a time from
+them. If an event does not succeed, the rest of its run is given back, which keeps the key's order.
+
+A consumer prefetches as many events as its handler finishes in a quarter of a second. It gives back the events that it
+has not started within a second. A slow consumer therefore delays only the events that it is running.
 """
 
 import asyncio
@@ -43,15 +47,16 @@ __all__ = ("DeliveryInterrupted", "DurableSubscription", "StoredHandler")
 
 T = TypeVar("T")
 StoredHandler = Callable[[str, StoredEvent, int], Awaitable[object]]  # takes the stream, the event and the attempt
-_Begun = tuple[EventRun, StoredEvent, int, float]  # with the attempt and the loop time
+# a started event: its run, the event, the attempt, and the loop time of the start
+_Begun = tuple[EventRun, StoredEvent, int, float]
 _log = logging.getLogger("fdn.services.consumers.subscription")
 _PREFETCH_S: Final = 0.25
-_PREFETCH_STEP: Final = 8  # growth with each finished event
+_PREFETCH_STEP: Final = 8  # the most that the prefetch count grows with each finished event
 _NODE_PREFETCH_MAX: Final = 32_768
-_DECAY: Final = 0.9  # of the mean handler time
-_TURN_S: Final = 0.005  # of handlers that never wait, before the loop gets its turn
+_DECAY: Final = 0.9  # the weight of the old value in the moving average of the handler time
+_TURN_S: Final = 0.005  # how long handlers that never wait may run before they yield to the event loop
 _LEAVE_S: Final = 3.0
-_REJOIN_S: Final = 0.5  # between the attempts of a subscription that has no stream, or is refused
+_REJOIN_S: Final = 0.5  # between the attempts to join of a subscription that has no stream, or is refused
 _handling: contextvars.ContextVar[object] = contextvars.ContextVar("fdn_durable", default=None)
 
 
@@ -90,7 +95,7 @@ class DurableSubscription(Generic[T]):
         is_on_member: bool = False,
         may_list_groups: bool = True,
     ) -> None:
-        self._is_on_member = is_on_member  # whose part renews its pulls, and tells it of new streams
+        self._is_on_member = is_on_member  # on a member, the part renews long polls and announces new streams
         self.pattern, self.durable = options.pattern, options.group
         self.handled = self.failed = 0
         self.error: Exception | None = None
@@ -104,10 +109,10 @@ class DurableSubscription(Generic[T]):
         self._failures = FailureLog(self._loop, f"%d event(s) failed in group {self.durable}, the last of %s: %s")
         self._since: float | None = None
         self._problem = ""
-        self._is_declared = is_declared  # by an app, so no caller could handle a refusal
+        self._is_declared = is_declared  # declared by an app, so no caller could handle a refusal
         self._refusal: Error | None = None  # why the last attempt to join has failed, unless that was an outage
         self._has_tried = self._has_joined = False
-        self._is_noticed = False  # the program has closed the subscription, or has seen its error
+        self._is_noticed = False  # whether the program has closed the subscription, or has seen its error
         self._is_paused = False
         self._watchers = 0  # tasks in `wait_closed`
         self._joins = itertools.count()
@@ -144,7 +149,10 @@ class DurableSubscription(Generic[T]):
         return self
 
     def _begin_loop(self, is_after_error: bool) -> None:
-        """Report an event that the new loop would acknowledge. Without an error, that may be harmless."""
+        """Warn or refuse if a new loop would acknowledge the event at which the last loop was left.
+
+        After an exception that is a mistake. Without one, it may be harmless.
+        """
         if any(it is None or it is asyncio.current_task() or _has_returned(it) for it in self._reading):
             place = f"the loop over the durable group {self.durable}"
             detail = "a new loop acknowledges the event at which the last loop was left"
@@ -152,7 +160,7 @@ class DurableSubscription(Generic[T]):
             try:
                 self._port.warnings.warn_or_refuse(kind, place, detail)
             except BadRequest as refusal:
-                self.mark_failed(refusal)  # or a program that catches every error would be refused for ever
+                self.mark_failed(refusal)  # otherwise a program that catches every error would be refused for ever
                 raise
 
     async def __anext__(self) -> DurableEvent[T]:
@@ -236,7 +244,7 @@ class DurableSubscription(Generic[T]):
         if self.error is not None:
             raise self.error
 
-    # -- the start and the end, for the node or client
+    # -- starting and stopping, for the node or client
 
     async def _open(self, timeout_s: float | None) -> None:
         """Join the groups, and start. Raises the errors that `_start` only logs."""
@@ -280,12 +288,16 @@ class DurableSubscription(Generic[T]):
             self._stop()
 
     def _fail_without_stream(self) -> None:
-        """Tell a waiting task that the last stream is gone. Without such a task, the subscription waits for it."""
+        """Stop the subscription if it has no stream and its last join was refused or found none.
+
+        Only a task that waits on the subscription triggers this. Without such a task, the subscription waits for a
+        stream.
+        """
         if self._refusal is not None and not self._feeds:
             self._fail(self._refusal)
 
     def _pause(self, *, is_paused: bool) -> None:
-        """Begin and fetch no event while the client that handles them is blocked."""
+        """Pause or resume fetching and starting events. Used while the client that handles them is blocked."""
         if is_paused != self._is_paused:
             self._is_paused = is_paused
             self._give_back(list(self._runs))
@@ -314,6 +326,7 @@ class DurableSubscription(Generic[T]):
     # -- streams
 
     async def _join(self, timeout_s: float | None = None) -> None:
+        """Join the group in each matching stream that has no feed yet, and start its feed."""
         options, from_end = self._options, self._since is None and self._options.since == "now"
         if self._since is None:
             self._since = 0.0 if options.since is None else await resolve_moment("since", options.since, self._port)
@@ -332,7 +345,7 @@ class DurableSubscription(Generic[T]):
                 self._has_joined = True
 
     async def _uid_of(self, stream: str, timeout_s: float | None = None) -> str:
-        """Return what tells a stream from a later stream with its name."""
+        """Return a stream's uid, which distinguishes it from a later stream with the same name."""
         beyond_the_end = ReadEvents(stream, self.pattern, start=2**62)
         return (await self._port.ask(beyond_the_end, timeout_s))["uid"]
 
@@ -354,6 +367,7 @@ class DurableSubscription(Generic[T]):
             self._has_tried = True
 
     def _on_unjoined(self, error: Error) -> None:
+        """Handle a failed join: raise a refusal unless an app has declared the subscription, or else log it."""
         is_refused = not is_outage(error) and not isinstance(error, NotFound)
         if is_refused and not self._is_declared:
             raise error
@@ -401,12 +415,14 @@ class DurableSubscription(Generic[T]):
     # -- events
 
     def _wanted(self) -> int:
+        """Return the number of events to pull: one for each idle worker or reader, plus the missing prefetch."""
         ahead = self._prefetch - self._unbegun
         if self.closed or self._is_paused or (ahead < self._prefetch / 2 and not self._idle):
             return 0
         return min(len(self._idle) + max(0, ahead), PULL_EVENTS_MAX)
 
     def _on_runs(self, runs: list[EventRun]) -> None:
+        """Queue the runs of one pull, and schedule the return of those that do not start in time."""
         self._unbegun += sum(len(run.events) for run in runs)
         self._runs += runs
         self._wake(len(runs))
@@ -416,6 +432,7 @@ class DurableSubscription(Generic[T]):
         self._loop.call_later(0 if self.closed or self._is_paused else UNBEGUN_S, self._on_stale, runs)
 
     def _on_stale(self, runs: list[EventRun]) -> None:
+        """Give back the unstarted events of `runs`, and reset the prefetch count if there were any."""
         if any(run.events for run in runs):
             self._prefetch = 0
             self._give_back(runs)
@@ -437,13 +454,14 @@ class DurableSubscription(Generic[T]):
         """Wait for an event that may begin. Returns None once the subscription is closed."""
         if self._runs and self._loop.time() > self._turn_at:
             await asyncio.sleep(0)
-            await asyncio.sleep(0)  # overdue timers run behind the first pass
+            await asyncio.sleep(0)  # overdue timers run only after the first loop iteration
             self._turn_at = self._loop.time() + _TURN_S
         while self._closing is None:
             for feed in self._feeds.values():
                 feed.room.set()
             while self._runs and not self._is_paused:
-                if (run := self._runs.popleft()).stale_at < self._loop.time():  # a thaw may overtake the timer
+                # after a suspension of the process, this may run before the timer
+                if (run := self._runs.popleft()).stale_at < self._loop.time():
                     self._on_stale([run])
                 elif run.events:
                     self._unbegun, self._running = self._unbegun - 1, self._running + 1
@@ -458,6 +476,7 @@ class DurableSubscription(Generic[T]):
         return None
 
     def _end(self, begun: _Begun, kind: str, error: BaseException | None = None) -> None:
+        """Report an event's outcome, adapt the prefetch count, and continue or give back the rest of its run."""
         run, event, _, began = begun
         self._running -= 1
         seconds, options = self._loop.time() - began, self._options
@@ -502,6 +521,7 @@ class DurableSubscription(Generic[T]):
         self._end(self._reading.pop(reader), kind, error)
 
     async def _work(self, handler: StoredHandler) -> None:
+        """Run the handler for one event after another, as one worker task."""
         _handling.set(self)
         context = contextvars.copy_context()
         task, began = asyncio.current_task(), self._holdups.began

@@ -1,4 +1,7 @@
-"""Passes each new batch of a stream to the groups whose pattern matches one of its subjects."""
+"""Wakes the durable groups whose pattern matches a subject in a newly committed batch of their stream.
+
+A stream may have thousands of groups, so a commit must not cost work for each of them.
+"""
 
 import asyncio
 import itertools
@@ -12,28 +15,28 @@ if TYPE_CHECKING:
 
 __all__ = ("StreamTail",)
 
-_FEW: Final = 4  # groups that cost less to wake than a batch costs to read
+_FEW: Final = 4  # up to this many groups, waking all is cheaper than reading the batch's subjects
 _SAVE_S: Final = 3.0
-_SAVED_MAX: Final = 128  # groups in one round
+_SAVED_MAX: Final = 128  # groups whose cursors are saved in one round
 
 
 class StreamTail:
-    """An index from subjects to groups. A group that has read the whole log follows `examined` without any work.
+    """An index from subjects to groups. The cursor of a caught-up group follows `examined` without any work.
 
     Attributes:
-        examined: The last sequence number whose groups have been woken.
+        examined: The last sequence number whose matching groups have been woken.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, last: int) -> None:
         self._loop = loop
-        self._hosts: dict[GroupHost, str] = {}  # with the pattern; the one that was saved last stands last
+        self._hosts: dict[GroupHost, str] = {}  # each group's pattern; the most recently saved group is last
         self._patterns: Patterns[GroupHost] = Patterns()
         self._unsaved = 0
         self._saving: asyncio.TimerHandle | None = None
         self.examined = last
 
     def add(self, host: "GroupHost") -> None:
-        """Enter a group under its present pattern."""
+        """Index a group under its current pattern."""
         self.discard(host)
         self._hosts[host] = host.position.pattern
         self._patterns.add(host.position.pattern, host)
@@ -47,7 +50,7 @@ class StreamTail:
             self._saving = None
 
     def on_commit(self, batch: EventBatch) -> None:
-        """Wake the groups that want an event of a batch."""
+        """Wake the groups whose pattern may match an event of the batch."""
         hosts = self._hosts.keys()
         if len(hosts) > _FEW:
             subjects = dict.fromkeys(event.subject for event in events_of(batch))
@@ -63,7 +66,7 @@ class StreamTail:
             self._saving = self._loop.call_later(_SAVE_S, self._save)
 
     def _save(self) -> None:
-        """Store the cursors in turns, so that the next leader reads little again."""
+        """Save the cursors of the next groups in rotation, so that the next leader has little to scan again."""
         self._saving = None
         for host in list(itertools.islice(self._hosts, _SAVED_MAX)):
             self._hosts[host] = self._hosts.pop(host)
