@@ -1,14 +1,13 @@
-"""Large messages of the cores in small pieces: the protocol `fdn.bulk`. Pure; `control_bulk` drives it.
+"""The protocol `fdn.bulk`: chunked transfer of the control plane's large messages. Pure; `ControlBulk` drives it.
 
-The problem: a snapshot or an anti-entropy answer of megabytes, sent as one message on a connection that also carries
-heartbeats, holds these up for as long as it takes to leave. So it goes in pieces of 64 KiB, one of which is under way
-to a peer at a time, and each is sent only when nothing else waits on that connection: whatever is sent meanwhile waits
-for one piece at most.
+A snapshot or an anti-entropy reply may have megabytes. Sent as one message, it would delay the heartbeats on the same
+connection (head-of-line blocking). So it travels in chunks of 64 KiB, with one chunk in flight to each peer
+(stop-and-wait). A chunk is sent only when the connection's queue is empty, so any other message waits for at most one
+chunk.
 
-The receiver acknowledges each piece with the number of bytes that it holds. That total is absolute, so a piece or an
-Ack that is lost, repeated or late does no harm, and a transfer goes on where it was after a reconnect, or from the
-beginning when the receiver has forgotten it. The last piece carries the BLAKE3 of the whole. Wire format:
-`docs/spec/0002-members.md`, section 4.9.
+Acknowledgements are cumulative: each `Ack` states how many bytes the receiver holds. A lost, duplicated or late chunk
+or `Ack` is therefore harmless. A transfer resumes after a reconnect, or restarts if the receiver has dropped it. The
+last chunk carries the BLAKE3 digest of the whole message. Wire format: `docs/spec/0002-members.md`, section 4.9.
 """
 
 from fdn.runtime.bulk.messages import Ack, BulkMessage, Piece, Refuse, RefuseCode, decode, encode

@@ -1,4 +1,4 @@
-"""The messages of `fdn.bulk`. They are MessagePack arrays that begin with their name; fields are only appended."""
+"""The wire messages of `fdn.bulk`: MessagePack arrays that begin with a tag. New fields are only appended."""
 
 import enum
 from typing import Annotated, Final
@@ -16,33 +16,35 @@ _Transfer = Annotated[int, msgspec.Meta(ge=0)]  # 64 bits
 
 
 class RefuseCode(enum.StrEnum):
-    """Why a receiver takes no more of a transfer."""
+    """The reason why a receiver refuses a transfer."""
 
-    BUSY = "busy"  # it has too much under way; worth trying again
+    BUSY = "busy"  # too many transfers or bytes in flight; the sender may retry
     TOO_LARGE = "too_large"
-    CORRUPT = "corrupt"  # what arrived has another digest
+    CORRUPT = "corrupt"  # the reassembled message does not match its digest
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Some bytes of a message, and all that is needed to begin with them."""
+    """One chunk of a message. Every chunk carries the header that the receiver needs to begin the transfer."""
 
-    transfer: _Transfer  # chosen by the sender; begins at random at every start
-    protocol: Annotated[str, msgspec.Meta(min_length=1, max_length=64)]  # whose message it is, as in `to` of a CORE
+    transfer: _Transfer  # chosen by the sender, which begins at a random number at every start
+    # the protocol that the message belongs to, as in `to` of a CORE envelope
+    protocol: Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
     size: Annotated[int, msgspec.Meta(ge=1, le=2**53)]  # of the whole message, bytes
-    offset: _Count  # of `data` in it
+    offset: _Count  # the position of `data` in the whole message
     data: Annotated[bytes, msgspec.Meta(min_length=1, max_length=PIECE_BYTES_MAX)]
-    digest: Annotated[bytes, msgspec.Meta(max_length=DIGEST_BYTES)] = b""  # BLAKE3 of the whole, in the last piece
+    # BLAKE3 of the whole message; only in the last chunk
+    digest: Annotated[bytes, msgspec.Meta(max_length=DIGEST_BYTES)] = b""
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The receiver holds the first `received` bytes, and waits for the next; all of them: it has the message."""
+    """A cumulative acknowledgement of the first `received` bytes. The full size means that the message arrived."""
 
     transfer: _Transfer
     received: _Count
 
 
 class Refuse(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The receiver has nothing of this transfer. It may name codes that are newer than we are."""
+    """A refusal: the receiver keeps nothing of this transfer. A newer peer may send an unknown `code`."""
 
     transfer: _Transfer
     code: Annotated[str, msgspec.Meta(max_length=64)]
@@ -55,15 +57,15 @@ _decoder: msgspec.msgpack.Decoder[BulkMessage] = msgspec.msgpack.Decoder(BulkMes
 
 
 def encode(message: BulkMessage) -> bytes:
-    """The bytes of a message."""
+    """Encode a bulk message as MessagePack."""
     return _encoder.encode(message)
 
 
 def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> BulkMessage:
-    """The message in these bytes.
+    """Decode a bulk message.
 
     Raises:
-        RemoteProtocolError: They hold none, or one past the limits of the specification.
+        RemoteProtocolError: The bytes are not a bulk message, or exceed the limits of the specification.
     """
     try:
         return _decoder.decode(data)

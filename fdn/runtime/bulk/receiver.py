@@ -1,10 +1,13 @@
-"""The receiving half of `fdn.bulk`: puts messages together from their pieces, within bounds.
+"""The receiver of `fdn.bulk`: reassembles messages from their chunks, in bounded memory. Pure.
 
-Nothing is reserved for what a peer announces; memory grows with what has really come. The announced sizes are what is
-counted against the bounds, so that transfers which were begun can all be finished.
+Memory grows only with the bytes that have arrived. The limits apply to the announced sizes, so that every accepted
+transfer can finish.
 
-The driver's duties: `on_piece` for each Piece of a living member, `on_gone` when a member is dead or has left, `tick`
-when `next_deadline()` has come; send the answers, and hand up what is delivered.
+The driver's duties:
+
+1. Call `on_piece` for each chunk from a live member. Send the reply, and deliver a completed message.
+2. Call `on_gone` when a member is dead or has left.
+3. Call `tick` when `next_deadline()` has come.
 """
 
 import collections
@@ -19,12 +22,12 @@ from fdn.topologies.errors import RemoteProtocolError
 
 __all__ = ("BulkReceiver", "BulkReceiverStats", "Reassembled")
 
-_DONE_MAX: Final = 64  # of one peer: ids of transfers that are complete, so that a repeated last piece is known
+_DONE_MAX: Final = 64  # completed transfers remembered per peer, to recognise a retransmitted last chunk
 
 
 @dataclass(frozen=True, slots=True)
 class Reassembled:
-    """A whole message has come. `body` belongs to the receiver of this from now on."""
+    """A completely received message. The caller owns `body`."""
 
     peer: str
     protocol: str
@@ -36,8 +39,8 @@ class BulkReceiverStats:
     """Counters and current sizes of incoming bulk transfers."""
 
     delivered: int  # messages that came whole
-    pieces: int  # pieces with new data
-    repeated: int  # duplicate or out-of-order pieces
+    pieces: int  # chunks with new data
+    repeated: int  # duplicate or out-of-order chunks
     refused: int
     expired: int  # transfers dropped after a timeout or the loss of their peer
     held: int  # transfers that are incomplete now
@@ -45,6 +48,8 @@ class BulkReceiverStats:
 
 
 class _Assembly:
+    """An incomplete transfer: the bytes received so far, and their running digest."""
+
     __slots__ = ("body", "expires", "hasher", "protocol", "size")
 
     def __init__(self, piece: Piece) -> None:
@@ -70,13 +75,13 @@ class BulkReceiver:
         self._n_delivered = self._n_pieces = self._n_repeated = self._n_refused = self._n_expired = 0
 
     def on_piece(self, peer: str, piece: Piece, now: float) -> tuple[Ack | Refuse, Reassembled | None]:
-        """Take in a piece.
+        """Process one chunk from a peer.
 
         Returns:
-            What to answer, and the message if it is whole now.
+            The reply to send, and the reassembled message if this chunk completed it.
 
         Raises:
-            RemoteProtocolError: No honest peer sends this; what we had of the transfer is dropped.
+            RemoteProtocolError: The chunk violates the protocol. Its transfer is dropped.
         """
         self._check(peer, piece)
         transfer = piece.transfer
@@ -84,12 +89,12 @@ class BulkReceiver:
         if assembly is None:
             if (transfer, piece.size) in self._done.get(peer, ()):
                 self._n_repeated += 1
-                return Ack(transfer, piece.size), None  # our Ack of its last piece was lost
+                return Ack(transfer, piece.size), None  # our Ack of the last chunk was lost
             code = self._objection(peer, piece)
             if code is not None:
                 self._n_refused += 1
                 return Refuse(transfer, code), None
-            if piece.offset:  # we have forgotten it, or were not there: from the beginning
+            if piece.offset:  # the transfer has expired, or began before our start: ask the sender to restart it
                 self._n_repeated += 1
                 return Ack(transfer, 0), None
             assembly = self._begin(peer, piece)
@@ -111,14 +116,14 @@ class BulkReceiver:
         return Ack(transfer, piece.size), Reassembled(peer, assembly.protocol, assembly.body)
 
     def on_gone(self, peer: str) -> None:
-        """A member is dead, has left or is forgotten: so is what it was sending."""
+        """Drop all transfers of a member that is dead, has left or is forgotten."""
         for transfer in list(self._held.get(peer, ())):
             self._drop(peer, transfer)
             self._n_expired += 1
         self._done.pop(peer, None)
 
     def tick(self, now: float) -> None:
-        """Forget what is stale."""
+        """Drop the transfers that have received no chunk for `stale_s`."""
         stale = [
             (peer, transfer)
             for peer, assemblies in self._held.items()
@@ -130,7 +135,7 @@ class BulkReceiver:
             self._n_expired += 1
 
     def next_deadline(self) -> float | None:
-        """When `tick` is due."""
+        """Return the time at which `tick` is due, or None without incomplete transfers."""
         return min((one.expires for held in self._held.values() for one in held.values()), default=None)
 
     def stats(self) -> BulkReceiverStats:
@@ -146,7 +151,7 @@ class BulkReceiver:
         )
 
     def _check(self, peer: str, piece: Piece) -> None:
-        """What is wrong with a piece whatever came before it, or because of that."""
+        """Raise `RemoteProtocolError` if a chunk is invalid, or contradicts the earlier chunks of its transfer."""
         end = piece.offset + len(piece.data)
         assembly = self._held.get(peer, {}).get(piece.transfer)
         if end > piece.size:
@@ -164,6 +169,7 @@ class BulkReceiver:
         raise RemoteProtocolError(f"piece of bulk transfer {piece.transfer} from {peer}: {flaw}")
 
     def _objection(self, peer: str, piece: Piece) -> RefuseCode | None:
+        """Return why a new transfer would exceed a limit, or None if it is accepted."""
         settings, held = self._settings, self._held.get(peer, {})
         if piece.size > min(settings.transfer_bytes_max, settings.taken_bytes_max, settings.taken_total_bytes_max):
             return RefuseCode.TOO_LARGE

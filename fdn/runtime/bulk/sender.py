@@ -1,16 +1,16 @@
-"""The sending half of `fdn.bulk`: one piece at a time to each peer, and none while anything else waits to leave.
+"""The sender of `fdn.bulk`: one chunk in flight per peer, sent only while the connection is idle. Pure.
 
-Transfers to one peer take turns piece by piece, so that a short one does not wait for the end of a long one; they end
-in any order.
+The transfers to one peer are served round-robin, chunk by chunk, so that a short one does not wait for a long one. They
+therefore finish in any order.
 
 The driver's duties, in order:
 
-1. `PeerUp` when a connection to a peer has opened, again each time: what was under way on the former is sent anew.
-   `PeerGone` when membership says that it is dead, has left or is forgotten: its transfers end.
-2. On `WaitIdle` give `Idle` once, when nothing waits to leave on the connection to that peer. When there is none, or
-   it ends first, do nothing: `PeerUp` begins anew.
-3. Send what `BulkSend` holds at once; it may be lost.
-4. Call `tick` when `next_deadline()` has come.
+1. Feed `PeerUp` each time a connection to a peer opens: the chunk in flight on the former connection is then
+   retransmitted. Feed `PeerGone` when the peer is dead, has left or is forgotten: its transfers then fail.
+2. After `WaitIdle`, feed `Idle` once, when the send queue of the connection to that peer is empty. If there is no
+   connection, or it ends first, do nothing: the next `PeerUp` resumes the transfers.
+3. Send the chunk of a `BulkSend` immediately. It may be lost.
+4. Feed `Tick` when `next_deadline()` has come.
 """
 
 import collections
@@ -44,7 +44,7 @@ __all__ = (
 
 @dataclass(frozen=True, slots=True)
 class Submit:
-    """Send this message of `protocol`. `transfer` names it; no two to one peer may have the same."""
+    """A request to send a message of `protocol`. The id `transfer` must be unique among transfers to `peer`."""
 
     peer: str
     transfer: int
@@ -54,14 +54,14 @@ class Submit:
 
 @dataclass(frozen=True, slots=True)
 class Idle:
-    """Nothing waits to leave on the connection to this peer."""
+    """The send queue of the connection to `peer` is empty."""
 
     peer: str
 
 
 @dataclass(frozen=True, slots=True)
 class Heard:
-    """A peer has answered."""
+    """A peer has replied to a chunk."""
 
     peer: str
     answer: Ack | Refuse
@@ -76,7 +76,7 @@ class PeerUp:
 
 @dataclass(frozen=True, slots=True)
 class PeerGone:
-    """It is dead, has left, or is forgotten."""
+    """The peer is dead, has left, or is forgotten."""
 
     peer: str
 
@@ -93,14 +93,14 @@ BulkInput = Submit | Idle | Heard | PeerUp | PeerGone | Tick
 
 @dataclass(frozen=True, slots=True)
 class WaitIdle:
-    """Give `Idle` when nothing else waits to leave to this peer."""
+    """The driver must feed `Idle` when the send queue to `peer` is empty."""
 
     peer: str
 
 
 @dataclass(frozen=True, slots=True)
 class BulkSend:
-    """Send this now; it may be lost."""
+    """The driver must send this chunk immediately. It may be lost."""
 
     peer: str
     piece: Piece
@@ -108,7 +108,7 @@ class BulkSend:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """A transfer is over. `reason` is empty if the peer has the message; else it may have it or not."""
+    """The end of a transfer. An empty `reason` means delivery; otherwise the peer may or may not have the message."""
 
     peer: str
     transfer: int
@@ -126,51 +126,56 @@ class BulkSenderStats:
     delivered: int  # messages that peers have acknowledged
     failed: int  # transfers that were refused, were abandoned, or lost their peer
     pieces: int
-    resent: int  # pieces retransmitted
-    queued: int  # transfers under way or waiting now
+    resent: int  # chunks retransmitted
+    queued: int  # transfers in flight or waiting now
     queued_bytes: int  # unacknowledged bytes of queued transfers
 
 
 class _Transfer:
+    """The progress of one outgoing message."""
+
     __slots__ = ("acked", "attempts", "body", "hashed", "hasher", "highest", "id", "not_before", "protocol", "sent")
 
     def __init__(self, submitted: Submit) -> None:
         self.id = submitted.transfer
         self.protocol = submitted.protocol
         self.body = memoryview(submitted.body)
-        self.hasher = blake3()  # fed as it goes: to hash 64 MiB at once would hold up the loop for 20 ms
+        self.hasher = blake3()  # fed chunk by chunk: hashing 64 MiB at once would block the loop for 20 ms
         self.hashed = 0
-        self.acked = 0  # where the next piece begins
-        self.highest = 0  # the most that was ever acknowledged
-        self.sent = 0  # the end of the furthest piece that was sent
-        self.attempts = 0  # since `highest` rose
+        self.acked = 0  # the offset of the next chunk
+        self.highest = 0  # the highest offset ever acknowledged
+        self.sent = 0  # the highest offset ever sent
+        self.attempts = 0  # failed attempts since `highest` last rose
         self.not_before = 0.0
 
 
 class _Peer:
+    """The transfers to one peer, and the state of its connection."""
+
     __slots__ = ("active", "asked", "deadline", "in_flight", "up", "waiting")
 
     def __init__(self) -> None:
-        self.active: collections.deque[_Transfer] = collections.deque()  # the first has the next turn
+        self.active: collections.deque[_Transfer] = collections.deque()  # round-robin: the first transfer sends next
         self.waiting: collections.deque[_Transfer] = collections.deque()
         self.in_flight: _Transfer | None = None
-        self.deadline = 0.0  # for its Ack
-        self.asked = False  # `WaitIdle` is out
+        self.deadline = 0.0  # for the Ack of the chunk in flight
+        self.asked = False  # whether a `WaitIdle` still awaits its `Idle`
         self.up = False
 
     def all(self) -> list[_Transfer]:
         return [*self.active, *self.waiting]
 
     def due(self) -> float | None:
+        """Return when the Ack times out or the first backoff ends; None if no timer is needed."""
         if self.in_flight is not None:
             return self.deadline
-        if self.up and not self.asked and self.active:  # each of them pauses
+        if self.up and not self.asked and self.active:  # every active transfer is backing off
             return min(transfer.not_before for transfer in self.active)
         return None
 
 
 class BulkSender:
-    """Sends the outgoing transfers to all peers, piece by piece.
+    """Sends the outgoing transfers to all peers, chunk by chunk.
 
     Args:
         settings: Limits and timeouts.
@@ -183,10 +188,10 @@ class BulkSender:
         self._n_delivered = self._n_failed = self._n_pieces = self._n_resent = 0
 
     def handle(self, input: BulkInput, now: float) -> list[BulkEffect]:
-        """Take in one input; returns what to do, in this order.
+        """Process one input, and return the effects to carry out, in order.
 
         Raises:
-            RemoteProtocolError: A peer has acknowledged what was never sent. Nothing is changed by it.
+            RemoteProtocolError: A peer has acknowledged bytes that were never sent. The state is unchanged.
         """
         match input:
             case Submit():
@@ -211,7 +216,7 @@ class BulkSender:
         return out
 
     def next_deadline(self) -> float | None:
-        """When the next `Tick` is due."""
+        """Return the time at which the next `Tick` is due, or None."""
         return min((at for peer in self._peers.values() if (at := peer.due()) is not None), default=None)
 
     def stats(self) -> BulkSenderStats:
@@ -252,7 +257,7 @@ class BulkSender:
             return
         start, end = transfer.acked, min(transfer.acked + self._settings.piece_bytes, len(transfer.body))
         data = bytes(transfer.body[start:end])
-        if end > transfer.hashed:  # a receiver that has forgotten all gets again what is hashed already
+        if end > transfer.hashed:  # a restarted transfer resends bytes that are already hashed
             transfer.hasher.update(transfer.body[transfer.hashed : end])
             transfer.hashed = end
         digest = transfer.hasher.digest() if end == len(transfer.body) else b""
@@ -266,7 +271,7 @@ class BulkSender:
         peer = self._peers.get(name)
         transfer = None if peer is None else peer.in_flight
         if peer is None or transfer is None or transfer.id != answer.transfer:
-            return  # it crossed our own timeout, or the transfer is over
+            return  # the reply came after our timeout, or the transfer has ended
         if isinstance(answer, Refuse):
             self._on_refused(name, peer, transfer, answer.code, now)
         elif answer.received > transfer.sent:
@@ -301,9 +306,10 @@ class BulkSender:
                 self._tried_too_often(name, peer, transfer, "not acknowledged")
             self._go_on(name, peer, now)
 
-    # -- what follows from them
+    # -- scheduling and completion
 
     def _go_on(self, name: str, peer: _Peer, now: float) -> None:
+        """Activate waiting transfers, and emit `WaitIdle` if a chunk is ready to be sent."""
         while peer.waiting and len(peer.active) < self._settings.active_max:
             peer.active.append(peer.waiting.popleft())
         if not peer.up and not peer.active:
@@ -313,6 +319,7 @@ class BulkSender:
             self._out.append(WaitIdle(name))
 
     def _next(self, peer: _Peer, now: float) -> _Transfer | None:
+        """Return the next transfer in round-robin order that is not backing off."""
         for _ in range(len(peer.active)):
             transfer = peer.active[0]
             peer.active.rotate(-1)
@@ -321,6 +328,7 @@ class BulkSender:
         return None
 
     def _tried_too_often(self, name: str, peer: _Peer, transfer: _Transfer, reason: str) -> bool:
+        """Count a failed attempt, and fail the transfer at `attempts_max`. Return whether it has failed."""
         transfer.attempts += 1
         if transfer.attempts < self._settings.attempts_max:
             return False

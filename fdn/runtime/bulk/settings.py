@@ -1,4 +1,4 @@
-"""Bounds and pace of bulk transfers."""
+"""The limits and timeouts of bulk transfers."""
 
 from fdn._dataclass import dataclass
 from fdn.topologies.ranges import check_positive
@@ -11,26 +11,25 @@ _MIB = 1024 * _KIB
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BulkSettings:
-    """How one node sends and takes in bulk. The two sides need not agree, but for `piece_bytes`, which is the wire's.
+    """One node's limits for bulk transfers. Peers may differ; only the wire format's chunk limit binds both.
 
     Attributes:
-        whole_bytes_max: A core's message up to this long goes whole, without any of this. Lower costs round trips,
-            higher lets one message hold up others for longer.
-        piece_bytes: Bytes of one piece; 64 KiB at most. Smaller ones delay others less, and a transfer more: it takes
-            a round trip for each.
-        transfer_bytes_max: Longest message, sent or taken in.
-        active_max: Transfers to one peer that take turns piece by piece; further ones wait in the order of sending.
-        queue_transfers_max: Transfers to one peer, those that wait included; past it a message is dropped and counted.
-        queue_bytes_max: Bytes of the transfers to one peer, waiting ones included.
-        taken_max: Transfers that one peer may have under way to us; past it a piece is refused as busy.
-        taken_bytes_max: Announced bytes of one peer's transfers to us.
-        taken_total_bytes_max: Announced bytes of all peers' transfers to us.
-        ack_timeout_s: A piece that is not acknowledged in this time is sent again.
-        attempts_max: Times in a row that a piece may go unacknowledged, or be refused as busy, before its transfer is
-            given up.
-        retry_s: Pause after a refusal as busy.
-        stale_s: A transfer to us of which no piece has come for this long is forgotten. Longer lets a transfer go on
-            where it was after a longer absence, and holds its memory meanwhile.
+        whole_bytes_max: The largest message that is sent without chunking. A lower value costs round trips; a higher
+            value lets one message delay others for longer.
+        piece_bytes: The chunk size, at most 64 KiB. Smaller chunks delay other messages less, but each chunk costs a
+            round trip.
+        transfer_bytes_max: The largest message, sent or received.
+        active_max: The transfers to one peer that are served round-robin. Further transfers wait in FIFO order.
+        queue_transfers_max: The transfers to one peer, waiting ones included. A further message is dropped and counted.
+        queue_bytes_max: The bytes of all transfers to one peer, waiting ones included.
+        taken_max: The incomplete incoming transfers per peer. A further transfer is refused as busy.
+        taken_bytes_max: The announced bytes of one peer's incoming transfers.
+        taken_total_bytes_max: The announced bytes of all incoming transfers.
+        ack_timeout_s: The time after which an unacknowledged chunk is retransmitted.
+        attempts_max: The consecutive timeouts or busy refusals after which a transfer fails.
+        retry_s: The backoff after a busy refusal.
+        stale_s: The time without a chunk after which an incoming transfer is dropped. A longer time lets a transfer
+            resume after a longer outage, but holds its memory meanwhile.
     """
 
     whole_bytes_max: int = 16 * _KIB

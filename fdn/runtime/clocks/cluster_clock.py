@@ -1,7 +1,13 @@
-"""A node's reading of the cluster's time, which all stored times use. One wrong clock among three changes nothing.
+"""The cluster clock: a node's estimate of the wall time that the cluster agrees on. All stored times use it.
 
-The node compares its clock with those of the state nodes: when they change, when a clock steps, and once a minute
-while the time is in use. Between two comparisons it ignores a step of its own clock.
+The node reads the clocks of the *reference nodes*, and follows their median, so one wrong clock among three has no
+effect. The references are the voters, and further nodes that may store state; see `fdn.runtime.clocks.cluster_time`. A
+reading is a `fdn.node.info` request, bounded by its round trip as in Cristian's algorithm.
+
+The node synchronises when the references change, when a clock steps, and once a minute while the time is being read.
+Between two synchronisations it ignores a step of its own wall clock, and extrapolates from the monotonic clock.
+
+All clocks are kept as offsets from the monotonic clock, because an offset stays valid while time passes.
 """
 
 import asyncio
@@ -32,20 +38,22 @@ if TYPE_CHECKING:
 __all__ = ("ClusterClock",)
 
 _log = logging.getLogger("fdn.runtime.cluster_clock")
-_RECORD: Final = "clock"  # in a node's record: the number of its clock's changes, so that the members compare again
+# The key of a counter in this node's gossiped record. It rises with each clock step, so that the members synchronise
+# again.
+_RECORD: Final = "clock"
 _ANSWER_S: Final = 2.0
 _RETRY_S: Final = 2.0
 _FRESH_S: Final = 60.0
-_WRONG_S: Final = 5.0  # a larger difference is a problem
+_WRONG_S: Final = 5.0  # a larger difference from the cluster's time is reported as a problem
 
 
 class ClusterClock:
-    """The cluster's time on one node. Any thread may read it; the comparisons run on the control plane's loop.
+    """The cluster's time on one node. Any thread may read it; synchronisation runs on the control plane's loop.
 
     Attributes:
-        machine: Returns this machine's seconds since 1970.
+        machine: Returns this machine's wall time, in seconds since 1970.
         is_confirmed: Whether the time rests on more than one clock, or on the clock of the only voter.
-        former_at: The last time that the node has stored before its start, or 0.
+        former_at: The last time that the node stored before this start, or 0.
         on_jump: Called on the control plane's loop after the cluster's time has jumped, or was first confirmed.
     """
 
@@ -57,19 +65,19 @@ class ClusterClock:
         self.is_confirmed = False
         self.former_at = 0.0
         self.on_jump: Callable[[], object] = lambda: None
-        self._monotonic: Callable[[], float] | None = None  # while the node runs
-        self._offsets = (0.0, 0.0)  # of the machine's clock from the monotonic one, and of the cluster's time from that
-        self._is_alone = True  # whether no other clock counts
+        self._monotonic: Callable[[], float] | None = None  # None unless the node runs
+        self._offsets = (0.0, 0.0)  # (wall clock minus monotonic clock, cluster time minus wall clock)
+        self._is_alone = True  # whether the own clock is the only reference
         self._stale_at = math.inf
         self._references: list[Member] = []
         self._seen: object = None
         self._changes = 0
-        self._skipped_s = 0.0  # by a test; a comparison may be under way then
+        self._skipped_s = 0.0  # the total that tests have skipped; a skip may fall into a running synchronisation
         self._comparing: asyncio.Task[None] | None = None
         self._is_due = False
 
     def now(self) -> float:
-        """Return the cluster's seconds since 1970."""
+        """Return the cluster's time in seconds since 1970. Schedule a synchronisation if one is due."""
         wall = self.machine()
         if (monotonic := self._monotonic) is None:
             return wall + self._offsets[1]
@@ -84,7 +92,7 @@ class ClusterClock:
         return wall if self._is_alone else steady + own_s + correction_s
 
     def skip(self, seconds: float) -> None:
-        """Accept that a test has moved all nodes' clocks together."""
+        """Account for a test that has moved the clocks of all nodes forward together."""
         self._offsets = self._offsets[0] + seconds, self._offsets[1]
         self._skipped_s += seconds
 
@@ -113,7 +121,7 @@ class ClusterClock:
     # -- on the control plane's loop
 
     def start(self, control: "ControlPlane", monotonic: Callable[[], float]) -> None:
-        """Begin to follow the state nodes."""
+        """Begin to follow the clocks of the reference nodes."""
         self._control = control
         self._loop = asyncio.get_running_loop()
         self._offsets = self.machine() - monotonic(), 0.0
@@ -122,25 +130,25 @@ class ClusterClock:
         control.on_tick = self._look_for_step
 
     async def settle(self) -> None:
-        """Return when the comparison with the present members has ended."""
+        """Wait for the synchronisation with the current members, up to `_ANSWER_S`."""
         self.on_view(self._control.view())
         if self._comparing is not None:
             await asyncio.wait([self._comparing], timeout=_ANSWER_S)
 
     async def close(self) -> None:
-        """End the comparisons. The time keeps its last correction."""
+        """Stop synchronising. The time keeps its last correction."""
         self._monotonic = None
         await stop_task(self._comparing)
 
     def on_view(self, view: View) -> None:
-        """Compare again if the state nodes or their clocks have changed."""
+        """Synchronise again if the reference nodes have changed, or one of their clocks has stepped."""
         references = self._references = references_of(view)
         others = [it for it in references if not it.me]
         seen = [(it.node, it.incarnation[0], it.reachable, view.parts.get(it.node, {}).get(_RECORD)) for it in others]
         me = view.members[self._control.node].standing
         is_only_voter = me is not None and me.role in VOTING and len(me.voters) == 1
         is_first = all(it.me or it.status == "left" or it.is_stateless for it in view.members.values())
-        is_first &= me is None or not me.cluster_id  # the state nodes of a founded cluster may return
+        is_first &= me is None or not me.cluster_id  # in a bootstrapped cluster, absent reference nodes may return
         self._is_alone = not others and (is_only_voter or is_first or not self.is_confirmed)
         self._confirm(is_only_voter)
         if (seen, self._is_alone) != self._seen:
@@ -148,11 +156,11 @@ class ClusterClock:
             self._compare_soon()
 
     def on_message(self, sender: str, protocol: str, body: Any) -> bool:
-        """Take no message."""
+        """Return False: this layer has no protocol of its own."""
         return False
 
     def on_lost(self, node: str, detail: str) -> None:
-        """Wait for the next view."""
+        """Ignore a lost connection. The next view reports any change of the references."""
 
     def _confirm(self, is_confirmed: bool) -> None:
         if is_confirmed and not self.is_confirmed:
@@ -160,6 +168,7 @@ class ClusterClock:
             self.on_jump()
 
     def _look_for_step(self) -> None:
+        """Schedule a synchronisation if the wall clock has stepped. `now` does that as a side effect."""
         if self._monotonic is not None and abs(self.machine() - self._monotonic() - self._offsets[0]) > TOLERANCE_S:
             self.now()
 
@@ -180,13 +189,14 @@ class ClusterClock:
             self._comparing = None
 
     async def _compare(self, monotonic: Callable[[], float]) -> bool:
-        """Read the state nodes' clocks, and follow them. Returns whether enough of them have answered."""
+        """Read the reference clocks, and adopt the agreed time. Return whether enough references have replied."""
         known_s = sum(self._offsets) - self._skipped_s
         own_s = self.machine() - monotonic() - self._skipped_s
         if self._is_alone:
             self._follow(own_s, monotonic)
             return True
-        self._follow(known_s, monotonic)  # from here on, a further step of the own clock is news
+        # keep the known time, but rebase it, so that only a further step of the own clock is detected
+        self._follow(known_s, monotonic)
         links, references = self._control.links, self._references
         asked = [it.node for it in references if not it.me and links.is_open(it.node, Channel.COORDINATION)]
         former_s = self.former_at - monotonic() - self._skipped_s
@@ -205,6 +215,7 @@ class ClusterClock:
         return len(readings) == len(references) or _is_decided(readings, len(references))
 
     async def _read(self, node: str, known_s: float, monotonic: Callable[[], float]) -> ClockReading | None:
+        """Request one node's clocks, and return them as offsets. Return None if there is no valid reply."""
         began = monotonic() + self._skipped_s
         try:
             info = await self._control.requests.request(node, "fdn.node.info", None, _ANSWER_S)
@@ -222,6 +233,7 @@ class ClusterClock:
         return ClockReading(machine_s, offset_of(info.get("cluster_time")), offset_of(info.get("former_time")))
 
     def _follow(self, offset_s: float, monotonic: Callable[[], float]) -> None:
+        """Set the cluster's time to the monotonic clock plus `offset_s`, and announce a step or a jump."""
         own_s = self.machine() - monotonic()
         correction_s = offset_s + self._skipped_s - own_s
         correction_s *= abs(correction_s) > TOLERANCE_S
@@ -238,6 +250,6 @@ class ClusterClock:
 
 
 def _is_decided(readings: list[ClockReading], references: int) -> bool:
-    """Return whether a majority of the clocks agree, so that further answers change nothing."""
+    """Return whether a majority of the reference clocks agree, so that further replies change nothing."""
     clocks, majority = sorted(it.machine_s for it in readings), references // 2 + 1
     return any(high - low <= TOLERANCE_S for low, high in zip(clocks, clocks[majority - 1 :], strict=False))

@@ -1,6 +1,6 @@
-"""The cluster's time, chosen from readings of the state nodes' clocks. Pure.
+"""The rules that choose the cluster's time from readings of several nodes' clocks. Pure; `ClusterClock` uses them.
 
-A clock is written as its offset from this process's monotonic clock. Such an offset stays valid until that clock steps.
+Each clock is expressed as its offset from this process's monotonic clock. An offset stays valid until its clock steps.
 """
 
 from collections.abc import Sequence
@@ -12,19 +12,19 @@ from fdn.runtime.membership.view import Member, View
 
 __all__ = ("TOLERANCE_S", "VOTING", "ClockReading", "agreed_offset", "offset_between", "references_of")
 
-TOLERANCE_S: Final = 0.25  # a smaller difference from the own clock is left alone
+TOLERANCE_S: Final = 0.25  # a smaller difference from the own clock is not corrected
 VOTING: Final = ("leader", "voter", "witness")
 _AGREEMENT_S: Final = 2.0
 _REFERENCES_MIN: Final = 3
 
 
 class ClockReading(msgspec.Struct, frozen=True):
-    """One state node's answer.
+    """The clocks that one reference node has reported, as offsets.
 
     Attributes:
-        machine_s: The offset of the node's own clock.
-        cluster_s: The offset of the cluster's time, if the node knows that time.
-        former_s: The offset of the last time that the node has stored before its start, if there is one.
+        machine_s: The offset of the node's wall clock.
+        cluster_s: The offset of the cluster's time, if the node has confirmed that time.
+        former_s: The offset of the last time that the node stored before its start, if there is one.
     """
 
     machine_s: float
@@ -33,7 +33,7 @@ class ClockReading(msgspec.Struct, frozen=True):
 
 
 def references_of(view: View) -> list[Member]:
-    """Return the members whose clocks count: the voters, and further state nodes until they are three."""
+    """Return the live members whose clocks are read: all voters, filled up to three with nodes that hold state."""
     voters, others = [], []
     for member in view.members.values():
         if (standing := member.standing) is None or member.status not in ("alive", "suspect"):
@@ -47,20 +47,21 @@ def references_of(view: View) -> list[Member]:
 
 
 def offset_between(low_s: float, high_s: float, known_s: float) -> float:
-    """Return a clock's offset, given the bounds that the round trip of its answer leaves.
+    """Estimate a clock's offset from the lower and upper bound that the request's round trip gives.
 
-    A slow answer is no reason to move the known time. If that time is wrong, the middle errs least.
+    If the known offset fits the bounds, the nearest bounded value is returned, so that a slow reply does not move the
+    time. Otherwise the midpoint has the smallest worst-case error.
     """
     nearest_s = min(max(known_s, low_s), high_s)
     return nearest_s if abs(nearest_s - known_s) <= TOLERANCE_S else (low_s + high_s) / 2
 
 
 def agreed_offset(readings: Sequence[ClockReading], known_s: float | None) -> tuple[float, bool]:
-    """Return the offset of the cluster's time, and whether more than one clock stands behind it.
+    """Return the offset of the cluster's time, and whether more than one clock confirms it.
 
-    The median decides among three clocks. Of two clocks that disagree, the time that the cluster has kept so far
-    decides. Without such a time the earlier clock wins, because it deletes nothing and starts nothing early.
-    It loses if it shows a time before the last one that either node has stored.
+    With three clocks, the median wins. If two clocks disagree, the cluster's previous time decides. Without a previous
+    time the earlier clock wins, because it expires nothing and starts nothing too early. But the later clock wins if
+    the earlier one is behind the last stored time of both nodes.
 
     Args:
         readings: At least one reading.

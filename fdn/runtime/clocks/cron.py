@@ -1,6 +1,6 @@
 """Cron schedules: computes the due times of a cron expression. The caller passes the time.
 
-In a module of its own, so that apps without such a timer do not pay for its imports.
+This is a separate module, so that apps without a cron timer do not pay for its imports.
 """
 
 import datetime
@@ -18,7 +18,8 @@ from fdn.errors import ConfigError
 __all__ = ("Cron", "plain_cron")
 
 _log = logging.getLogger(__name__)
-_MISSED_MAX: Final = 1000  # a machine that slept for a month is not walked through second by second
+# missed runs that are counted, so that a month of suspension is not iterated second by second
+_MISSED_MAX: Final = 1000
 _NICKNAMES: Final = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
@@ -30,15 +31,15 @@ _NICKNAMES: Final = {
 }
 _DAYS: Final = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
 _MONTHS: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
-# The fields from the last to the first, each with its number of values, and the period after which it starts again.
+# The fields from last to first, each with its number of values and the period after which it wraps around.
 _FIELDS: Final = ((7, "week"), (12, "year"), (31, "month"), (24, "day"), (60, "hour"), (60, "minute"))
 
 
 @functools.lru_cache(maxsize=1024)  # so each warning is logged once
 def plain_cron(expression: str) -> str:
-    """Return an expression without `@daily` and wrapping ranges such as `sat-sun`, which version 0.2.0 cannot read.
+    """Expand nicknames such as `@daily` and wrapping ranges such as `sat-sun`, which version 0.2.0 cannot read.
 
-    Log a warning for a step that gives other intervals than it seems to, such as `*/90` for the minute.
+    Log a warning for a step that gives uneven or unexpected intervals, such as `*/90` for the minute.
     """
     if nickname := _NICKNAMES.get(expression.strip().lower()):
         return nickname
@@ -66,17 +67,17 @@ def _unwrapped(field: str, names: tuple[str, ...], first: int) -> str:
 
 
 class Cron:
-    """By a cron expression of five fields (minute, hour, day of month, month, day of week), or six with seconds first.
+    """A schedule from a cron expression: minute, hour, day of month, month and day of week, after optional seconds.
 
-    What it means is what Debian's cron makes of it, also when the clocks change: a job at a fixed time that the change
-    leaps over runs right after it, and one in the hour that comes twice runs once.
+    The semantics are those of Debian's cron, also when daylight saving time changes. A job at a fixed time that the
+    change skips runs right after the change. A job in the repeated hour runs once.
 
     Args:
         expression: Such as `*/5 * * * *` or `@daily`.
         timezone: A name of the IANA database, such as `Europe/Berlin`.
 
     Raises:
-        ConfigError: The expression is none, it is never due, or the time zone is not known.
+        ConfigError: The expression is invalid or never due, or the time zone is unknown.
     """
 
     by_wall_clock = True

@@ -1,8 +1,8 @@
 """Hybrid logical clocks: timestamps close to wall time that never contradict causal order.
 
-Kulkarni, Demirbas, Madappa, Avva and Leone, "Logical Physical Clocks" (OPODIS 2014). A time is one integer:
-milliseconds since 1970, and 16 bits that count what happened within one, or while the clock of the machine was behind
-another node's.
+Kulkarni, Demirbas, Madappa, Avva and Leone, "Logical Physical Clocks" (OPODIS 2014). A timestamp is one integer:
+milliseconds since 1970, followed by a 16-bit logical counter. The counter orders events within one millisecond, and
+events while this machine's clock is behind another node's.
 """
 
 from typing import Final
@@ -20,7 +20,7 @@ class HybridClock:
         self._last = 0
 
     def tick(self, wall_ms: int) -> int:
-        """The time of something that happens here now: later than all that was seen."""
+        """Return the timestamp of a local event. It is later than every timestamp issued or received so far."""
         self._last = max(self._last + 1, wall_ms << _COUNT_BITS)
         return self._last
 
@@ -31,5 +31,5 @@ class HybridClock:
 
 
 def wall_ms_of(time: int) -> int:
-    """The milliseconds in a time."""
+    """Return the physical part of a timestamp, in milliseconds since 1970."""
     return time >> _COUNT_BITS

@@ -1,4 +1,7 @@
-"""Timer schedules, and the fixed interval. Pure: the caller passes the time. `fdn.runtime.clocks.cron` has cron."""
+"""The interface of timer schedules, and the fixed interval. Pure: the caller passes the time.
+
+Cron schedules are in `fdn.runtime.clocks.cron`.
+"""
 
 import math
 from typing import Final, Protocol
@@ -12,27 +15,28 @@ _PERIOD_S_MAX: Final = 86_400.0 * 366
 
 
 class Schedule(Protocol):
-    """When something is due.
+    """The due times of a recurring timer.
 
     Attributes:
-        by_wall_clock: Whether times are seconds since 1970, a clock that an operator may set, or a monotonic clock's.
-        fixed_time: Whether it names times of the day, which must not be repeated when the clock goes back.
+        by_wall_clock: Whether the times are wall times in seconds since 1970, which may step. Otherwise they are
+            monotonic.
+        fixed_time: Whether the schedule names times of the day, which must not run twice when the clock goes back.
     """
 
     by_wall_clock: bool
     fixed_time: bool
 
     def first(self, now: float) -> float:
-        """When it is due for the first time after `now`."""
+        """Return the first due time after `now`."""
         ...
 
     def after(self, due: float, now: float) -> tuple[float, int]:
-        """When it is due next, later than both `due` and `now`, and how often it was due in between."""
+        """Return the next due time after both `due` and `now`, and the number of due times missed in between."""
         ...
 
 
 class Interval:
-    """Every `period_s` seconds, on the grid that begins with the first: a late run does not move the later ones."""
+    """A fixed-rate schedule: every `period_s` seconds. A late run does not delay the later runs."""
 
     by_wall_clock = False
     fixed_time = False

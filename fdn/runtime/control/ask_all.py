@@ -1,7 +1,7 @@
 """Scatter-gather over the control channel: one system request to many members, bounded in time and bytes.
 
-Membership knows which members should answer, so the result accounts for each of them. Answers are decoded and merged on
-the caller's loop: the control plane runs no user code.
+Membership knows which members should reply, so the result accounts for each of them. Replies are decoded and merged on
+the caller's loop, because the control plane runs no user code.
 """
 
 import asyncio
@@ -27,8 +27,8 @@ MemberSelection: TypeAlias = Collection[str] | Callable[[Member], object] | None
 Merge: TypeAlias = Callable[[Any, Member, Any], Any]
 
 _LIVING: Final = ("alive", "suspect")
-_RESEND_S: Final = 0.1  # between attempts to reach a living member whose link is down
-_HANDOVER_S: Final = 0.25  # after the deadline, for answers on their way from the control plane's loop
+_RESEND_S: Final = 0.1  # between attempts to reach a live member whose link is down
+_HANDOVER_S: Final = 0.25  # grace period after the deadline, for replies in transit from the control plane's loop
 
 
 class MissingAnswer(msgspec.Struct, frozen=True):
@@ -101,11 +101,11 @@ class AskAll:
         self._answers: dict[str, Any] = {}
         self._missing: dict[str, MissingAnswer] = {}
         self._window = asyncio.Semaphore(settings.ask_all_concurrency)
-        # A silent member gives its slot up after this time, so every member is asked within half the timeout.
+        # A silent member loses its concurrency slot after this time, so all requests are sent within half the timeout.
         self._slot_s = self._timeout_s / 2 / max(1, math.ceil(len(self._selected) / settings.ask_all_concurrency))
 
     async def run(self) -> ClusterAnswers:
-        """Ask the living members, and return when each is accounted for."""
+        """Send the request to the selected live members, and return when each has replied, failed or timed out."""
         ends_at = asyncio.get_running_loop().time() + self._timeout_s
         tasks = [
             start_task(self._collect(name, member, ends_at))
@@ -126,6 +126,7 @@ class AskAll:
         return ClusterAnswers(tuple(answers), missing, answers if self._merge is None else {}, self._merged)
 
     async def _collect(self, name: str, member: Member, ends_at: float) -> None:
+        """Store or merge one member's reply, or record why it is missing."""
         try:
             body = await self._ask_in_turn(member, ends_at)
             if len(body) > self._bytes_left:
@@ -145,6 +146,7 @@ class AskAll:
         self._answers[name] = answer
 
     async def _ask_in_turn(self, member: Member, ends_at: float) -> msgspec.Raw:
+        """Send the request once a concurrency slot is free. The slot is released after `_slot_s` at the latest."""
         await self._window.acquire()
 
         def release() -> None:
@@ -159,6 +161,7 @@ class AskAll:
             release()
 
     async def _ask(self, member: Member, ends_at: float) -> msgspec.Raw:
+        """Send the request to one member. Retry while the member is live and has no link, until `ends_at`."""
         loop, requests = asyncio.get_running_loop(), self._control.requests
 
         def attempt() -> Awaitable[msgspec.Raw]:
@@ -174,6 +177,7 @@ class AskAll:
         return await repeat(attempt, _RESEND_S, when=lacks_link, limit_s=ends_at - loop.time())
 
     def _current(self, member: Member) -> Member:
+        """Return the member as the newest view shows it."""
         return self._control.last_view.members.get(member.node, member)
 
     def _why_missing(self, name: str) -> MissingAnswer:
@@ -215,5 +219,5 @@ def _select(view: View, members: object) -> Mapping[str, Member | None]:
     selected: dict[str, Member] = {}
     for member in chosen:
         if selected.setdefault(member.name, member) is not member and member.status in _LIVING:
-            selected[member.node] = member  # two living members share a name after two clusters have merged
+            selected[member.node] = member  # two live members can share a name after two clusters have merged
     return {**unknown, **selected}

@@ -1,4 +1,7 @@
-"""Broadcast of control messages to all members, along a Plumtree tree over the overlay's links."""
+"""The Plumtree driver: broadcasts control messages to all members, along a tree over the overlay's links.
+
+Only a partial overlay has such a tree. In a full mesh, the control plane sends to each member directly.
+"""
 
 import logging
 from collections.abc import Callable
@@ -14,13 +17,13 @@ __all__ = ("BROADCAST", "Broadcasting")
 
 BROADCAST = "fdn.broadcast"
 _log = logging.getLogger("fdn.runtime.broadcasting")
-_HOPS = 4  # of a broadcast, as a rule
+_HOPS = 4  # the typical depth of the tree
 _PATIENCE_S_MAX = 2.0
-_PAYLOAD_BYTES_MAX = RecordsSettings().record_bytes_max + 1024  # the longest that there is, and what is around it
+_PAYLOAD_BYTES_MAX = RecordsSettings().record_bytes_max + 1024  # the largest payload is a record, plus its framing
 
 
 class _Payload(msgspec.Struct, frozen=True, array_like=True):
-    """What travels: the message of another core."""
+    """The payload of a broadcast: another protocol's name and encoded message."""
 
     protocol: str
     body: msgspec.Raw
@@ -34,12 +37,12 @@ class Broadcasting:
     """Drives the control plane's Plumtree core.
 
     Args:
-        me: Our node id.
-        generation: Of our boot.
+        me: This node's id.
+        generation: This node's boot generation.
         pump: Drives the core.
-        send: Sends the bytes of a message to a neighbour.
-        deliver: Called once with each broadcast of others: its origin, the protocol, the message.
-        repair: Called with a neighbour that holds a broadcast which has not come.
+        send: Sends an encoded message to a neighbour.
+        deliver: Called once for each broadcast of another node, with its origin, protocol and message.
+        repair: Called with a neighbour that should hold a broadcast which this node has missed.
     """
 
     def __init__(
@@ -56,16 +59,16 @@ class Broadcasting:
         self._deliver = deliver
         self._repair = repair
         self._core = plumtree.Plumtree(me, generation, plumtree.PlumtreeSettings(payload_bytes_max=_PAYLOAD_BYTES_MAX))
-        # An announced message passes several nodes, and if one is late, all are. A request that is too early brings a
-        # duplicate and breaks up the tree, which delays every node further.
+        # When this loop is late, the nodes on a message's path are probably late too, so wait longer for an announced
+        # message. A premature request brings a duplicate and breaks up the tree, which delays every node further.
         self._driven = pump.drive(
             self._core, self._carry_out, on_late=lambda lag_s: min(_HOPS * lag_s, _PATIENCE_S_MAX)
         )
         self._peers: frozenset[NodeId] = frozenset()
-        self._unreadable = 0  # payloads
+        self._unreadable = 0  # count of payloads that could not be decoded
 
     def neighbours(self, peers: frozenset[NodeId]) -> bool:
-        """These are the neighbours from now on. Returns whether there had been none."""
+        """Replace the set of neighbours. Return whether the node now has its first neighbours, after having none."""
         for peer in sorted(self._peers - peers):
             self._driven.feed_now(plumtree.NeighborDown(peer))
         for peer in sorted(peers - self._peers):
@@ -78,10 +81,10 @@ class Broadcasting:
         self._driven.feed(plumtree.Broadcast(_encode(_Payload(protocol, msgspec.Raw(body)))))
 
     def on_message(self, sender: NodeId, body: msgspec.Raw | bytearray) -> None:
-        """A message of a neighbour.
+        """Process a Plumtree message from a neighbour.
 
         Raises:
-            topologies.errors.RemoteProtocolError: It is none.
+            topologies.errors.RemoteProtocolError: The body is not a Plumtree message.
         """
         self._driven.feed(plumtree.PlumtreeReceived(sender, plumtree.decode(body)))
 
@@ -101,11 +104,12 @@ class Broadcasting:
                     self._repair(holders[0])
 
     def _open(self, root: NodeId, payload: bytes) -> None:
+        """Decode a broadcast's payload, and deliver it. An unreadable payload is counted and dropped."""
         try:
             said = _decoder.decode(payload)
         except (ValueError, RecursionError) as error:
             self._unreadable += 1
-            # The first and each doubling, so that no peer can fill the disk.
+            # Log only when the count is a power of two, so that no peer can fill the disk.
             if self._unreadable & (self._unreadable - 1) == 0:
                 _log.warning("a broadcast of %s cannot be read: %s", root, error, extra={"peer": root})
             return

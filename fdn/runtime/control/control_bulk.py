@@ -1,7 +1,7 @@
-"""Drives `fdn.bulk` on the control plane: large messages of its cores go in pieces, behind everything else.
+"""The driver of `fdn.bulk`: sends the control plane's large messages in chunks, at the lowest priority.
 
-A piece leaves only when nothing waits on the `gossip` connection to its peer, and the next when that one has been
-acknowledged. `coordination` never carries any.
+A chunk is sent only when the `gossip` connection to its peer has an empty queue, and the previous chunk is
+acknowledged. The `coordination` channel never carries chunks.
 """
 
 import asyncio
@@ -39,12 +39,12 @@ from fdn.transports.wire.envelope import Envelope, Kind
 __all__ = ("BULK", "BULK_FEATURE", "BulkStats", "ControlBulk", "OnEnded")
 
 BULK: Final = "fdn.bulk"
-BULK_FEATURE: Final = "bulk"  # in HELLO and WELCOME: a peer without it gets every message whole
+BULK_FEATURE: Final = "bulk"  # in HELLO and WELCOME; a peer without this feature gets every message unchunked
 _log = logging.getLogger("fdn.runtime.control_bulk")
 _ID_MASK: Final = 2**64 - 1
 
 OnEnded = Callable[[str], None]
-"""Called with why a transfer failed; with an empty string when the peer has the message."""
+"""Called with the reason why a transfer failed, or with an empty string when the peer has the message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,15 +56,15 @@ class BulkStats:
 
 
 class ControlBulk:
-    """Sends and receives the control plane's large messages in pieces. All methods belong to the control plane's loop.
+    """Sends and receives the control plane's large messages in chunks. All methods belong to that plane's loop.
 
     Args:
-        links: Where pieces leave.
-        loop: For the time.
-        first_id: Begin of the transfers' numbers: random at each start, so that no two runs of this node share one.
-        deliver: Called with (peer, protocol, body) when a message has come whole.
+        links: The links on which chunks are sent.
+        loop: Supplies the time and the timer.
+        first_id: The start of the transfer ids. It is random, so that two runs of this node do not share an id.
+        deliver: Called with (peer, protocol, body) for each completely received message.
         settings: Limits and timeouts.
-        endpoint_of: Returns a living member's `gossip` endpoint. A member that is no neighbour is dialled there.
+        endpoint_of: Returns a live member's `gossip` endpoint. A member that is not a neighbour is dialled there.
     """
 
     def __init__(
@@ -89,16 +89,16 @@ class ControlBulk:
         self._closed = False
 
     def send(self, peer: str, protocol: str, body: bytes, on_ended: OnEnded | None = None) -> None:
-        """Send a message of a core in pieces. Never waits.
+        """Send a core's message in chunks, without waiting.
 
-        Messages to one peer arrive in any order, and may be lost: when the peer is gone, when it does not acknowledge a
-        piece `attempts_max` times, or past a bound of `BulkSettings`. Each failure is counted and logged.
+        Messages to one peer arrive in any order. A message is lost if the peer is gone, if a chunk stays unacknowledged
+        `attempts_max` times, or beyond a limit of `BulkSettings`. Each failure is counted and logged.
 
         Args:
-            peer: A member. With no open link, it dials one, or waits for it.
-            protocol: As in the `to` of a CORE.
-            body: Not empty.
-            on_ended: Called once, perhaps before this returns.
+            peer: A member. Without an open link, the transfer dials one or waits for it.
+            protocol: The message's protocol, as in `to` of a CORE envelope.
+            body: The encoded message, which must not be empty.
+            on_ended: Called once with the outcome, perhaps before this method returns.
         """
         self._next_id = transfer = (self._next_id + 1) & _ID_MASK
         if on_ended is not None:
@@ -106,10 +106,10 @@ class ControlBulk:
         self._feed(Submit(peer, transfer, protocol, body))
 
     def on_message(self, peer: str, body: msgspec.Raw) -> None:
-        """Something of `fdn.bulk` came from a living member.
+        """Process a message of `fdn.bulk` from a live member.
 
         Raises:
-            RemoteProtocolError: It cannot be read, or it violates the protocol. It is dropped.
+            RemoteProtocolError: The message is unreadable or violates the protocol. It is dropped.
         """
         message = decode(body)
         match message:
@@ -125,11 +125,11 @@ class ControlBulk:
                 assert_never(message)
 
     def on_link_up(self, peer: str) -> None:
-        """Our gossip link to a member has opened."""
+        """Resume the transfers to a member, because the `gossip` link to it has opened."""
         self._feed(PeerUp(peer))
 
     def on_gone(self, peer: str) -> None:
-        """A member is dead, has left, or is forgotten."""
+        """Drop the transfers to and from a member that is dead, has left or is forgotten."""
         self._receiver.on_gone(peer)
         self._feed(PeerGone(peer))
 
@@ -137,7 +137,7 @@ class ControlBulk:
         return BulkStats(self._sender.stats(), self._receiver.stats())
 
     def close(self) -> None:
-        """Stop. What is under way is lost. Idempotent."""
+        """Stop the timer, and abandon all transfers. Idempotent."""
         self._closed = True
         cancel(self._timer)
         self._timer = None

@@ -17,20 +17,28 @@ __all__ = ("ControlLayer", "ControlPlaneStats", "DataPlaneSide", "TopologyDecide
 
 
 class DataPlaneSide(Protocol):
-    """What the control plane tells the other one. Each hands over to the other loop and returns at once."""
+    """The control plane's interface to the data plane. No method waits for the user's loop.
+
+    `view_changed` and `fact` post their argument to that loop, and return at once.
+    """
 
     def view_changed(self, view: View) -> None: ...
 
     def fact(self, fact: facts.Fact) -> None: ...
 
     def beat(self) -> bool:
-        """Return True if the user's loop is idle. Otherwise answer with `ControlPlane.on_beat` from that loop."""
+        """Send a heartbeat to the user's loop.
+
+        Returns:
+            True if the loop is idle, so that no reply is needed. Otherwise that loop replies with
+            `ControlPlane.on_beat`.
+        """
 
     def where(self) -> str:
-        """Which code holds the user's loop right now, for people."""
+        """Describe the code that is blocking the user's loop, for logs and operators."""
 
     def holder(self) -> tuple[str, bool]:
-        """Return a name for the work that holds the user's loop, and whether no caller waits for it."""
+        """Return a name for the work that blocks the user's loop, and whether that work has no waiting caller."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +54,7 @@ class ControlPlaneStats:
     sessions: SessionsStats
     listeners: Mapping[str, ListenerStats]
     links: Mapping[str, ConnectionStats]
-    unsent: int  # messages to peers that no open link led to
+    unsent: int  # messages dropped for lack of a usable link to the peer
     malformed: int  # messages of core protocols that could not be read
     unknown_kinds: int
     data_lag_s: float  # latest lag of the application's event loop
@@ -57,20 +65,20 @@ class ControlLayer(Protocol):
     """A layer above the control plane, such as the host of the parts. It is called on that plane's loop."""
 
     def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> bool:
-        """A member has sent a core message that this plane does not know. False: nor does the layer."""
+        """Handle a member's message in a protocol that the plane does not know. Return whether the layer knows it."""
 
     def on_lost(self, node: str, detail: str) -> None:
-        """An open connection to a member ended, the member is held dead, or messages to it stayed `UNDELIVERED`."""
+        """Handle possible message loss: a connection ended, the member is dead, or messages stayed `UNDELIVERED`."""
 
     def on_view(self, view: View) -> None:
-        """The cluster looks like this now."""
+        """Handle a new view of the cluster."""
 
 
 class TopologyDecider(Protocol):
-    """The control plane's way to consensus."""
+    """The callback through which the control plane commits a change of topology to consensus."""
 
     def __call__(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:
         """Have a majority agree on a value, if this cluster has consensus.
 
-        `done` is called once, with its revision and "", or 0 and why it was not agreed on; 0 and "" without consensus.
+        `done` is called once. It gets (revision, "") on success, (0, reason) on failure, and (0, "") without consensus.
         """

@@ -1,7 +1,15 @@
-"""The control plane's links and sessions: `coordination` and `gossip`, to every peer that the overlay wants.
+"""The control plane's connections on the `coordination` and `gossip` channels.
 
-Members' links are kept: they redial by themselves, and every loss is evidence for the failure detector. A dial to a
-seed, or to a member held dead, is a single attempt; when it is answered, the link is taken over.
+A *link* is an outgoing connection, and a *session* is an incoming one. A node sends on its links and receives on its
+sessions, so a reply to a member travels on the replier's own link. There are four kinds of link:
+
+- A *kept* link leads to a member that the overlay wants as a neighbour. It redials by itself, and each loss is evidence
+  for the failure detector.
+- A *transient* link is opened for a request or probe to any other member, and is closed when idle.
+- A *seed dial* is a single attempt to reach a bare endpoint, of a seed or of a member declared dead. If the handshake
+  succeeds, the connection becomes that node's link.
+- A *claimed-address* link leads to the address in a node's HELLO while membership has another address; see
+  `send_aside`.
 """
 
 import asyncio
@@ -43,51 +51,58 @@ __all__ = (
 )
 
 CONTROL_CHANNELS = (Channel.COORDINATION, Channel.GOSSIP)
-DIRECT_FEATURE = "direct"  # a member's user loop may dial `coordination` too, and is answered on that connection
+DIRECT_FEATURE = "direct"  # a member's user loop may dial `coordination` too, and gets its replies on that connection
 DIRECT_LANE = 1
-_DIRECT_BYTES_MAX = 128 * 1024  # of an answer there; any frame limit is higher
-NEWCOMER_FEATURE = "newcomer"  # in HELLO: the node has no member list yet, and can wait for one
+_DIRECT_BYTES_MAX = 128 * 1024  # of a reply on such a connection; every frame limit is higher
+NEWCOMER_FEATURE = "newcomer"  # in HELLO: the node is joining, has no member list yet, and can wait for one
 _CORE = int(Kind.CORE)
 _ASIDES_MAX = 64
-_SILENT_MAX = 1024  # silent addresses for which the reason is remembered
+_SILENT_MAX = 1024  # unreachable endpoints whose last failure is remembered
 UNDELIVERED = "the dial got no answer"
-_PASSING_MAX = 1024  # links to members that are no neighbours, for a request or a probe
-_PASSING_S = 2.5  # without a message, after which such a link is closed
+_PASSING_MAX = 1024  # transient links at a time
+_PASSING_S = 2.5  # a transient link is closed after this long without a message
 
 
 class LinksOwner(Protocol):
     """The receiver of link events: the control plane's driver."""
 
     def on_met(self, identity: Identity, inbound: bool, is_newcomer: bool = False) -> None:
-        """A handshake has told us directly that this node lives. `is_newcomer`: see `NEWCOMER_FEATURE`."""
+        """Handle a handshake, which proves that the node is alive. For `is_newcomer`, see `NEWCOMER_FEATURE`."""
 
     def on_evidence(self, node: str, event: ConnectionEvent) -> None:
-        """A link to `node` was lost, or could not be made."""
+        """Report to the failure detector that a link to `node` was lost, or could not be opened."""
 
     def on_seed(self, endpoint: str, outcome: Identity | Refused | ConnectionEvent) -> None:
-        """What came of dialling a bare endpoint."""
+        """Handle the outcome of dialling a bare endpoint."""
 
     def on_id_taken(self, refused: Refused) -> None:
         """A peer has refused this node because its id is in use at another address."""
 
     def on_envelope(self, session: Session, envelope: Envelope) -> None:
-        """Something came in on a session."""
+        """Handle an envelope that arrived on a session."""
 
     def on_link_up(self, node: str, channel: Channel) -> None:
-        """Our link to `node` has opened: what is sent now arrives, or the link is lost."""
+        """Handle an opened link to `node`. A message sent on it now either arrives, or the link is lost."""
 
     def on_link_down(self, node: str, channel: Channel, why: str) -> None:
-        """Our link to `node` was lost, or could not be made."""
+        """Handle a kept link to `node` that was lost, or could not be opened."""
 
     def on_link_lost(self, node: str, why: str) -> None:
-        """Our link to `node`, which was open, was lost. Or the messages that waited for it stayed `UNDELIVERED`."""
+        """Handle possible message loss: an open link to `node` was lost, or queued messages stayed `UNDELIVERED`."""
 
     def on_links_changed(self) -> None:
         """A link opened or was lost, so the set of reachable members may have changed."""
 
 
 class ControlLinks:
-    """Keeps the control plane's links and sessions. All methods belong to the control plane's loop."""
+    """Keeps the control plane's links and sessions. All methods belong to the control plane's loop.
+
+    Args:
+        publish: Publishes a fact.
+        owner: Receives the events of all links and sessions.
+        is_patient: Returns whether peers are expected to be slow, as in a join storm. Timeouts are then extended.
+        has_joiners: Returns whether joiners wait for admission by this node. Transient links then stay open.
+    """
 
     def __init__(
         self,
@@ -113,12 +128,12 @@ class ControlLinks:
         self._owner = owner
         self._listeners: dict[Channel, Listener] = {}
         self._links: dict[tuple[str, Channel], Link] = {}
-        self._dials: dict[str, Link] = {}  # by endpoint: single attempts under way
-        self._silent: dict[str, str] = {}  # by endpoint: why the last attempt failed, as it was told
-        self._wanted: dict[str, Mapping[str, str]] = {}  # node -> endpoints, by the overlay
-        self._features: dict[str, tuple[str, ...]] = {}  # what the members that we have dialled speak
-        self._asides: dict[tuple[str, Channel], Link] = {}  # to where a node says it is, when membership knows better
-        self._passing: dict[Link, int] = {}  # made for a message, not by the overlay; messages sent at the last look
+        self._dials: dict[str, Link] = {}  # seed dials in flight, by endpoint
+        self._silent: dict[str, str] = {}  # the last reported dial failure, by endpoint
+        self._wanted: dict[str, Mapping[str, str]] = {}  # the endpoints of the overlay's neighbours, by node
+        self._features: dict[str, tuple[str, ...]] = {}  # the features in the WELCOME of each member's gossip link
+        self._asides: dict[tuple[str, Channel], Link] = {}  # claimed-address links; see `send_aside`
+        self._passing: dict[Link, int] = {}  # transient links, each with its count of sent messages at the last sweep
         self._sweeper: asyncio.TimerHandle | None = None
         self._skipped_sweeps = 0
         self._pacer = MeshPacer(loop, rng, self._open)
@@ -142,7 +157,7 @@ class ControlLinks:
         return listener.endpoint
 
     def unlisten(self) -> None:
-        """Give the bound ports free again (the group was not free as a whole)."""
+        """Release the bound ports, because another port of the node's group of four was taken."""
         for listener in self._listeners.values():
             listener.close()
         self._listeners.clear()
@@ -151,16 +166,16 @@ class ControlLinks:
         """Report name and cluster id of each node whose handshake fails because it has another cluster id."""
         self._greeter.on_rival = on_rival
 
-    # -- what the overlay and the healer want
+    # -- for the overlay and the healer
 
     def connect(
         self, node: str, endpoints: Mapping[str, str], *, paced: bool = False, gossip_only: bool = False
     ) -> None:
-        """Keep links to this node.
+        """Keep links to this node open from now on.
 
         Args:
-            paced: The links open in turn, or with the first message.
-            gossip_only: The `coordination` link opens with a message, and closes when idle.
+            paced: Open the links when `MeshPacer` gives the node its turn, or with the first message.
+            gossip_only: Keep only the `gossip` link. The `coordination` link opens on demand, and closes when idle.
         """
         if not gossip_only:
             self._gossip_only.discard(node)
@@ -179,6 +194,7 @@ class ControlLinks:
         return (Channel.GOSSIP,) if node in self._gossip_only else CONTROL_CHANNELS
 
     def _open(self, node: str) -> None:
+        """Open the kept links to a wanted node. Replace a link that leads to an outdated endpoint."""
         endpoints = self._wanted[node]
         for channel in self._kept_channels(node):
             endpoint = endpoints.get(channel.value, "")
@@ -198,7 +214,7 @@ class ControlLinks:
             self._pacer.done(node)
 
     def disconnect(self, node: str, goodbye: str = "") -> None:
-        """Drop the links to this node, and believe its sessions no more."""
+        """Close the links to this node, and end its sessions."""
         self.release(node, goodbye)
         self._sessions.drop_peer(node)
 
@@ -210,7 +226,7 @@ class ControlLinks:
                 self._sessions.give_up(session, "this node id is in use at another address")
 
     def release(self, node: str, goodbye: str) -> None:
-        """Drop the links to this node, which may still have links to us."""
+        """Close the links to this node. Its sessions stay open."""
         was_wanted = self._wanted.pop(node, None) is not None
         self._features.pop(node, None)
         self._close_asides(node)
@@ -228,23 +244,23 @@ class ControlLinks:
         self._owner.on_links_changed()
 
     def dial(self, endpoint: str) -> None:
-        """Try a bare endpoint once; the owner hears `on_seed`."""
+        """Dial a bare endpoint once. The owner's `on_seed` gets the outcome."""
         if endpoint in self._dials:
             return
         link = self._dials[endpoint] = self._make("", Channel.COORDINATION, endpoint, kept=False)
         link.open()
 
     def send(self, node: str, channel: Channel, envelope: Envelope, endpoint: str = "") -> bool:
-        """Send to a node if there is a way to it. Never waits.
+        """Send an envelope to a node without waiting. Return False if it was dropped.
 
         Args:
-            endpoint: Where to dial if there is no link at all; empty does not.
+            endpoint: The address to dial if there is no link. With an empty string, nothing is dialled.
         """
         link = self._links.get((node, channel)) or self.reach(node, channel, endpoint)
         if link is not None:
             connection = link.connection
             if connection is not None and connection.full:
-                self.unsent += 1  # gossip is repeated and newer news supersedes it: better lost than late
+                self.unsent += 1  # gossip is repeated, and newer updates supersede it: better lost than late
                 return False
             if link.send_exempt(envelope):
                 return True
@@ -252,7 +268,7 @@ class ControlLinks:
         return False
 
     def reach(self, node: str, channel: Channel, endpoint: str) -> Link | None:
-        """Return the link to a node. Without one, dial `endpoint` for a link that closes when idle."""
+        """Return the link to a node. Without one, dial `endpoint` for a transient link."""
         if (node, channel) not in self._links and node in self._pacer:
             self._open(node)
         link = self._links.get((node, channel))
@@ -262,22 +278,27 @@ class ControlLinks:
         return link
 
     def send_direct(self, node: str, protocol: str, body: bytes) -> bool:
-        """Answer a member on its direct link. Returns False if it has none, or the message does not fit."""
+        """Reply on the connection that a member's user loop has dialled; see `DIRECT_FEATURE`.
+
+        Returns:
+            False if there is no such connection, or the message does not fit.
+        """
         session = self._sessions.on_lane(Channel.COORDINATION, node, DIRECT_LANE)
         if session is None or len(body) > _DIRECT_BYTES_MAX:
             return False
         return session.listener.send(session.source, Envelope(_CORE, protocol, 0, 0, None, msgspec.Raw(body)))
 
     def said_endpoint(self, node: str, channel: Channel) -> str:
-        """Where a node says that it listens, by the newest HELLO of its open sessions; empty if there is none."""
+        """Return the endpoint that a node advertised in the newest HELLO of its open sessions, or an empty string."""
         identity = self._sessions.identity_of(node)
         return "" if identity is None else identity.endpoints.get(channel.value, "")
 
     def send_aside(self, node: str, channel: Channel, envelope: Envelope, endpoint: str) -> bool:
         """Send to the address that a node claims, while membership has another address for it. Never waits.
 
-        A claim was forged, or the node's data directory was restored from a copy. Membership then holds a higher
-        incarnation at a wrong address. The node can be told only at its real address, and it then refutes.
+        That happens if a membership claim was forged, or the node's data directory was restored from a copy. Membership
+        then holds a higher incarnation at a wrong address. The node can learn of that claim only at its real address,
+        and then refutes it.
         """
         link = self._asides.get((node, channel))
         if link is not None and link.endpoint != endpoint:
@@ -299,11 +320,11 @@ class ControlLinks:
         return link is not None and link.connection is not None
 
     def leads_to(self, node: str) -> bool:
-        """Whether our link to that node is open, or still waits for its first turn."""
+        """Whether our link to that node is open, or still waits for `MeshPacer` to dial it."""
         return node in self._pacer or self.is_open(node, self._kept_channels(node)[0])
 
     def was_paced(self, node: str) -> bool:
-        """Whether the links to that node were wanted while a crowd arrived, and have not been lost since."""
+        """Whether the links to that node were requested during a join storm, and have not been lost since."""
         return node in self._paced
 
     def has(self, node: str) -> bool:
@@ -315,12 +336,12 @@ class ControlLinks:
         return all(self.is_open(node, channel) for channel in self._kept_channels(node))
 
     def handshake_s(self, node: str) -> float:
-        """How long our gossip link to that node took to open; 0 if it never was."""
+        """Return how long the handshake of our gossip link to that node took; 0 if the link never opened."""
         link = self._links.get((node, Channel.GOSSIP))
         return 0.0 if link is None else link.handshake_s
 
     def is_down(self, node: str) -> bool:
-        """Whether a link to that node should be open and is not, though it was, or was tried."""
+        """Whether a kept link to that node is not open, and has lost a connection or failed a dial."""
         links = (self._links.get((node, channel)) for channel in self._kept_channels(node))
         return node in self._wanted and any(link and link.connection is None and link.losses for link in links)
 
@@ -334,11 +355,11 @@ class ControlLinks:
         return [node for node, said in self._features.items() if feature in said and self.are_open(node)]
 
     def down(self) -> list[str]:
-        """See `is_down`."""
+        """Return the neighbours for which `is_down` is true."""
         return [node for node in self._wanted if self.is_down(node)]
 
     def is_wanted(self, node: str) -> bool:
-        """Whether links to that node are kept, whatever becomes of them."""
+        """Whether the overlay wants links to that node, open or not."""
         return node in self._wanted
 
     def keeps(self, node: str, channel: Channel) -> bool:
@@ -346,21 +367,27 @@ class ControlLinks:
         return node in self._wanted and channel in self._kept_channels(node)
 
     def lacks(self, node: str, feature: str) -> bool:
-        """Whether a member to which our gossip link has opened did not say that it speaks an optional part."""
+        """Whether a member is known not to support a feature. False until our gossip link to it has opened."""
         return node in self._features and feature not in self._features[node]
 
     def speaks(self, node: str, feature: str) -> bool:
-        """Whether a member has said, when our gossip link to it last opened, that it speaks an optional part."""
+        """Whether a member announced a feature when our gossip link to it last opened."""
         return feature in self._features.get(node, ())
 
     def when_idle(self, node: str, channel: Channel, callback: Callable[[], None]) -> None:
-        """Call back once, when nothing waits to leave on our link to a node; never if it is not open, or ends first."""
+        """Call `callback` once, when our link to a node has an empty send queue.
+
+        The callback is never called if the link is not open, or closes first.
+        """
         link = self._links.get((node, channel))
         if link is not None and link.connection is not None:
             link.connection.when_idle(callback)
 
     def send_clients(self, envelope: Envelope, only: str = "") -> None:
-        """Tell every connected client, or the client `only`. A client whose queue is full is not told, and counted."""
+        """Send to every connected client, or to the client `only`.
+
+        At a full queue, the envelope is dropped and counted.
+        """
         for session in self._sessions.open_sessions():
             if session.is_client and only in ("", session.peer):
                 session.answer(envelope)
@@ -371,13 +398,13 @@ class ControlLinks:
         return {it.peer for it in sessions if it.listener.send(it.source, probe) or not it.listener.gone}
 
     def judge_keys(self) -> None:
-        """Other keys are authorised now."""
+        """End the sessions and connections whose key is not authorised any more. Call it when the keys change."""
         self._sessions.judge_keys()
         for link in [*self._links.values(), *self._asides.values()]:
             link.judge_key()
 
     def close(self, goodbye: str) -> None:
-        """Say goodbye everywhere and drop everything but the transport."""
+        """Close all links with a BYE. The transport stays open."""
         cancel(self._sweeper)
         self._passing.clear()
         self._pacer.close()
@@ -388,7 +415,7 @@ class ControlLinks:
         self._dials.clear()
 
     def link_stats(self) -> dict[str, ConnectionStats]:
-        """By "node channel", open links only."""
+        """Return the counters of the open links, by "node channel"."""
         return {
             f"{node} {channel}": link.connection.stats()
             for (node, channel), link in self._links.items()
@@ -399,7 +426,7 @@ class ControlLinks:
         return self._sessions.stats()
 
     def listener_stats(self) -> dict[str, ListenerStats]:
-        """By channel."""
+        """Return the counters of the listeners, by channel."""
         return {channel.value: listener.stats() for channel, listener in self._listeners.items()}
 
     # -- sessions
@@ -422,10 +449,11 @@ class ControlLinks:
         self._compare(identity, session.hello.fingerprint)
         link = self._links.get((session.peer, session.channel))
         if link is not None:
-            link.redial_now()  # it has just shown that it lives
+            link.redial_now()  # the peer has just proved that it is alive
         self._owner.on_met(identity, True, NEWCOMER_FEATURE in session.hello.features)
 
     def _answer(self, session: Session, envelope: Envelope) -> None:
+        """Reply to a member on our own link to it, which is dialled if necessary."""
         endpoint = session.hello.identity.endpoints.get(session.channel.value, "")
         self.send(session.peer, session.channel, envelope, endpoint)
 
@@ -469,7 +497,7 @@ class ControlLinks:
             self._owner.on_seed(link.endpoint, identity)
             if identity.node == self._greeter.identity.node:
                 return
-        if link.connection is None or self._is_aside(link):  # there was one already
+        if link.connection is None or self._is_aside(link):  # a redundant seed dial, or a claimed-address link
             self._owner.on_met(identity, False)
             return
         if link.channel is Channel.GOSSIP:
@@ -482,7 +510,10 @@ class ControlLinks:
         self._owner.on_link_up(identity.node, link.channel)
 
     def _take_over(self, link: Link, identity: Identity) -> None:
-        """Use a dialled link as the node's own, unless there is one, or it leads back to us."""
+        """Adopt a seed dial's connection as the node's link.
+
+        Close it if an open link exists, or it leads back to us.
+        """
         key = (identity.node, Channel.COORDINATION)
         former = self._links.get(key)
         if identity.node == self._greeter.identity.node or (former is not None and former.connection is not None):
@@ -540,19 +571,22 @@ class ControlLinks:
             self._owner.on_link_down(link.peer, link.channel, event.detail or event.kind.value)
         else:
             self._let_go(link)
-        # A seed loses hundreds of links in a crowd. Its neighbours watch it, and so must a joiner that waits.
+        # A seed loses hundreds of links in a join storm. Only its neighbours and its waiting joiners need to probe it
+        # then.
         leaves_to_neighbours = self._is_patient() and not self._greeter.has_feature(NEWCOMER_FEATURE)
         if link.kept or event.kind is EventKind.REFUSED or (was_open and not leaves_to_neighbours):
-            self._owner.on_evidence(link.peer, event)  # else a probe waited in vain for a link of its own, and tells so
+            # otherwise the link was dialled for a probe, which reports its own timeout
+            self._owner.on_evidence(link.peer, event)
 
     def _end_turn(self, node: str) -> None:
+        """Tell the pacer that the dial to a node has failed, so that it continues with the next node."""
         self._paced.discard(node)
         if node in self._pacer:
             self._pacer.done(node)
             self._owner.on_links_changed()
 
     def _on_silence(self, endpoint: str, why: str) -> None:
-        """Tell of it once, and not with every attempt."""
+        """Publish `DialFailed` for an endpoint, unless the previous attempt failed for the same reason."""
         if self._silent.pop(endpoint, "") != why:
             self._publish(DialFailed(self._loop.time(), endpoint, why))
         if len(self._silent) >= _SILENT_MAX:
@@ -560,7 +594,7 @@ class ControlLinks:
         self._silent[endpoint] = why
 
     def on_link_batch(self, link: Link, batch: Batch) -> None:
-        """Nodes answer on their own links: nothing that comes back here was asked for, so it is dropped."""
+        """Drop the batch. Nodes reply on their own links, so nothing is expected on ours."""
 
     def _is_aside(self, link: Link) -> bool:
         return self._asides.get((link.peer, link.channel)) is link
@@ -572,13 +606,15 @@ class ControlLinks:
                 link.close()
 
     def _pass(self, link: Link) -> None:
+        """Mark a link as transient, so that `_sweep` closes it when it is idle."""
         self._passing[link] = -1
         if self._sweeper is None:
             self._sweeper = self._loop.call_later(_PASSING_S, self._sweep)
 
     def _sweep(self) -> None:
-        """Close the links unused since the last sweep. During a crowd, sweeps are rarer, because the links would be
-        redialled.
+        """Close the transient links that have sent nothing since the last sweep.
+
+        During a join storm most sweeps are skipped, because the links would be redialled.
         """
         self._sweeper = None
         self._skipped_sweeps = (self._skipped_sweeps + 1) % CROWD_PATIENCE if self._is_patient() else 0
@@ -593,6 +629,7 @@ class ControlLinks:
             self._sweeper = self._loop.call_later(_PASSING_S, self._sweep)
 
     def _let_go(self, link: Link, goodbye: str = "") -> None:
+        """Close and forget a link that is not kept."""
         self._passing.pop(link, None)
         if self._is_aside(link):
             del self._asides[link.peer, link.channel]
@@ -602,5 +639,6 @@ class ControlLinks:
             link.close(goodbye)
 
     def _compare(self, identity: Identity, theirs: str) -> None:
+        """Publish `SettingsDiffer` if a peer's fingerprint of the shared settings differs from ours."""
         if theirs and theirs != self._greeter.fingerprint:
             self._publish(SettingsDiffer(self._loop.time(), identity.node, theirs, self._greeter.fingerprint))

@@ -1,7 +1,14 @@
-"""The control plane: drives the pure cores and owns the `coordination` and `gossip` channels. It never runs user code.
+"""The control plane: drives the membership protocols, and owns the `coordination` and `gossip` channels.
 
-Its driver is the same for every core (`fdn.runtime.loops.pump`); here is what the cores of membership ask for, and how
-one core's effects are another's inputs. It publishes immutable views of the cluster, and watches over the data plane.
+It never runs user code, so that heartbeats continue while the user's loop is blocked.
+
+This module wires the pure cores together. SWIM detects failures, and anti-entropy replicates each node's *record* of
+services and state. The overlay chooses neighbours, Plumtree broadcasts over them, and the relay core chooses routes.
+`fdn.runtime.loops.pump` drives all of them. Here their effects become messages, or inputs of another core. The plane
+publishes the result as immutable views of the cluster, and watches the user's loop for stalls.
+
+Two states of load slow the plane's reactions, because reacting would add to the load; see `docs/explanation/crowds.md`.
+In a *join storm*, many members have arrived at once. A *starved* machine has far more runnable threads than processors.
 """
 
 import asyncio
@@ -68,16 +75,16 @@ _EVIDENCE = {
     EventKind.UNREACHABLE: swim.EvidenceKind.UNREACHABLE,
     EventKind.FAILED: swim.EvidenceKind.UNREACHABLE,
 }
-_RECORDS_SLACK_S = 1.0  # for which an anti-entropy round waits for the timer of a probe
-_CHORES_WAIT_S = 2.0  # after a death on a starved machine, until anti-entropy and dials to the dead go on
+_RECORDS_SLACK_S = 1.0  # an anti-entropy round may wait this long, to share a wake-up with a probe
+_CHORES_WAIT_S = 2.0  # after a death on a starved machine, anti-entropy and dials to dead members wait this long
 _ROUTES_PAUSE_S = 0.5
-_FIRST_NEIGHBOUR_S = 60.0  # for which the first view of a huge cluster waits for a link to a neighbour
-_READ_S_MAX = 0.1  # to read what arrived during a stall of this loop, before any peer is accused
+_FIRST_NEIGHBOUR_S = 60.0  # the first view of a huge cluster waits this long for a link to a neighbour
+_READ_S_MAX = 0.1  # after a stall of this loop: time to read pending replies, before any peer is suspected
 _encode = msgspec.msgpack.Encoder().encode
 
 
 def features(settings: Settings) -> tuple[str, ...]:
-    """What HELLO and WELCOME of this plane say that we speak."""
+    """Return the optional protocol features that this plane announces in HELLO and WELCOME."""
     always = (BULK_FEATURE, OVERLAY_FEATURE, DIRECT_FEATURE)
     return (*always, RELAY_FEATURE) if settings.relay.enabled else always
 
@@ -87,13 +94,14 @@ class ControlPlane:
 
     Args:
         identity: This node's identity; the endpoints are filled in by `start`.
-        greeter: Its objection to a HELLO is replaced with ours.
-        is_overloaded: Returns whether the machine has far too few processors just now.
+        greeter: Builds and checks this plane's handshakes. It is expected to consult `object_to` for each HELLO.
+        data_side: Carries views, facts and heartbeats to the user's loop.
+        is_overloaded: Returns whether the machine has far more runnable threads than processors just now.
 
     Attributes:
         layers: The layers above this plane, in the order in which they get views and messages.
-        on_tick: Called about once in a probe's time limit, when another timer has woken the loop.
-        decider: Has a majority agree on a value; the default reports that the cluster has no consensus.
+        on_tick: Called when a timer has woken the loop, at most once per probe timeout.
+        decider: Commits a value to consensus. The default reports that the cluster has no consensus.
     """
 
     def __init__(
@@ -138,13 +146,14 @@ class ControlPlane:
         self.advising: Advising | None = None
         self._broadcasting: Broadcasting | None = None
         self._admitting: Admitting | None = None
-        self._encoded: tuple[swim.Message | None, bytes] = None, b""  # the joiners of a batch get the same member list
+        # the last SWIM message and its encoding: all joiners of a batch get the same member list
+        self._encoded: tuple[swim.Message | None, bytes] = None, b""
         self._neighbours: frozenset[NodeId] | None = None  # None: all members
         self._swim: swim.Swim | None = None
-        self._claims: dict[NodeId, swim.MemberClaim] = {}  # what we believe of the others
+        self._claims: dict[NodeId, swim.MemberClaim] = {}  # SWIM's current claim about each other member
         self._reports = MemberReports(self._claims, self._is_huge_and_starved)
         self._has_news = False
-        self._published = b""  # our record
+        self._published = b""  # this node's last published record, encoded
         self._records: records.Records | None = None
         self._decoded = DecodedRecords(lambda node: None if self._records is None else self._records.get(node))
         self._driven: dict[str, Driven[Any]] = {}
@@ -162,7 +171,8 @@ class ControlPlane:
         self.seeds = self._joiner.seeds
         self.next_view = self._views.next_view
         self._view = EMPTY_VIEW
-        self._changed: dict[NodeId, None] | None = None  # the members that differ from that view; None: any
+        # the members that have changed since `_view`; None if any member may have
+        self._changed: dict[NodeId, None] | None = None
         self._cut_off = CutOffNotices(lambda: self.links.send_clients(Envelope(Kind.CORE, "fdn.cut_off")))
         self._malformed = self._unknown_kinds = 0
         self._load_due_at = self._views_wait_until = loop.time()
@@ -171,11 +181,11 @@ class ControlPlane:
     # -- life cycle
 
     def start(self, identity: Identity, offers: bytes) -> None:
-        """Begin, once all endpoints are known.
+        """Create and start the cores. Call it once all endpoints are bound.
 
         Args:
-            identity: Complete with endpoints.
-            offers: What this node serves, encoded.
+            identity: This node's identity, with its endpoints.
+            offers: The encoded services and subscriptions of this node.
         """
         self._identity = identity
         self._greeter.now_known_as(identity)
@@ -198,7 +208,8 @@ class ControlPlane:
         self._broadcasting = Broadcasting(
             node, identity.incarnation[0], pump, self.send_core, self._on_broadcast, self._repair
         )
-        send_whole = functools.partial(self.send_core, is_whole=True)  # after a batch, the seed waits for a processor
+        # without chunks, which need further turns of the loop: after a batch, a seed is short of processor time
+        send_whole = functools.partial(self.send_core, is_whole=True)
         self._admitting = Admitting(self._claims, self._records, send_whole, self._broadcast_on_tree)
         self.overlays = Overlays(me=me, settings=self._settings, links=self.links, pump=pump, rng=self._rng, owner=self)
         self.advising = Advising(
@@ -215,7 +226,7 @@ class ControlPlane:
                 await asyncio.wait_for(self.next_view(), self._views_wait_until - self._loop.time())
 
     def offer(self, offers: bytes, draining: bool) -> None:
-        """Tell the cluster what this node serves from now on."""
+        """Publish this node's encoded services and subscriptions, and whether it is draining."""
         self._own.offer(offers, draining)
 
     def stand(self, standing: Standing) -> None:
@@ -229,15 +240,16 @@ class ControlPlane:
         self._own.set_part(name, data)
 
     def broadcast(self, protocol: str, body: bytes, wanted_by: Collection[str] | None = None) -> None:
-        """Send a layer's message to these members at least, or to all; where links are few, along a tree. Some may miss
-        it.
+        """Send a layer's message to at least the members `wanted_by`, or to all members. Delivery is best effort.
+
+        A partial overlay broadcasts to all members along the Plumtree tree. A full mesh sends to each member directly.
         """
         if not self._broadcast_on_tree(protocol, body):
             for node in self._claims if wanted_by is None else wanted_by:
                 self.send_core(NodeId(node), protocol, body)
 
     def is_crowded(self) -> bool:
-        """Whether many members have arrived recently, so that all members are slow."""
+        """Whether a join storm is in progress: many members have arrived recently, so all members are slow."""
         return self._swim is not None and self._swim.is_crowded(self._loop.time())
 
     def is_starved(self) -> bool:
@@ -245,6 +257,7 @@ class ControlPlane:
         return self._swim is not None and self._swim.is_starved(self._loop.time())
 
     def _is_starved_now(self) -> bool:
+        """Whether the machine was still overloaded at the last check, or a huge cluster is in a join storm."""
         return (self._was_overloaded and self.is_starved()) or self._is_swamped()
 
     def _is_swamped(self) -> bool:
@@ -254,35 +267,40 @@ class ControlPlane:
         return len(self._claims) > HUGE_MEMBERS and self.is_starved()
 
     def _saves_work(self) -> bool:
+        """Whether optional background work is reduced, on a starved machine or in a huge cluster's join storm."""
         return self.is_starved() or self._is_swamped()
 
     def _is_seed_slow(self) -> bool:
         return self.is_starved() or self.is_crowded()
 
     def _may_rest(self) -> bool:
+        """Whether heartbeats to an idle user loop may wait for another timer, which saves wake-ups."""
         return len(self._claims) >= LARGE_MEMBERS or self._is_seed_slow()
 
     def _is_patient(self) -> bool:
+        """Whether a peer's silence proves little: this node is joining, is starved, or sees a join storm."""
         return self._swim is not None and self._swim.is_patient(self._loop.time())
 
     def is_well(self) -> bool:
-        """Whether the user's loop turns, or has not stood for long."""
+        """Whether the user's loop is not wedged, which means blocked for `data.stall_max_s`."""
         return self._own.is_well
 
     @property
     def stalls(self) -> list[LoopStall]:
-        """The latest blocks of the user's loop, oldest first."""
+        """The latest stalls of the user's loop, oldest first."""
         return list(self._own.watch.stalls)
 
     def send_clients_away(self, only: str = "") -> None:
-        """Tell all clients, or the client `only`, that this node will stop. Spec: section 5."""
+        """Notify all clients, or the client `only`, that this node will stop. Wire specification: section 5."""
         self.links.send_clients(Envelope(Kind.CORE, "fdn.draining"), only)
 
     def leave(self, reason: str) -> None:
-        """Say goodbye to the cluster. What was sent still has to leave the sockets: `close` with a goodbye sees to
-        it.
+        """Announce to the cluster that this node leaves.
+
+        Call `close` with a goodbye afterwards, to flush the sockets.
         """
-        if self._swim is not None and self.duplicates.conflict is None:  # a duplicate must not speak for the member
+        # a duplicate process must not announce that the real member leaves
+        if self._swim is not None and self.duplicates.conflict is None:
             self._feed(SWIM, swim.LeaveCluster(reason))
             self._broadcast_claim(self._swim.me)
 
@@ -300,14 +318,14 @@ class ControlPlane:
         self.links.close(goodbye)
         await self._transport.close()
 
-    # -- what others ask
+    # -- queries and requests
 
     def view(self) -> View:
-        """The cluster as of now, round trips included, for which alone no new view is published."""
+        """Build a fresh view of the cluster. It has current round trips, whose changes alone publish no view."""
         return self._make_view()
 
     def round_trips(self) -> tuple[dict[str, float], float]:
-        """Return the smoothed round trip to each probed member by name, and a probe's time limit, in seconds."""
+        """Return the smoothed round trip to each probed member by name, and the probe timeout, in seconds."""
         assert self._swim is not None
         alive = (it for it in self._view.members.values() if it.status == "alive")
         measured = ((it.name, self._swim.rtt_s(NodeId(it.node))) for it in alive)
@@ -324,12 +342,12 @@ class ControlPlane:
         return self._identity.node
 
     def record_version(self, node: str) -> tuple[int, int] | None:
-        """The version of a node's record that we hold; None if we hold none."""
+        """Return the version of our replica of a node's record, or None if no record has arrived."""
         record = None if self._records is None else self._records.get(NodeId(node))
         return None if record is None else record.version
 
     async def ask(self, node: str, request: str, payload: Any, timeout_s: float) -> Any:
-        """Ask a member's control plane, or our own.
+        """Send a system request to a member's control plane, or to this one, and return the reply.
 
         Raises:
             As `ControlRequests.request`.
@@ -339,7 +357,7 @@ class ControlPlane:
         return await self.requests.request(node, request, payload, timeout_s)
 
     async def ping(self, node: str, channel: Channel, timeout_s: float) -> None:
-        """Return when a member's control plane has answered on `coordination` or `gossip`.
+        """Return when a member's control plane has replied on `coordination` or `gossip`.
 
         Raises:
             As `ControlRequests.request`.
@@ -348,25 +366,28 @@ class ControlPlane:
             await self.requests.request(node, "fdn.node.ping", None, timeout_s, channel)
 
     def where(self) -> str:
-        """Which code holds the user's loop right now, for people."""
+        """Describe the code that is blocking the user's loop, for logs and operators."""
         return self._data_side.where()
 
     def watch_stalls(self, on_stall: Callable[[], None]) -> None:
-        """Call `on_stall` on this plane's loop when the user's loop stands still. Either loop may ask for that."""
+        """Call `on_stall` on this plane's loop whenever the user's loop stalls. Either loop may call this method."""
         self._own.on_stall.append(on_stall)
 
     def holder(self) -> tuple[str, bool]:
-        """Return a name for the work that has wedged the user's loop, if any, and whether no caller waits for it."""
+        """Return a name for the work that has wedged the user's loop, and whether that work has no waiting caller.
+
+        The name is empty while the loop is not wedged.
+        """
         return ("", False) if self._own.is_well else self._data_side.holder()
 
     def gone_s(self) -> dict[str, float]:
-        """Seconds since each remembered member died or left, by node id."""
+        """Return the seconds since each remembered member died or left, by node id."""
         assert self._swim is not None
         claims = self._swim.members(self._loop.time())
         return {node: claim.age_s for node, claim in claims.items() if not is_live(claim)}
 
     def why(self, node: str) -> list[tuple[float, swim.Statement]]:
-        """What led to what we believe of another member, oldest first, each with its age in seconds."""
+        """Return the evidence behind another member's status, oldest first, each statement with its age in seconds."""
         assert self._swim is not None
         now = self._loop.time()
         return [(now - said.at, said) for said in self._swim.why(NodeId(node))]
@@ -394,7 +415,10 @@ class ControlPlane:
         )
 
     def object_to(self, hello: Hello) -> Refused | None:
-        """Return why an otherwise valid HELLO is refused: this node is leaving, or a live member has that name."""
+        """Return why an otherwise valid HELLO is refused, or None.
+
+        This node may be not ready or leaving, or a live member may already have the peer's id or name.
+        """
         if self._swim is None or self._closed:
             return Refused(RefusedCode.LEAVING, f"node {self._identity.name!r} is not ready", retry=True)
         if self._swim.me.status is swim.Status.LEFT:
@@ -407,7 +431,7 @@ class ControlPlane:
         return name_objection(hello, (self._swim.me, *self._claims.values(), *self._swim.waiting.values()))
 
     def on_beat(self) -> None:
-        """The user's loop has answered."""
+        """Record that the user's loop has replied to a heartbeat."""
         self._own.on_beat()
 
     def decide(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:
@@ -415,11 +439,11 @@ class ControlPlane:
         self.decider(key, value, timeout_s, done)
 
     def pin(self, nodes: Collection[str]) -> None:
-        """Keep direct links to exactly these members, whatever the overlay: voters, say. See `Overlays.pin`."""
+        """Keep direct links to these members, such as the voters, in any overlay. See `Overlays.pin`."""
         assert self.overlays is not None
         self.overlays.pin(nodes)
 
-    # -- the links tell
+    # -- events from the links; see `LinksOwner`
 
     def on_met(self, identity: Identity, inbound: bool, is_newcomer: bool = False) -> None:
         if inbound:
@@ -427,23 +451,23 @@ class ControlPlane:
         if identity.endpoints and not lives_elsewhere(identity, self._claims.get(NodeId(identity.node))):
             if self._swim is not None and self._records is not None and self._joiner.is_newcomer:
                 self._swim.is_joining = True
-                self._driven[RECORDS].waits_until = math.inf  # its rounds would dial other joiners
+                self._driven[RECORDS].waits_until = math.inf  # anti-entropy rounds would dial other joiners
                 is_new = (
                     identity.node not in self._claims and identity.node != self._identity.node
-                )  # `join` may list it
+                )  # the seed list may name this node itself
                 if is_new and (record := self._records.published()) is not None:
                     self.send_core(NodeId(identity.node), RECORDS, records.encode(record), identity.endpoints)
             self._feed(SWIM, swim.Met(claim_of(identity), is_newcomer))
 
     def on_id_taken(self, refused: Refused) -> None:
-        # Without `retry` the refusal is the duplicate's own, and an established member does not give way to it.
+        # A refusal without `retry` comes from the duplicate process itself. An established member does not yield to it.
         if refused.retry or self._joiner.is_newcomer:
             self.duplicates.check(refused.endpoint)
 
     def on_evidence(self, node: str, event: ConnectionEvent) -> None:
         claim = self._claims.get(NodeId(node))
         if claim is None or event.endpoint not in claim.endpoints.values():
-            return  # about an address that the member no longer has
+            return  # the evidence concerns a former address of the member
         self._feed(SWIM, swim.Evidence(NodeId(node), _EVIDENCE[event.kind], event.detail))
 
     def on_link_lost(self, node: str, why: str) -> None:
@@ -480,13 +504,17 @@ class ControlPlane:
 
     def on_links_changed(self) -> None:
         was_in_touch, self._is_in_touch = self._is_in_touch, any(map(self.links.leads_to, self._neighbours or ()))
-        if not (was_in_touch and self._is_in_touch):  # with a linked neighbour, no other link shows in a view
+        # while a neighbour is linked, the other links do not affect the view
+        if not (was_in_touch and self._is_in_touch):
             self._changed = None
             self._views.request()
         self._tell_routes_soon()
 
     def _tell_routes_soon(self) -> None:
-        """A seed's links change by the thousand, and each telling visits them all."""
+        """Report the state of the links to the relay core. With very many links, batch the reports.
+
+        A seed's links change by the thousand, and each report iterates over all of them.
+        """
 
         def tell() -> None:
             self._tells_routes = False
@@ -498,12 +526,13 @@ class ControlPlane:
             self._tells_routes = True
             self._loop.call_later(_ROUTES_PAUSE_S, tell)
 
-    # -- the driver
+    # -- incoming messages, and the effects of the cores
 
     def _on_core(self, session: Session, envelope: Envelope) -> None:
         sender = NodeId(session.peer)
         try:
-            if sender == self._identity.node:  # our word to ourselves takes no network; it would be believed
+            # a node never sends to itself over the network, and would trust such a message
+            if sender == self._identity.node:
                 raise RemoteProtocolError("the peer claims to be this node")
             if envelope.to == BULK:
                 self._on_piece(sender, envelope.body)
@@ -513,13 +542,13 @@ class ControlPlane:
             self._on_malformed(sender, error)
 
     def _on_malformed(self, peer: str, error: RemoteProtocolError) -> None:
-        # One line for the first and then for each doubling: a hostile peer must not be able to fill a disk.
+        # Log only when the count is a power of two, so that a hostile peer cannot fill the disk.
         self._malformed += 1
         if self._malformed & (self._malformed - 1) == 0:
             _log.warning("message from %s dropped: %s", peer, error, extra={"peer": peer})
 
     def _on_piece(self, sender: NodeId, body: msgspec.Raw) -> None:
-        if not is_live(self._claims.get(sender)):  # no later event would make us forget what it sends
+        if not is_live(self._claims.get(sender)):  # no later membership event would free the chunks of such a sender
             raise RemoteProtocolError(f"bulk from {sender}, which is not a living member")
         self.bulk.on_message(sender, body)
 
@@ -528,16 +557,17 @@ class ControlPlane:
         return claim.endpoints.get(Channel.GOSSIP.value, "") if claim is not None and is_live(claim) else ""
 
     def _on_bulk(self, sender: str, protocol: str, body: bytearray) -> None:
-        """A message of a core has come in pieces, and is whole."""
+        """Dispatch a message that was reassembled from chunks."""
         self._take_in(NodeId(sender), protocol, body)
 
     def _take_in(self, sender: NodeId, protocol: str, body: msgspec.Raw | bytearray) -> None:
+        """Pass a member's message to the core or the layer that implements its protocol."""
         if protocol == SWIM:
             message = swim.decode(body)
             self._feed(SWIM, swim.Received(sender, message))
             if isinstance(message, PushPull):
                 self._joiner.on_member_list(sender, [claim.subject for claim in message.claims])
-                self._pump.run(lambda: None)  # ends the joining
+                self._pump.run(lambda: None)  # runs `_settle`, which ends the joining state
         elif protocol == RECORDS:
             self._on_records_message(sender, records.decode(body))
         elif protocol == RELAY and self.routes.core is not None and is_live(self._claims.get(sender)):
@@ -550,12 +580,14 @@ class ControlPlane:
             self._unknown_kinds += 1
 
     def _on_records_message(self, sender: NodeId, message: RecordsMessage) -> None:
+        """Feed an anti-entropy message to its core, unless the sender is a joiner that waits for admission."""
         if self._swim is None or self._admitting is None or sender not in self._swim.waiting:
             self._feed(RECORDS, records.RecordReceived(sender, message, passes_on=True))
         else:
             self._admitting.hold(sender, message, self._swim.waiting)
 
     def _end_joining(self) -> None:
+        """Resume anti-entropy and the overlay, once this node has a member list or has stopped joining."""
         if self._swim is not None and self.overlays is not None and not self._joiner.is_newcomer:
             self._swim.is_joining = False
             self._driven[RECORDS].waits_until = self._loop.time()
@@ -574,7 +606,7 @@ class ControlPlane:
             driven.feed(message)
 
     def _settle(self) -> None:
-        """All cores have done what followed from an input."""
+        """Update the joining state, and publish a view if one is due. The pump calls this when it has no input left."""
         if self._joiner.is_newcomer != self._is_newcomer:
             self._is_newcomer = not self._is_newcomer
             self._greeter.set_feature(NEWCOMER_FEATURE, self._is_newcomer)
@@ -586,7 +618,8 @@ class ControlPlane:
             if not self._is_huge_and_starved():
                 self._reports.flush()
             self.advising.on_news()
-        has_preview = self._is_newcomer and len(self._claims) > HUGE_MEMBERS  # each of its parts would cost a view
+        # a seed sends the member list of a huge batch in several parts, and each would cost a view
+        has_preview = self._is_newcomer and len(self._claims) > HUGE_MEMBERS
         if not (has_preview or self._lacks_first_neighbour()):
             self._views.publish_if_due(len(self._claims))
         self._joiner.check_settled()
@@ -607,16 +640,18 @@ class ControlPlane:
             layer.on_view(view)
 
     def _on_wake(self) -> None:
+        """Do the periodic work that has no timer of its own: heartbeats, `on_tick` and the check of the load."""
         self._own.on_wake()
         if (now := self._loop.time()) >= self._load_due_at:
             self._load_due_at = now + self._ack_timeout_s
             self.on_tick()
             was_overloaded, self._was_overloaded = self._was_overloaded, self._is_overloaded()
-            if was_overloaded and self._was_overloaded:  # one look may meet timers that fire together
+            if was_overloaded and self._was_overloaded:  # a single sample may just catch timers that fire together
                 self._feed(SWIM, swim.Starved())
 
     def _on_late(self, lag_s: float) -> float:
-        self._driven[SWIM].feed_now(swim.Late(lag_s))  # before what has come: it begins its probes again with that
+        """Tell SWIM that this loop ran late. Return how long its ticks wait, so that pending replies are read first."""
+        self._driven[SWIM].feed_now(swim.Late(lag_s))  # before any queued input, because SWIM restarts its probes on it
         return min(lag_s, _READ_S_MAX)
 
     def _on_swim(self, effect: swim.Effect) -> None:
@@ -644,6 +679,7 @@ class ControlPlane:
                 assert_never(effect)
 
     def _on_admitted(self, batch: swim.Admitted) -> None:
+        """Apply a batch of joiners that this seed has admitted, and announce the batch to the cluster."""
         assert self._admitting is not None
         assert self.overlays is not None
         for change in batch.changes:
@@ -657,6 +693,7 @@ class ControlPlane:
                 self._on_within_earshot(joiner, has_records=True)
 
     def _set_records_slack(self) -> None:
+        """Let anti-entropy share wake-ups with other timers in a large cluster, unless it has a batch to forward."""
         is_urgent = self._records is None or self._records.has_batch or len(self._claims) < LARGE_MEMBERS
         if driven := self._driven.get(RECORDS):
             driven.slack_s = 0.0 if is_urgent else _RECORDS_SLACK_S
@@ -678,6 +715,7 @@ class ControlPlane:
                 assert_never(effect)
 
     def _on_member_changed(self, change: swim.MemberChanged, *, is_batched: bool = False) -> None:
+        """Propagate a change of SWIM's member table to the overlay, the other cores, the layers and the facts."""
         self._note_changed(change.subject)
         if change.after is None:
             self._changed = None
@@ -695,13 +733,13 @@ class ControlPlane:
             self.fact(fact)
         if is_live(change.after) and not is_live(change.before):
             alive = records.PeerAlive(change.subject, is_restarted(change))
-            if is_batched:  # its record follows within this step
+            if is_batched:  # the member's record follows within this step
                 self._driven[RECORDS].feed_now(alive)
             else:
                 self._feed(RECORDS, alive)
                 if self.links.is_open(change.subject, Channel.GOSSIP):
                     self._on_within_earshot(change.subject)
-        elif is_live(change.after) and is_restarted(change):  # what waited for the former process is lost
+        elif is_live(change.after) and is_restarted(change):  # requests to the former process will get no reply
             self.on_link_lost(change.subject, "it has restarted")
         if is_ours_to_tell(change, self._swim.me.subject) and not self._is_left_to_gossip():
             self._broadcast_claim(change.after)
@@ -712,7 +750,7 @@ class ControlPlane:
             self.requests.on_gone(change.subject)
             self._feed(RECORDS, records.PeerGone(change.subject))
             self.routes.feed(relay.PeerGone(change.subject))
-            if self._is_starved_now():  # the news of further deaths needs the processors more
+            if self._is_starved_now():  # detecting further deaths needs the processors more
                 self._driven[RECORDS].waits_until = self._joiner.driven.waits_until = change.at + _CHORES_WAIT_S
 
     def _is_left_to_gossip(self) -> bool:
@@ -723,7 +761,8 @@ class ControlPlane:
     def _send_request(self, node: str, envelope: Envelope, channel: Channel) -> bool:
         claim = self._claims.get(NodeId(node))
         endpoint = ""
-        if claim is not None and self._neighbours is not None:  # in a full mesh there is a link, or it is down
+        # a full mesh always has a kept link, so nothing is dialled
+        if claim is not None and self._neighbours is not None:
             endpoint = claim.endpoints.get(channel.value, "")
         return self.links.send(node, channel, envelope, endpoint)
 
@@ -741,7 +780,7 @@ class ControlPlane:
                 self._changed.update(dict.fromkeys(moved))
             self._feed(SWIM, swim.Neighbours(self._neighbours))
             self._feed(RECORDS, records.Broadcasts(self._neighbours is not None))
-            if former is None:  # only the peers of the full mesh have anything to lose
+            if former is None:  # coming from a full mesh, only the peers of anti-entropy can be affected
                 assert self._records is not None
                 moved = self._records.peers()
             for node in self._claims if moved is None else filter(self._claims.__contains__, moved):
@@ -756,11 +795,11 @@ class ControlPlane:
             self._introduce_us()
 
     def _introduce_us(self) -> None:
-        """Announce this node, now that it has a peer to tell."""
+        """Broadcast this node's claim and record, now that it has its first broadcast peer."""
         assert self._swim is not None
         assert self._records is not None
         assert self._broadcasting is not None
-        if self.is_crowded():  # the neighbours pass our claim and our record on, together with others
+        if self.is_crowded():  # the neighbours forward our claim and our record in batches
             return
         self._broadcast_claim(self._swim.me)
         published = self._records.published()
@@ -772,7 +811,7 @@ class ControlPlane:
             self._broadcast_on_tree(SWIM, swim.encode(Gossip((claim,))))
 
     def _broadcast_on_tree(self, protocol: str, body: bytes) -> bool:
-        """Return False in a full mesh, which has no tree."""
+        """Broadcast along the Plumtree tree. Return False in a full mesh, which has no tree."""
         if self._neighbours is None or self._broadcasting is None:
             return False
         self._broadcasting.broadcast(protocol, body)
@@ -790,12 +829,15 @@ class ControlPlane:
             self._on_malformed(root, error)
 
     def _repair(self, peer: NodeId) -> None:
-        """A neighbour holds a broadcast that did not come: most are records, and what else is missing is gossiped."""
+        """Start anti-entropy with a neighbour that holds a missed broadcast.
+
+        Most broadcasts are records. Gossip repairs any other loss.
+        """
         if self._neighbours is not None and peer in self._neighbours:
             self._feed(RECORDS, records.PeerUp(peer))
 
     def name_of(self, node: str) -> str:
-        """A member's name; the id of one that is none."""
+        """Return a member's name, or the id itself if the node is unknown."""
         if node == self._identity.node:
             return self._identity.name
         return self._claims[NodeId(node)].name if node in self._claims else node

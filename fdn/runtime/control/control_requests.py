@@ -1,6 +1,7 @@
-"""System requests on the coordination channel. A node answers them for nodes and clients without the user's loop.
+"""System requests: the control plane's RPC between nodes, and from clients, on the `coordination` channel.
 
-`fdn members`, `fdn info`, pings and the like keep working while the user's code is stuck.
+The control plane's loop dispatches them. So `fdn members`, `fdn info` and pings keep working while user code blocks the
+user's loop.
 """
 
 import asyncio
@@ -34,31 +35,33 @@ __all__ = ("Answer", "ControlRequests", "asking", "decode_answer")
 
 Answer = Callable[[Any], Any | Awaitable[Any]]
 asking: contextvars.ContextVar[bytes | str] = contextvars.ContextVar("asking", default="")
-"""The requester of the asynchronous answer being made: `Session.owner`, or empty for this node itself."""
+"""The requester that the current asynchronous handler serves: `Session.owner`, or empty for this node itself."""
 
 _log = logging.getLogger("fdn.runtime.control_requests")
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
-_REQUEST_BYTES_MAX = 2 * 1024 * 1024  # twice what the log takes; reading more would keep heartbeats waiting
-_ANSWERING_MAX = 4096  # requests being answered at once, watches among them; further ones are refused
+_REQUEST_BYTES_MAX = 2 * 1024 * 1024  # twice the Raft log's limit; decoding more would delay heartbeats
+_ANSWERING_MAX = 4096  # asynchronous handlers at a time, watches included; further requests are refused
 _LAST_WORDS_S = 1.0
 
 
 class ControlRequests:
-    """Both directions: answers to others, and requests of our own.
+    """Sends this node's system requests, and serves those of members and clients.
 
     Args:
-        node: Our node id, for errors.
-        send: Sends an envelope to a node on coordination or gossip; False if there is no way.
+        node: This node's id, for errors.
+        first_id: The start of the call ids.
+        send: Sends an envelope to a node on `coordination` or `gossip`. Returns False if there is no usable link.
 
     Attributes:
-        answers: What is answered, by name.
-        find_answer: Looks up a name that `answers` lacks, for a client or for a member.
-        hooks: Callbacks by request, which get the caller's id before the request is answered.
+        answers: The handlers, by request name.
+        find_answer: Looks up a handler that `answers` lacks, given the name and whether the requester is a client.
+        hooks: Callbacks by request name. Each gets the requester's id before the handler runs.
         is_closed: Whether `close` was called.
-        object_to: Why a session may not ask this with that payload, None if it may. Without it every request is
+        object_to: Authorises a session's request and payload: returns a denial, or None. If unset, every request is
             allowed.
-        object_to_answer: Why it may not be told the answer, for which it may have waited for long.
+        object_to_answer: Authorises again before an asynchronous reply is sent, because the handler may have waited for
+            long.
     """
 
     def __init__(
@@ -71,7 +74,8 @@ class ControlRequests:
         self._pending: dict[int, tuple[str, asyncio.Future[Any]]] = {}
         self._repeatable: set[int] = set()  # the ids of pending requests that fail when their link is lost
         self._tasks: set[asyncio.Task[None]] = set()
-        self._of_owner: collections.Counter[bytes | str] = collections.Counter()  # of those, by `Session.owner`
+        # the number of `_tasks`, by `Session.owner`
+        self._of_owner: collections.Counter[bytes | str] = collections.Counter()
         self.is_closed = False
         self.answers: dict[str, Answer] = {}
         self.find_answer: Callable[[str, bool], Answer | None] = lambda name, is_client: None
@@ -82,19 +86,19 @@ class ControlRequests:
     async def request(
         self, node: str, target: str, payload: Any, timeout_s: float, channel: Channel = Channel.COORDINATION
     ) -> Any:
-        """Ask another node.
+        """Send a request to a node, and return the decoded reply.
 
         Raises:
-            Unreachable: There is no link to it.
-            DeadlineExceeded: No answer in time, or none to come: the node is gone. It may have done it.
-            Error: As the node answered.
+            Unreachable: There is no link to the node.
+            DeadlineExceeded: No reply came in time, or the node is gone. The request may have run.
+            Error: The node replied with this error.
         """
         return decode_answer(
             await self.request_encoded(node, target, msgspec.Raw(_encode(payload)), timeout_s, channel)
         )
 
     async def request_repeatable(self, node: str, target: str, payload: Any, timeout_s: float) -> Any:
-        """Like `request`, but raise `Unreachable` when the link is lost, so that the caller can repeat it at once."""
+        """Like `request`, but raise `Unreachable` when the link is lost, so that the caller can retry at once."""
         call_id = self._coming_id()
         self._repeatable.add(call_id)
         try:
@@ -103,11 +107,14 @@ class ControlRequests:
             self._repeatable.discard(call_id)
 
     def on_link_lost(self, node: str) -> None:
-        """Fail the repeatable requests to a member. The lost connection may have held them, or their answers."""
+        """Fail the retryable requests to a member. The lost connection may have held them, or their replies."""
         _fail_as_lost(node, self._repeatable_to(node))
 
     def on_dialled_by(self, node: str) -> None:
-        """Fail the repeatable requests that a member's new connection does not answer. Its former one may have."""
+        """Fail the pending retryable requests to a member that has dialled again, after a grace period.
+
+        Their replies may have been lost with the member's former connection.
+        """
         if waiting := self._repeatable_to(node):
             self._loop.call_later(_LAST_WORDS_S, _fail_as_lost, node, waiting)
 
@@ -121,7 +128,7 @@ class ControlRequests:
     async def request_encoded(
         self, node: str, target: str, body: msgspec.Raw, timeout_s: float, channel: Channel = Channel.COORDINATION
     ) -> msgspec.Raw:
-        """Ask any member, this node included, and return the encoded answer. Raises the errors of `request`."""
+        """Send a request to any member, this node included, and return the encoded reply. Raises as `request`."""
         call_id = self._next_id = self._coming_id()
         future: asyncio.Future[msgspec.Raw] = self._loop.create_future()
         try:
@@ -134,20 +141,20 @@ class ControlRequests:
             async with asyncio.timeout(timeout_s):
                 return await future
         except DeadlineExceeded:
-            raise  # the answer; or there will be none
+            raise  # the node's own error reply, or the node is gone: keep the message
         except TimeoutError as error:
             raise DeadlineExceeded(f"node {node} did not answer {target} within {timeout_s:g} s") from error
         finally:
             self._pending.pop(call_id, None)
 
     def on_gone(self, node: str) -> None:
-        """Fail the requests to a member that is dead or has left, after its last answers have had time to arrive."""
+        """Fail the requests to a member that is dead or has left, after a grace period for its last replies."""
         waiting = [future for asked, future in self._pending.values() if asked == node]
         if waiting:
             self._loop.call_later(_LAST_WORDS_S, _give_up, node, waiting)
 
     async def answer_here(self, target: str, payload: Any) -> Any:
-        """What this node itself answers, in the plain values that would cross the network.
+        """Run this node's own handler. The result is encoded and decoded, so that it equals a remote reply.
 
         Raises:
             NotFound: There is no such request.
@@ -159,7 +166,7 @@ class ControlRequests:
         return _decode(_encode(await result if inspect.isawaitable(result) else result))
 
     def on_envelope(self, session: Session, envelope: Envelope) -> bool:
-        """Take a CALL, REPLY or ERROR. Returns False for any other kind."""
+        """Handle a CALL, REPLY or ERROR, and ignore a CANCEL. Return False for any other kind."""
         if envelope.kind == Kind.CALL:
             self._on_call(session, envelope)
         elif envelope.kind in (Kind.REPLY, Kind.ERROR):
@@ -167,11 +174,11 @@ class ControlRequests:
             if future is not None and node == session.peer and not future.done():
                 self._settle(future, envelope)
         else:
-            return envelope.kind == Kind.CANCEL  # answers here are quick; a late one finds no waiting request
+            return envelope.kind == Kind.CANCEL  # handlers here are quick, and the requester ignores a late reply
         return True
 
     async def close(self) -> None:
-        """Cancel the answers in progress, and fail this node's pending requests."""
+        """Cancel the running handlers, and fail this node's pending requests."""
         self.is_closed = True
         for node, future in self._pending.values():
             if not future.done():
@@ -181,7 +188,7 @@ class ControlRequests:
         await cancel_all(*self._tasks)
 
     async def _answer_as_peer(self, target: str, body: msgspec.Raw) -> msgspec.Raw:
-        """Answer this node's own request with the bytes or the error that a peer would get."""
+        """Serve this node's own request, with the same bytes or error that a peer would get."""
         try:
             return msgspec.Raw(_encode(await self.answer_here(target, _decode(body))))
         except Exception as error:
@@ -197,6 +204,7 @@ class ControlRequests:
             future.set_exception(error)
 
     def _on_call(self, session: Session, envelope: Envelope) -> None:
+        """Check a request's limits and permission, and run its handler. An awaitable result gets its own task."""
         answer = self.answers.get(envelope.to) or self.find_answer(envelope.to, session.is_client)
         if answer is None:
             hint = "services are called on the data channel" if not envelope.to.startswith("fdn.") else ""
@@ -248,6 +256,7 @@ class ControlRequests:
             del self._of_owner[owner]
 
     async def _answer_later(self, session: Session, call: Envelope, payload: Any, result: Awaitable[Any]) -> None:
+        """Await a handler's result, authorise the requester again, and send the reply or the error."""
         asking.set(session.owner)  # in this task's context alone
         value = None
         try:
@@ -262,7 +271,7 @@ class ControlRequests:
                 hint="read less at once; any change that was asked for is made",
                 reason="too_large",
             )
-            if isinstance(value, dict):  # its numbers still tell the caller what was done
+            if isinstance(value, dict):  # the integer fields still tell the caller what was done
                 large.facts |= {name: field for name, field in value.items() if isinstance(field, int)}
             self._fail(session, call.id, large)
         except Exception as error:
@@ -279,10 +288,10 @@ class ControlRequests:
 
 
 def decode_answer(body: msgspec.Raw) -> Any:
-    """Decode the answer to a system request.
+    """Decode the reply to a system request.
 
     Raises:
-        Error: The answer is not valid MessagePack.
+        Error: The reply is not valid MessagePack.
     """
     try:
         return _decode(body)

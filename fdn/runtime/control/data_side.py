@@ -1,4 +1,8 @@
-"""Hands views, facts and beats from the control plane to the user's loop, without waiting."""
+"""The bridge from the control plane's thread to the user's loop: views, facts and heartbeats, without waiting.
+
+A heartbeat (*beat*) measures the lag of the user's loop; see `fdn.runtime.diagnostics.stall_watch`. A loop that is
+provably asleep in `select` is not woken for a beat, which saves an idle node processor time.
+"""
 
 import asyncio
 import collections
@@ -23,8 +27,10 @@ _WORK_KINDS = ("task", "timer", "durable", "actor")  # of the asyncio tasks that
 _FDN = __file__.removesuffix(os.path.join("runtime", "control", "data_side.py"))
 _ASYNCIO = os.path.dirname(asyncio.__file__) + os.sep
 _CHORES_S = 1.5  # between two calls of `on_beat` on a sleeping loop
-_QUIET_NS = 2_000_000  # processor time between two beats, above which a loop is busy and its lag is measured
-_QUIET_SHARE = 0.04  # of the time between two beats; nodes that share a loop would keep each other awake
+_QUIET_NS = 2_000_000  # a loop that used more processor time between two beats counts as busy, and its lag is measured
+# The same limit as a share of the time between two beats. Without it, nodes that share a loop would keep each other
+# awake.
+_QUIET_SHARE = 0.04
 
 
 class LoopSide:
@@ -32,11 +38,12 @@ class LoopSide:
 
     Args:
         loop: The user's loop.
-        thread_id: The thread that runs it, to name what holds it.
-        on_view: Called there with the newest view, when there is another than the last time.
-        on_fact: Called there with each fact.
-        on_beat: Called there with each beat.
-        has_chores: Returns whether `on_beat` has work even on a sleeping loop. Called on the control plane's thread.
+        thread_id: The thread that runs the user's loop. Its stack shows the blocking code.
+        on_view: Called on the user's loop with the newest view. A busy loop skips intermediate views.
+        on_fact: Called on the user's loop with each fact.
+        on_beat: Called on the user's loop with each heartbeat.
+        has_chores: Returns whether `on_beat` has periodic work even on a sleeping loop. Called on the control plane's
+            thread.
     """
 
     def __init__(
@@ -74,7 +81,8 @@ class LoopSide:
         self._post(self._on_fact, fact)
 
     def beat(self) -> bool:
-        if threading.get_ident() == self._thread_id:  # it would only find out that it is late itself
+        # both planes share one loop, so a posted beat would only measure the caller's own lag
+        if threading.get_ident() == self._thread_id:
             GC.drain()
             if has_chores := self._has_chores():
                 self._on_beat()
@@ -92,11 +100,11 @@ class LoopSide:
         return True
 
     def where(self) -> str:
-        """The innermost frames of the user's thread; inside C code, the frame that called it."""
+        """Describe the innermost frames of the user's thread. Inside C code, that is the calling Python frame."""
         frame = current_frames().get(self._thread_id)
         if frame is None:
             return "its thread is gone"
-        places: list[str] = []  # `traceback` would read the sources of all callers, while heartbeats wait
+        places: list[str] = []  # `traceback` would read the source files of all callers, which delays heartbeats
         while frame is not None and len(places) < _FRAMES_SHOWN_MAX:
             code = frame.f_code
             places.append(f"{code.co_name} ({os.path.basename(code.co_filename)}:{frame.f_lineno})")
@@ -104,9 +112,12 @@ class LoopSide:
         return ", called from ".join(places)
 
     def holder(self) -> tuple[str, bool]:
-        """Return a name for the work that holds the loop, equal on every node, and whether no caller waits for it."""
+        """Return a name for the work that blocks the loop, and whether it is background work without a caller.
+
+        The same work has the same name on every node.
+        """
         frame, function = current_frames().get(self._thread_id), ""
-        # The outermost function of the user stays the same while a computation goes on.
+        # The outermost user function stays the same throughout a computation, unlike the innermost one.
         while frame is not None and not (file := frame.f_code.co_filename).startswith(_ASYNCIO):
             if not file.startswith(_FDN):
                 function = f"{frame.f_code.co_qualname} ({os.path.basename(file)})"
@@ -118,7 +129,7 @@ class LoopSide:
         return f"{kind} {name} in {function}"[:_WORK_MAX], kind != "actor"
 
     def _is_asleep(self) -> bool:
-        """Return whether the loop waits for events. Only the standard loop on Linux reveals that."""
+        """Return whether the loop is waiting in `select`. Only the standard loop on Linux reveals that."""
         if self._cpu_clock is None or not self._loop.is_running():
             return False
         before_ns, looked_ns, self._looked_ns = self._cpu_ns, self._looked_ns, time.monotonic_ns()
@@ -142,12 +153,12 @@ class LoopSide:
 
     def _take_view(self) -> None:
         view = self._newest
-        if view is not None and view is not self._taken:  # else a newer one was here already: a busy loop skips some
+        if view is not None and view is not self._taken:  # otherwise an earlier call has delivered the newest view
             self._taken = view
             self._on_view(view)
 
     def _post(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Wake the loop once for a row of calls: each wake-up is a system call, and hands the GIL over."""
+        """Queue a call for the user's loop. A batch shares one wake-up, which costs a system call and the GIL."""
         self._posted.append((function, arguments))
         if not self._is_woken:
             self._is_woken = True
@@ -163,5 +174,5 @@ class LoopSide:
             function, arguments = self._posted.popleft()
             try:
                 function(*arguments)
-            except Exception as error:  # as the loop treats a callback: the rest of the row still runs
+            except Exception as error:  # like the loop's own callbacks: the rest of the batch still runs
                 self._loop.call_exception_handler({"message": f"{function!r} has failed", "exception": error})

@@ -1,4 +1,4 @@
-"""Requests that one node answers for the whole cluster, by sending them on to every member with `local` set."""
+"""Cluster-wide queries: one node forwards a request to every member with `local` set, and collects the replies."""
 
 from typing import Annotated, Any
 
@@ -10,11 +10,11 @@ __all__ = ("ClusterQuery", "gather")
 
 
 class ClusterQuery(msgspec.Struct, kw_only=True):
-    """The fields that these requests share.
+    """The base class of cluster-wide queries.
 
     Attributes:
-        local: Answer for this node alone, in the form that members exchange.
-        nodes: Names of the members to ask. None asks all members.
+        local: Reply for this node alone, in the form that members exchange.
+        nodes: The names of the members to query. None queries all members.
         timeout_s: How long to wait for a member.
     """
 
@@ -24,7 +24,7 @@ class ClusterQuery(msgspec.Struct, kw_only=True):
 
 
 async def gather(part: Part, request: str, query: ClusterQuery, kind: Any) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return each member's answer as a `kind` by name, and the `answered` and `missing` fields of the result."""
+    """Query the members. Return their replies as `kind` by name, and the result's `answered` and `missing` fields."""
     asked = msgspec.structs.replace(query, local=True, nodes=None)
     result = await part.ask_all(request, asked, members=query.nodes, timeout_s=query.timeout_s)
     answers, missing = {}, msgspec.to_builtins(result.missing)

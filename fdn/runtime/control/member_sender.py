@@ -27,7 +27,7 @@ class MemberSender:
         self._bulk = bulk
 
     def send(self, node: str, protocol: str, body: bytes) -> bool:
-        """Send a layer's message to a member on `coordination`, if there is a way to it. Never waits."""
+        """Send a layer's message to a live member on `coordination`, without waiting. Return False if it is dropped."""
         claim = self._claims.get(NodeId(node))
         if claim is None or not is_live(claim):
             return False
@@ -43,11 +43,11 @@ class MemberSender:
         *,
         is_whole: bool = False,
     ) -> None:
-        """Send a message of a core: at once, or in pieces when it is so long that it would hold up others.
+        """Send a core's message on `gossip`. A message that is long enough to delay others is sent in chunks.
 
         Args:
-            endpoints: Of one that membership does not know.
-            is_whole: Never send pieces, which need further turns of this loop.
+            endpoints: The peer's endpoints, used if membership does not know the peer.
+            is_whole: Never send chunks, which need further turns of this loop.
         """
         if not is_whole and len(body) > self._bulk.settings.whole_bytes_max and self._links.speaks(peer, BULK_FEATURE):
             self._bulk.send(peer, protocol, body)
@@ -61,5 +61,5 @@ class MemberSender:
             if claim is not None and said and said != endpoint:
                 self._links.send_aside(peer, Channel.GOSSIP, envelope, said)
                 return
-            endpoint = endpoint or said  # of a joiner that waits
+            endpoint = endpoint or said  # a joiner that waits for admission is known only by its HELLO
         self._links.send(peer, Channel.GOSSIP, envelope, endpoint)

@@ -1,4 +1,4 @@
-"""Connects typed requests to the methods that answer them."""
+"""Dispatch of typed requests to handler methods, which the decorator `answers` marks."""
 
 import functools
 import inspect
@@ -22,7 +22,10 @@ class _Marker(Protocol[_A]):
 
 
 def answers(*kinds: type[Request[_A]]) -> _Marker[_A]:
-    """Mark an `async def` method as the answer to requests. A type checker compares its result with their answer."""
+    """Mark an `async def` method as the handler of these request classes.
+
+    A type checker compares the method's return type with the reply type that the requests declare.
+    """
 
     def mark(method: Any) -> Any:
         method.answered_requests = kinds
@@ -32,10 +35,10 @@ def answers(*kinds: type[Request[_A]]) -> _Marker[_A]:
 
 
 async def dispatch(request: Request[_A], *responders: object) -> _A:
-    """Answer a request with the marked method of the first responder that has one.
+    """Call the marked method of the first responder that handles the request's class, and return its result.
 
     Raises:
-        NotFound: No responder answers the request.
+        NotFound: No responder handles the request.
     """
     for responder in responders:
         kind: type = type(responder)

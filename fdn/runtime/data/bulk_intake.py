@@ -1,7 +1,8 @@
-"""Receives large messages from all peers in pieces, for the data plane.
+"""The data plane's receiver of large messages, which arrive from all peers as CHUNK envelopes.
 
-A message that is whole goes to the handler of its kind as if it had come in one batch. What it takes of the memory for
-large messages is given back when that handler has taken it up, or its flow has. Only then may its sender begin another.
+A reassembled message goes to the handler of its kind, as if it had arrived in one batch. Large messages have their own
+credit window and memory budget. A message holds its share until its handler has consumed it, or its flow has taken it
+over (see `fdn.runtime.data.flow_credit`). Only then does the sender get that credit back.
 """
 
 import logging
@@ -18,7 +19,7 @@ from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("BULK", "BulkIntake", "read_bulk_credit")
 
-BULK: Final = "bulk"  # `to` of a CREDIT that is about large messages
+BULK: Final = "bulk"  # `to` of a CREDIT for the window of large messages
 _REASON_MAX: Final = 300  # characters
 
 _log = logging.getLogger("fdn.runtime.bulk_intake")
@@ -30,9 +31,9 @@ class BulkIntake:
     """Reassembles large incoming messages and passes them to their handlers. All methods belong to the user's loop.
 
     Args:
-        limits: Bounds.
-        handlers: By kind, as the data plane has them.
-        clock: For the pace of transfers.
+        limits: The limits on sizes and memory.
+        handlers: The data plane's handlers, by envelope kind.
+        clock: Times the transfers, to find the slow ones.
         on_dispatched: See `FlowCredit.on_dispatched`.
     """
 
@@ -50,11 +51,11 @@ class BulkIntake:
         self._pool = BufferPool(limits)
         self._pool.make_room = self._make_room
         self._assemblies: dict[Session, Reassembly] = {}
-        self._former = AssemblyStats(0, 0, 0, 0, 0, 0, 0)  # of connections that are gone
-        self._told = 0  # refusals, for the log
+        self._former = AssemblyStats(0, 0, 0, 0, 0, 0, 0)  # the counters of closed connections
+        self._told = 0  # counted to limit the log lines
 
     def on_chunk(self, session: Session, envelope: Envelope) -> None:
-        """Take one CHUNK in."""
+        """Process one CHUNK envelope, and dispatch its message if that is complete."""
         assembly = self._assemblies.get(session)
         if assembly is None:
             assembly = self._assemblies[session] = Reassembly(self._pool, self._limits, self._clock)
@@ -67,31 +68,31 @@ class BulkIntake:
         self._grant(session, assembly.regrant())
 
     def consumed(self, session: Session, messages: int, size: int) -> None:
-        """A large message was taken up."""
+        """Release the memory of a consumed large message, and return its credit to the sender."""
         assembly = self._assemblies.get(session)
-        if assembly is None:  # its connection is gone
+        if assembly is None:  # the message's connection has closed
             self._pool.release(size)
         else:
             self._grant(session, assembly.consumed(size))
 
     def session_closed(self, session: Session) -> None:
-        """Drop what had not come whole."""
+        """Drop the incomplete messages of a closed session."""
         assembly = self._assemblies.pop(session, None)
         if assembly is not None:
             assembly.close()
             self._former = _sum(self._former, assembly.stats(), held=False)
 
     def trim(self) -> None:
-        """Called now and then: give memory back that was not used since."""
+        """Free the pooled buffers that were not used since the last call. Call it periodically."""
         self._pool.trim()
 
     @property
     def pooled_bytes(self) -> int:
-        """Memory that is kept for the next large messages."""
+        """The bytes of the buffers that are pooled for later large messages."""
         return self._pool.pooled_bytes
 
     def stats(self) -> AssemblyStats:
-        """Counters of all connections."""
+        """Return the counters, summed over all connections."""
         total = self._former
         for assembly in self._assemblies.values():
             total = _sum(total, assembly.stats(), held=True)
@@ -109,7 +110,7 @@ class BulkIntake:
             self._on_dispatched(ticket)
 
     def _make_room(self, excess: int) -> bool:
-        """Drop transfers that barely progress, slowest first, to make room for a new one."""
+        """Evict stalling transfers, slowest first, to free `excess` bytes. Return whether that was possible."""
         dawdling = sorted(
             (
                 (pace, number, size, session)
@@ -131,7 +132,7 @@ class BulkIntake:
 
     def _refuse(self, session: Session, refusal: TransferRefusal) -> None:
         self._told += 1
-        if self._told & (self._told - 1) == 0:  # the first, and then each doubling
+        if self._told & (self._told - 1) == 0:  # log only at powers of two, so that no peer can fill the disk
             _log.warning(
                 "a large message of %s was refused: %s (%d so far)",
                 session.peer,
@@ -148,7 +149,11 @@ class BulkIntake:
 
 
 def read_bulk_credit(envelope: Envelope) -> tuple[int, int | str] | None:
-    """The epoch, and the total or the reason of a refusal; None if it cannot be read."""
+    """Decode a CREDIT for large messages: the link epoch, and the granted total or the reason of a refusal.
+
+    Returns:
+        None if the body is malformed.
+    """
     try:
         return _grants.decode(envelope.body)
     except (ValueError, RecursionError):
@@ -156,6 +161,7 @@ def read_bulk_credit(envelope: Envelope) -> tuple[int, int | str] | None:
 
 
 def _sum(one: AssemblyStats, other: AssemblyStats, held: bool) -> AssemblyStats:
+    """Add two sets of counters. The open transfers and held bytes of `other` count only if `held` is true."""
     return AssemblyStats(
         open=one.open + other.open * held,
         held_bytes=one.held_bytes + other.held_bytes * held,

@@ -1,6 +1,10 @@
-"""Our links to other nodes on the `data` and `events` channels: made on first use, closed when idle, rerouted, lost.
+"""The data plane's outgoing connections (*links*) to other nodes, on the `data` and `events` channels.
 
-Nodes answer on links of their own, so what we send leaves here and nothing comes in.
+A link is opened at its first use, closed when idle, and moved when the member's route changes between direct and
+relayed. Links only send: a peer replies on its own link, so all incoming traffic arrives at `DataPlane`.
+
+There are three special kinds of link. A *trial* tests whether a relayed member can be reached directly again. A
+*claimed-address* link carries only replies; see `aside`. A *private* link belongs to one other component.
 """
 
 import asyncio
@@ -39,37 +43,39 @@ from fdn.transports.wire.handshake import Refused, Welcome
 __all__ = ("DATA_CHANNELS", "DataLinks")
 
 DATA_CHANNELS = (Channel.DATA, Channel.EVENTS)
-_HURRY_S = 1.0  # between two looks for idle links while too many are open
-_SILENT_LOOKS = 4  # over more than one retransmission
-_STALL_CHECK_S = 1.0  # between two looks for connections in a long retransmission back-off
+_HURRY_S = 1.0  # between two sweeps for idle links while more than `links.open_max` are open
+_SILENT_LOOKS = 4  # checks of a retransmitting connection, spread over more than one retransmission
+_STALL_CHECK_S = 1.0  # between two checks for connections in a long TCP retransmission backoff
 
 
 class DataLinks:
     """The outgoing links of the data plane. All methods belong to the user's loop.
 
     Args:
-        publish: Takes facts.
-        on_relayed_batch: Called with what comes in over relays, as a listener's batches are.
-        on_sweep: Called at each look for idle links, so that other components can clean up.
+        publish: Publishes a fact.
+        on_relayed_batch: Called with each batch that arrives over relays, like a listener's callback.
+        on_sweep: Called at each sweep for idle links, so that other components can clean up.
 
     Attributes:
-        first: By node and channel: lane 0 of each, whatever its state.
-        view: The control plane's newest; the data plane sets it.
-        closed: No new link is made any more.
-        relaying: What goes over others, and what we pass on for them.
-        strays: Envelopes that came back on links of ours, where nothing should.
+        first: The link of lane 0, in any state, by node and channel.
+        view: The newest view of the cluster. `DataPlane` sets it.
+        closed: Whether the node is stopping, so that no new link is made.
+        relaying: Carries this node's relayed connections, and forwards those of other members.
+        strays: The number of unexpected envelopes that came back on our links.
         on_close: Callbacks that `close` calls first.
         on_dropped: Called with the arguments of `DropLog.report` for lost casts and events.
         patterns_of: Returns the subscribed patterns that match a subject, by node.
         service_of: Returns the service that a target belongs to.
-        on_peer_lost: Called with a node id and a reason when calls in flight to it cannot be answered any more.
-        on_refused: Called with a node id, the CALL, CAST, EVENT or ITEM (of a request stream) that it did not take
-            because it had no room for large messages, and an error.
-        lender: Called with the node id of a peer on this host; makes what lends it shared memory by one connection.
-        staging: For large messages to peers on this host.
-        on_rerouted: Called with a node id when a stalled connection to it was replaced: calls on it may be lost.
+        on_peer_lost: Called with a node id and a reason when the calls in flight to that node can get no reply any
+            more.
+        on_refused: Called with a node id, an envelope and an error when that node had no memory for a large message.
+            The envelope is a CALL, CAST, EVENT, or ITEM of a request stream.
+        lender: Called with the id of a peer on this host. Returns the shared-memory `Lender` for one connection.
+        staging: The shared-memory budget for large messages to peers on this host.
+        on_rerouted: Called with a node id when a stalled connection to it was replaced. Calls on that connection may be
+            lost.
         on_reached: Called with (node, relays) when a member has reached us over relays; see `Relaying`.
-        on_undeliverable: Called with (node, relays) when relays do not pass on to a member.
+        on_undeliverable: Called with (node, relays) when those relays fail to forward to a member.
     """
 
     def __init__(
@@ -93,7 +99,7 @@ class DataLinks:
         self._publish = publish
         self._on_sweep = on_sweep
         self.first: dict[tuple[str, Channel], Link] = {}
-        self._lanes: dict[tuple[str, Channel], Lanes] = {}  # of those that may have, or have, more
+        self._lanes: dict[tuple[str, Channel], Lanes] = {}  # created on demand, for peers that may use further lanes
         self._compresses = {
             Channel.DATA: settings.data.compression == "on",
             Channel.EVENTS: settings.events.compression == "on",
@@ -104,8 +110,8 @@ class DataLinks:
         self._stall_check_at = 0.0
         self._heartbeat_timeout_s = limits.heartbeat_timeout_s
         self._routes = DataRoutes(loop)
-        self._asides: dict[Session, Link] = {}  # to where a member says that it is, while membership knows it elsewhere
-        self._trials: dict[str, Link] = {}  # direct attempts, while a member is talked to over others for want of one
+        self._asides: dict[Session, Link] = {}  # claimed-address links; see `aside`
+        self._trials: dict[str, Link] = {}  # direct dials to members that are relayed because a direct dial has failed
         self._private: set[Link] = set()
         self.on_close: list[Callable[[], None]] = []
         self.view = EMPTY_VIEW
@@ -147,7 +153,7 @@ class DataLinks:
         self._sweep = None
 
     def close(self) -> None:
-        """Say goodbye on all links. Idempotent."""
+        """Close all links with a BYE. Idempotent."""
         while self.on_close:
             self.on_close.pop()()
         for link in self._all():
@@ -159,7 +165,7 @@ class DataLinks:
         self._lanes.clear()
 
     def judge_keys(self) -> None:
-        """Other keys are authorised now."""
+        """End the connections whose peer's key is not authorised any more. Call it when the keys change."""
         for link in self._all():
             link.judge_key()
 
@@ -167,7 +173,7 @@ class DataLinks:
         return [*self.every(), *self._trials.values(), *self._asides.values(), *self._private]
 
     def forget(self, node: str) -> None:
-        """Nothing is sent to this node any more, or it is found elsewhere."""
+        """Drop the route and the links to a node that is gone, or has another address."""
         self._routes.forget(node)
         self.relaying.on_gone(node)
         self._end_trial(node)
@@ -179,25 +185,28 @@ class DataLinks:
                 link.close()
 
     def lanes_of(self, link: Link) -> Lanes | None:
-        """The lanes that a link is one of; None if it is the only one and was never asked for them."""
+        """Return the `Lanes` that a link belongs to, or None if they have not been created."""
         return self._lanes.get((link.peer, link.channel))
 
     def close_aside(self, session: Session) -> None:
-        """This session has ended."""
+        """Close the claimed-address link of a session that has ended, if it has one."""
         aside = self._asides.pop(session, None)
         if aside is not None:
             aside.close()
 
     def lead_elsewhere(self, node: str, endpoints: Mapping[str, str]) -> bool:
-        """Return whether a link made to answer a then unknown peer leads to another address than this member's."""
+        """Return whether a link to a member leads to another address than its `endpoints`.
+
+        Such a link was made from a HELLO, to reply to the peer before membership knew it.
+        """
         links = (self.first.get((node, channel)) for channel in DATA_CHANNELS)
         return any(link is not None and link.endpoint != endpoints.get(link.channel.value) for link in links)
 
     def link(self, node: str, channel: Channel) -> Link:
-        """Our link to a member, made on first use and opened by the first sender that waits for it.
+        """Return the link of lane 0 to a member. It is made on first use, and dials when a sender waits for it.
 
         Raises:
-            Unreachable: No such member, or it says nothing of that channel.
+            Unreachable: There is no such member, it has no endpoint for the channel, or this node is stopping.
         """
         link = self.first.get((node, channel))
         if link is not None:
@@ -213,7 +222,7 @@ class DataLinks:
         return self.make(node, channel, endpoint)
 
     def lanes(self, node: str, channel: Channel) -> Lanes:
-        """All our links to a member on one channel: `data.parallelism` or `events.parallelism` of them at most.
+        """Return the lanes to a member on one channel: at most `data.parallelism` or `events.parallelism` links.
 
         Raises:
             Unreachable: As `link`.
@@ -224,10 +233,10 @@ class DataLinks:
         return lanes
 
     def direct_link(self, node: str, channel: Channel) -> Link:
-        """The same as `link`, but never over relays.
+        """Return the link of lane 0 to a member, provided that its route is direct.
 
         Raises:
-            Unreachable: As `link`; or it is talked to over relays at the time.
+            Unreachable: As `link`, or the member is currently reached over relays.
         """
         if node in self._routes:
             raise Unreachable(
@@ -263,22 +272,24 @@ class DataLinks:
         return bool(self.first) or not self._routes.is_empty()
 
     def in_use(self) -> Mapping[str, bool] | None:
-        """Return the members that messages are sent to, for route selection; see `DataRoutes.report`. Call it
-        periodically.
+        """Maintain the routes and links, and return the members in use. Call it periodically.
+
+        Returns:
+            The input for the control plane's choice of routes; see `DataRoutes.report`.
         """
         for node in self._routes.unconfirmed():
             member = self.view.members.get(node)
             self.choose_way(node, () if member is None else member.via)
         if self._loop.time() >= self._stall_check_at:
             self._stall_check_at = self._loop.time() + _STALL_CHECK_S
-            # A cut of this length would have ended the control links, too: only this connection has lost its packets.
+            # A network outage this long would have ended the control links too, so only this connection is broken.
             self._replace_stalled(self.every(), self._heartbeat_timeout_s)
         for node in self._routes.failing():
             self._try_direct(node)
         return self._routes.report(link for link in self.every() if self.is_member(link.peer))
 
     def queued(self) -> int:
-        """Messages that wait to leave on any link, whether it is open yet or not."""
+        """Return the number of messages that wait to be sent on all links, open or not."""
         return sum(
             link.held + (0 if link.connection is None else link.connection.stats().queued_messages)
             for link in self.every()
@@ -293,7 +304,10 @@ class DataLinks:
         yield from (link for link in self._asides.values() if link.peer == node)
 
     def aside(self, session: Session) -> Link:
-        """A link for answers only, to where a member says that it is while membership knows it elsewhere."""
+        """Return a link to the address in a session's HELLO, while membership has another address for the member.
+
+        The claim is unverified, so the link carries only the replies to that session.
+        """
         link = self._asides.get(session)
         if link is None:
             endpoint = session.hello.identity.endpoints[session.channel.value]
@@ -340,6 +354,7 @@ class DataLinks:
         return link
 
     def _lanes_behind(self, first: Link) -> Lanes:
+        """Create the `Lanes` whose lane 0 is `first`."""
         def make(lane: int) -> Link:
             link = self.make(first.peer, first.channel, first.endpoint, lane)
             first.siblings = (*first.siblings, link)
@@ -356,13 +371,13 @@ class DataLinks:
         return lanes
 
     def every(self) -> Iterator[Link]:
-        """All of the ways in use, each lane."""
+        """Yield the regular links to all peers, with all their lanes."""
         for link in self.first.values():
             yield link
             yield from link.siblings
 
     def _adopt(self, node: str, relays: Relays) -> None:
-        """A member has reached us over relays: it is answered over them, if the first one is reached directly."""
+        """Reply to a member over the relays by which it has reached us, if our route to the first relay is direct."""
         if relays[0] in self._routes:
             return
         if self._routes.adopt(node, relays):
@@ -370,13 +385,13 @@ class DataLinks:
         self.on_reached(node, relays)
 
     def choose_way(self, node: str, relays: Relays) -> None:
-        """The control plane has chosen: over these relays from now on, or directly."""
+        """Apply the route that the control plane has chosen for a member. Empty `relays` mean the direct route."""
         self._routes.confirmed(node)
         if self._routes.set(node, relays):
             self._take_way(node)
 
     def on_reachable(self, node: str) -> None:
-        """A member answers again: forget the dials that failed meanwhile, and wait for no long back-off of TCP."""
+        """Revive the links to a member that is reachable again, without waiting for a redial or TCP backoff."""
         if node not in self._routes:
             self._routes.attempted(node, True)
             for link in self.to(node):
@@ -387,7 +402,7 @@ class DataLinks:
             self._watch_silent(link, link.connection, _SILENT_LOOKS)
 
     def _watch_silent(self, link: Link, connection: Connection | None, looks: int) -> None:
-        """Replace a connection that goes on retransmitting although its member is back, as after a NAT's restart."""
+        """Replace a connection that keeps retransmitting although its member is back, as after a NAT's restart."""
         if connection is None or link.connection is not connection or not connection.backoff_s or self.closed:
             return
         if looks:
@@ -397,6 +412,7 @@ class DataLinks:
             self._replace_stalled(iter([link]), 0.0)
 
     def _replace_stalled(self, links: Iterator[Link], backoff_s_max: float) -> None:
+        """Reconnect each link to a reachable member whose TCP retransmission backoff exceeds `backoff_s_max`."""
         for link in list(links):
             member = self.view.members.get(link.peer)
             if member and member.reachable and link.connection and link.connection.backoff_s > backoff_s_max:
@@ -418,7 +434,7 @@ class DataLinks:
             trial.close("not needed")
 
     def _try_direct(self, node: str) -> None:
-        """See whether a direct connection can be had again."""
+        """Dial a relayed member directly, to test whether the direct route works again."""
         link = self._trials.get(node)
         if link is None:
             member = self.view.members.get(node)
@@ -429,10 +445,11 @@ class DataLinks:
         link.open()
 
     def _close_idle(self) -> None:
+        """Close the connections that have sent nothing since the last sweep, and schedule the next sweep."""
         self._on_sweep()
         for link in list(self.every()):
             if link.connection is None:
-                # It was made to answer a peer that never became a member, and nothing else would remove it.
+                # This link was made to reply to a peer that never became a member. Nothing else would remove it.
                 if link.state is LinkState.IDLE and link.peer not in self.view.members and not link.lane:
                     del self.first[link.peer, link.channel]
                     self._lanes.pop((link.peer, link.channel), None)
@@ -449,7 +466,7 @@ class DataLinks:
         self._hurry()
 
     def _hurry(self) -> None:
-        """Look for idle links soon, if too many are open."""
+        """Bring the next sweep forward if more than `links.open_max` links are open."""
         soon = self._loop.time() + _HURRY_S
         if self._sweep is None or self._sweep.when() <= soon:
             return
@@ -477,9 +494,9 @@ class DataLinks:
         self._publish(LinkUp(self._loop.time(), link.peer, link.channel.value, link.endpoint))
 
     def report_dropped(self, envelope: Envelope, reason: str) -> None:
-        """Report a lost message, unless it has an id: its sender then repeats it, or notices the missing answer."""
+        """Report a lost cast or event. The sender of a message with an id retransmits it, or times out by itself."""
         if not envelope.id and envelope.kind in (Kind.CAST, Kind.RUN, Kind.EVENT):
-            count = len(envelope.body) if type(envelope.body) is list else 1  # an unsent run
+            count = len(envelope.body) if type(envelope.body) is list else 1  # an unsent RUN holds a list of messages
             self.on_dropped("event" if envelope.kind == Kind.EVENT else "cast", envelope.to, reason, count)
 
     def on_link_refused(self, link: Link, refused: Refused) -> None:
@@ -491,18 +508,18 @@ class DataLinks:
         if lanes is not None:
             lanes.on_lost(link.lane)
         if self._trials.get(link.peer) is link or link in self._asides.values():
-            return  # it was a trial, or says nothing of the member whose name it goes by
+            return  # the loss of a trial or claimed-address link proves nothing about the member
         self._publish(LinkDown(self._loop.time(), link.peer, link.channel.value, link.endpoint, reason, dropped))
         if link.peer not in self._routes:
             if link.channel is Channel.DATA and not was_open and self.is_member(link.peer):
                 self._routes.attempted(link.peer, False)
             self.relaying.on_hop_lost(link.peer, link.channel)
-        if link.channel is not Channel.DATA:  # calls and their answers travel on `data`
+        if link.channel is not Channel.DATA:  # calls and their replies travel on `data`
             return
-        if link.state is LinkState.DIALING:  # `reconnect`: a call that did arrive is still answered
+        if link.state is LinkState.DIALING:  # after `Link.reconnect`: a call that did arrive still gets its reply
             self.on_rerouted(link.peer)
         elif was_open or event.kind is EventKind.REFUSED:
             self.on_peer_lost(link.peer, f"the {link.channel} link to it was lost ({reason})")
 
     def on_link_batch(self, link: Link, batch: Batch) -> None:
-        self.strays += len(batch.envelopes)  # nodes answer on their own links, so nothing should come here
+        self.strays += len(batch.envelopes)  # nodes reply on their own links, so nothing should arrive here

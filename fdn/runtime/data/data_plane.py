@@ -1,7 +1,8 @@
-"""The data plane: what comes in on the `data` and `events` channels, on the user's own loop.
+"""The data plane: receives the traffic of the `data` and `events` channels, on the user's event loop.
 
-It hands each envelope to the handler registered for its kind, and leaves its meaning to the messaging layer. What is
-sent leaves on its `links`. It learns of the cluster only from the control plane's immutable views.
+It checks each batch against the sender's credit, drops messages whose deadline has passed, and passes each envelope to
+the handler of its kind. The messaging layer registers those handlers. Outgoing traffic uses `DataLinks`. The data plane
+learns about the cluster only from the control plane's immutable views.
 """
 
 import asyncio
@@ -55,24 +56,25 @@ from fdn.transports.wire.runs import members
 __all__ = ("DATA_FEATURES", "OVERTAKEN", "DataPlane", "DataPlaneStats", "Handler", "NoTicket", "Origin", "Ticket")
 
 _log = logging.getLogger("fdn.runtime.data_plane")
-_LAST_WORDS_S = 1.0  # for answers that the news of their sender's leaving may have overtaken
+_LAST_WORDS_S = 1.0  # for the last replies of a member that has left: the membership update may overtake them
 _OVERDREW_S = 1.0  # between two facts about a peer that sends without credit
 _SENT = int(Kind.SENT)
-_AGED_S = 0.02  # on the way, beyond the shortest: until then nothing is looked at
-_ANSWER_S = 0.005  # an answer takes so long, too
-_TRANSIT_SHARE = 1 / 32  # of a message's transit, as a margin: a long wait is measured less precisely
-_OVERLOAD_SHARE = 1 / 8  # the same margin after a late message: the answers of a busy node are slow too
+_AGED_S = 0.02  # deadlines are checked on arrival only above this queueing delay
+_ANSWER_S = 0.005  # the least time that a reply needs
+_TRANSIT_SHARE = 1 / 32  # a margin, as a share of the message's delay: a long delay is measured less precisely
+_OVERLOAD_SHARE = 1 / 8  # the margin for `_OVERLOAD_S` after an expired message: a busy node replies slowly too
 _OVERLOAD_S = 1.0
-DATA_FEATURES = (ATTACHMENTS, CHUNKS, ZLIB, SENT, RUNS, DRAINS, DETOURS, WIDE_STRIPES, FLOWS)  # optional parts
+# optional in the protocol
+DATA_FEATURES = (ATTACHMENTS, CHUNKS, ZLIB, SENT, RUNS, DRAINS, DETOURS, WIDE_STRIPES, FLOWS)
 OVERTAKEN = "the client has moved to another node, where its newer messages would overtake"
-_MOVED = "moved"  # the code in the BYE of a client that goes on at another node
+_MOVED = "moved"  # the code in the BYE of a client that has switched to another node
 _bye_decoder = msgspec.msgpack.Decoder(Bye)
 _credit_decoder = msgspec.msgpack.Decoder(tuple[int, int, int])
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class Origin(Protocol):
-    """Where a message came from, and how to answer it."""
+    """The sender of an incoming message, with the functions that reply to it."""
 
     @property
     def peer(self) -> str:
@@ -80,32 +82,32 @@ class Origin(Protocol):
 
     @property
     def is_client(self) -> bool:
-        """Whether it is no member."""
+        """Whether the sender is a client, and not a member."""
 
     answer: Callable[[Envelope], None]
 
     outlet: Callable[[], Outlet]
-    """Makes a way out for the items of one stream."""
+    """Returns an `Outlet` for the items of one stream to the sender."""
 
     def withdraw(self, call_id: int) -> None:
-        """What is still on its way out of a large answer to this call is of no use any more."""
+        """Cancel the unsent remainder of a large reply to this call."""
 
 
 class Ticket(Protocol):
-    """The credit that a batch holds until its messages have been taken up. See `fdn.runtime.data.flow_credit`.
+    """A hold on a batch's credit, until its messages are consumed. See `fdn.runtime.data.flow_credit`.
 
     Attributes:
-        held: Raise it by one for each message of the batch that waits in a queue.
+        held: A reference count. A handler adds one for each message that it queues, and calls `release` for each later.
     """
 
     held: int
 
     def release(self) -> None:
-        """A message was taken from its queue."""
+        """Release the hold of one message that was taken from its queue."""
 
 
 class NoTicket:
-    """For messages that never were on a link, or need no credit."""
+    """The null ticket, for messages that were never on a link, or need no credit."""
 
     held = 0
 
@@ -118,7 +120,7 @@ class NoTicket:
 
 
 class _Overdraft(NoTicket):
-    """Of a batch that was sent without the credit that it needs, while something of it is kept."""
+    """The ticket of a batch that was sent without credit. Its bytes count as overdraft while a message is held."""
 
     __slots__ = ("_bytes", "_session", "held")
 
@@ -146,9 +148,9 @@ class DataPlaneStats:
     listeners: Mapping[str, ListenerStats]  # by channel
     links: Mapping[str, ConnectionStats]  # open links by "node channel", plus the lane unless it is 0
     unknown_kinds: int  # envelopes of a kind that has no handler
-    expired: int  # messages dropped because an answer would have missed the deadline
+    expired: int  # messages dropped because a reply would have missed the deadline
     malformed: int  # CREDITs that could not be read
-    unanswerable: int  # answers dropped because the requester cannot be reached
+    unanswerable: int  # replies dropped because the requester cannot be reached
     bulk: AssemblyStats  # incoming large messages
     handler_faults: int  # exceptions in fdn's internal handlers; each is a bug
     flows: Mapping[str, FlowStats]  # congestion control state, keyed like `links`
@@ -157,7 +159,7 @@ class DataPlaneStats:
 
 
 class _Late:
-    """Decides which messages are still useful after a long transit."""
+    """Subtracts the queueing delay from the deadlines of one delayed batch, and finds the expired messages."""
 
     __slots__ = ("_age_s", "_began", "_now", "_share")
 
@@ -168,8 +170,8 @@ class _Late:
         self._share = _OVERLOAD_SHARE if self._began - missed_at < _OVERLOAD_S else _TRANSIT_SHARE
 
     def judge(self, envelope: Envelope) -> bool:
-        """Take the time that it was on its way from what it has left; True if that is too little to be answered in."""
-        gone_s = self._age_s + self._now() - self._began  # those before it in the batch took their time, too
+        """Return True if a reply would miss the deadline. Otherwise subtract the delay from `deadline_ms`."""
+        gone_s = self._age_s + self._now() - self._began  # includes the handling of the batch's earlier messages
         left_s = envelope.deadline_ms / 1000 - gone_s
         if left_s <= _ANSWER_S + gone_s * self._share:
             return True
@@ -181,18 +183,19 @@ class DataPlane:
     """One node's data plane. All methods belong to the user's loop.
 
     Attributes:
-        handlers: By kind; filled in by messaging before `listen`.
-        protocols: Of CORE, by the protocol that `to` names.
-        links: Ours to other nodes.
+        handlers: The handler of each envelope kind. The messaging layer fills it in before `listen`.
+        protocols: The handlers of CORE envelopes, by the protocol that `to` names.
+        links: The outgoing links to other nodes.
         flows: The accounts of the messages that wait for slow receivers.
-        on_peer_redialled: Called with a member that opens a connection beside its former one: answers may be lost.
-        on_caller_gone: Called with a node id when that node no longer waits for answers.
+        on_peer_redialled: Called with a member that has opened a connection to replace its former one. Replies may be
+            lost.
+        on_caller_gone: Called with a node id when that node has stopped waiting for replies.
         on_client_session_opened: Called with each new session of a client.
-        on_client_session_closed: Called with the session of a client that has ended. Its id would not do: a client
-            chooses its own id, which another may share.
-        on_stream_credit: Called with a CREDIT that is about one stream.
-        map_shared: Called with the messages of a batch among which there are handles to shared memory; returns those
-            that can be handled.
+        on_client_session_closed: Called with each ended session of a client. The id would be ambiguous, because clients
+            choose their own ids.
+        on_stream_credit: Called with each CREDIT for a single stream.
+        map_shared: Called with the messages of a batch that holds shared-memory handles. Returns the messages that can
+            be dispatched.
     """
 
     def __init__(
@@ -215,9 +218,9 @@ class DataPlane:
         self._expired = 0
         self._missed_at = -math.inf
         self._leaving: dict[str, tuple[asyncio.TimerHandle, str]] = {}
-        self._overdrawing: dict[Session, int] = {}  # messages that are not in a fact yet
+        self._overdrawing: dict[Session, int] = {}  # messages sent without credit that no fact has reported yet
         self._overdraft_max = settings.data.credit_bytes
-        self._exempt: dict[int, Handler] = {}  # of `handlers`, those of kinds that need no credit
+        self._exempt: dict[int, Handler] = {}  # the subset of `handlers` whose kinds need no credit
         self.handlers: dict[int, Handler] = {
             Kind.CREDIT: self._on_credit,
             Kind.CHUNK: self._on_chunk,
@@ -273,19 +276,19 @@ class DataPlane:
         return listener.endpoint
 
     def unlisten(self) -> None:
-        """Give the bound ports free again (the group was not free as a whole)."""
+        """Release the bound ports, because another port of the node's group of four was taken."""
         for listener in self._listeners.values():
             listener.close()
         self._listeners.clear()
 
     def start(self) -> None:
-        """Begin to close idle links, and to look at those in use."""
+        """Start the sweep for idle links, and congestion control."""
         self.links.on_opened = self._governor.start
         self._governor.start()
         self.links.start()
 
     def on_view(self, view: View) -> None:
-        """Take over a new view: calls to members that died fail now, links to them close."""
+        """Apply a new view. Calls to members that died fail now, their links close, and changed routes take effect."""
         former, self.links.view = self.links.view, view
         for node in view.changed_since(former):
             was = former.members.get(node)
@@ -294,9 +297,10 @@ class DataPlane:
                     self._forget(node, "it is forgotten")
                 continue
             if member.status in ("alive", "suspect"):
-                self._end_leaving(node)  # later, that would fail the calls to its new process
+                self._end_leaving(node)  # the timer would later fail the calls to the member's new process
             if member.status in ("dead", "left") and (was is None or was.status not in ("dead", "left")):
-                # The news that it left may overtake its last messages, and its goodbye follows those. Keep listening.
+                # The update that a member has left may overtake its last messages, and its BYE follows those. So keep
+                # listening.
                 self._forget(node, f"{member.name} is {member.status}: {member.reason}", listen=member.status == "left")
             elif was is not None and member.endpoints != was.endpoints:
                 self._forget(node, f"{member.name} has moved")
@@ -312,7 +316,7 @@ class DataPlane:
         self._sessions.give_up(session, reason)
 
     def judge_keys(self) -> None:
-        """Other keys are authorised now."""
+        """End the sessions and links whose key is not authorised any more. Call it when the keys change."""
         self._sessions.judge_keys()
         self.links.judge_keys()
 
@@ -338,7 +342,7 @@ class DataPlane:
         )
 
     async def close(self) -> None:
-        """Say goodbye on all links and close everything. Idempotent."""
+        """Send a BYE to all clients and peers, and close the transport. Idempotent."""
         self.links.stop()
         self._governor.close()
         self.flows.close()
@@ -353,12 +357,12 @@ class DataPlane:
         await self._transport.close()
 
     def consumed(self, session: Session, messages: int, size: int) -> None:
-        """All messages of a batch were taken up: grant more when half the window is used."""
+        """Count a consumed batch, and grant the sender more credit when enough of the window is consumed."""
         totals = session.grant.on_consumed(messages, size)
         if totals is not None:
             session.answer(Envelope(Kind.CREDIT, body=msgspec.Raw(_encode((session.hello.epoch, *totals)))))
 
-    # -- what comes in
+    # -- incoming messages
 
     def _on_relay(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         assert isinstance(origin, Session)
@@ -368,16 +372,17 @@ class DataPlane:
             self.links.relaying.on_relay(origin, envelope, ticket)
 
     def _on_batch(self, channel: Channel, listener: Listener, batch: Batch) -> None:
+        """Charge a batch to its session's credit, and dispatch its envelopes. This is the receive hot path."""
         session = self._sessions.of(channel, listener, batch)
         if session is None:
             return
         envelopes = batch.envelopes
         if not envelopes:
-            return  # it held nothing but the HELLO
+            return  # the batch held only the HELLO
         ticket: FlowTicket | NoTicket = _NO_TICKET
         handlers = self._exempt
         target = envelopes[0].to
-        if envelopes[0].kind not in EXEMPT_KINDS:  # the first decides for all: a batch never mixes the two
+        if envelopes[0].kind not in EXEMPT_KINDS:  # a batch never mixes kinds with and without credit
             if session.has_moved:
                 self._drop_overtaken(session, envelopes)
                 return
@@ -414,7 +419,7 @@ class DataPlane:
             try:
                 handler(session, envelope, ticket)
             except Exception:
-                # A fault of ours must cost one message, not the node.
+                # A bug in a handler must cost one message, not the node.
                 self._handler_faults += 1
                 _log.exception("handling an envelope of kind %d failed", envelope.kind, extra={"peer": session.peer})
         if type(ticket) is FlowTicket:
@@ -423,7 +428,7 @@ class DataPlane:
             ticket.release()
 
     def _drop_overtaken(self, session: Session, envelopes: list[Envelope]) -> None:
-        """Count the casts and events that arrive from a client which has left this node."""
+        """Drop and count the casts and events of a client that has switched to another node."""
         kind = "cast" if session.channel is Channel.DATA else "event"
         for envelope in envelopes:
             if not envelope.id and envelope.kind in (Kind.CAST, Kind.EVENT, Kind.RUN):
@@ -461,18 +466,20 @@ class DataPlane:
             self._malformed += 1
 
     def _on_other_kind(self, session: Session, envelope: Envelope) -> None:
+        """Handle a BYE, or count an envelope that has no handler in this batch."""
         if envelope.kind == Kind.BYE:
             session.has_said_bye = True
             with contextlib.suppress(ValueError, RecursionError):
                 session.has_moved = _bye_decoder.decode(envelope.body).code == _MOVED
             self._sessions.close(session)
-        elif envelope.kind in self.handlers:  # it needs credit, and hides behind what needs none
+        elif envelope.kind in self.handlers:  # a kind that needs credit, inside a batch that is exempt from credit
             self._malformed += 1
             session.listener.blame(session.source, 1)
         else:
             self._unknown_kinds += 1
 
     def _on_credit(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """Apply a CREDIT to the window that it names: of large messages, of one stream, or of a link."""
         if envelope.to == BULK:
             self._on_bulk_credit(origin, envelope)
             return
@@ -485,7 +492,7 @@ class DataPlane:
             self._malformed += 1
             return
         if origin.is_client:
-            return  # it has no listener, so there is no link that it could mean
+            return  # a client has no listener, so we have no link that the credit could apply to
         for link in self.links.to(origin.peer):
             if link.epoch == epoch and link.connection is not None:
                 link.connection.grant(messages, size)
@@ -553,6 +560,11 @@ class DataPlane:
             self._end_leaving(session.peer)
 
     def _forget(self, node: str, reason: str, listen: bool = False) -> None:
+        """Drop the links of a node that is gone, and fail the calls to it.
+
+        Args:
+            listen: Keep the node's sessions open, and wait briefly for its last replies before the calls fail.
+        """
         self.links.forget(node)
         if not listen:
             self._sessions.drop_peer(node)
@@ -560,7 +572,7 @@ class DataPlane:
         self._end_leaving(node)
         if listen and self._sessions.has(Channel.DATA, node) and not self.links.closed:
             end = self._loop.call_later(_LAST_WORDS_S, self._end_leaving, node)
-            self._leaving[node] = (end, reason)  # its last answers may be on their way
+            self._leaving[node] = (end, reason)  # its last replies may be in transit
         else:
             self.links.on_peer_lost(node, reason)
 

@@ -1,7 +1,8 @@
 """The data plane's route to each member, and the reports that the control plane needs to choose it.
 
-The control plane chooses (`fdn.topologies.relay`) and tells in its views. What it cannot see from where it is: to whom
-messages are sent, and whether a direct connection for them can be had.
+The control plane chooses the routes (`fdn.topologies.relay`), and publishes them in its views. It cannot observe two
+inputs itself: which members get messages, and whether a direct `data` connection to each can be opened. `report`
+supplies both.
 """
 
 import asyncio
@@ -13,15 +14,15 @@ from fdn.runtime.links.link import Link, LinkState
 __all__ = ("DataRoutes", "Relays")
 
 Relays = tuple[str, ...]
-_KEEP_S: Final = 15.0  # a member stays in use this long after its last link: a new route begins without one
-_CONFIRM_S: Final = 2.0  # an adopted way that the control plane does not know by then is given up
+_KEEP_S: Final = 15.0  # a member counts as in use this long after its last link, because a new route starts without one
+_CONFIRM_S: Final = 2.0  # an adopted route is dropped unless the control plane confirms it in this time
 
 
 class DataRoutes:
-    """The direct or relayed route to each member, as the data plane uses it.
+    """The direct or relayed route to each member, as the data plane uses it. `node in routes` means relayed.
 
     Args:
-        loop: For the time.
+        loop: Supplies the time.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -40,11 +41,11 @@ class DataRoutes:
         return not (self._routes or self._adopted or self._failing or self._reported)
 
     def of(self, node: str) -> Relays:
-        """The relays to a member, in order; empty is the direct way."""
+        """Return the relays to a member, in order. An empty tuple means the direct route."""
         return self._routes.get(node, ())
 
     def set(self, node: str, relays: Relays) -> bool:
-        """Take this way from now on. Returns whether it is another one."""
+        """Set the route to a member. Return whether it has changed."""
         if self._routes.get(node, ()) == relays:
             return False
         if relays:
@@ -54,10 +55,10 @@ class DataRoutes:
         return True
 
     def adopt(self, node: str, relays: Relays) -> bool:
-        """A member has reached us over these relays, and will be answered over them, unless another way is chosen.
+        """Provisionally use the relays by which a member has reached us, unless it already has a relayed route.
 
         Returns:
-            Whether that is another way.
+            Whether the route has changed.
         """
         if node in self._routes:
             return False
@@ -65,11 +66,11 @@ class DataRoutes:
         return self.set(node, relays)
 
     def confirmed(self, node: str) -> None:
-        """The control plane has chosen."""
+        """Record that the control plane has chosen the member's route, which ends a provisional one."""
         self._adopted.pop(node, None)
 
     def unconfirmed(self) -> list[str]:
-        """Members whose adopted way the control plane has not taken over in time; each is named once."""
+        """Return the members whose adopted route was not confirmed in time. Each is returned only once."""
         now = self._loop.time()
         late = [node for node, at in self._adopted.items() if now - at > _CONFIRM_S]
         for node in late:
@@ -77,25 +78,25 @@ class DataRoutes:
         return late
 
     def attempted(self, node: str, opened: bool) -> None:
-        """A direct connection to a member has opened, or could not be had."""
+        """Record the outcome of a direct dial to a member."""
         if opened:
             self._failing.discard(node)
         else:
             self._failing.add(node)
 
     def failing(self) -> list[str]:
-        """Members that are talked to over others because a direct connection could not be had."""
+        """Return the relayed members whose last direct dial has failed."""
         return [node for node in sorted(self._failing) if node in self._routes]
 
     def forget(self, node: str) -> None:
-        """A member is dead, has left or is forgotten."""
+        """Drop the state of a member that is dead, has left or is forgotten."""
         self._routes.pop(node, None)
         self._adopted.pop(node, None)
         self._used_at.pop(node, None)
         self._failing.discard(node)
 
     def report(self, links: Iterable[Link]) -> Mapping[str, bool] | None:
-        """Members in use, each with whether a direct connection can be had as far as is known; None: as before."""
+        """Return the members in use, each with False if its direct dial has failed. Return None if nothing changed."""
         now = self._loop.time()
         self._used_at |= {link.peer: now for link in links if link.state is not LinkState.IDLE}
         for node in [node for node, at in self._used_at.items() if now - at > _KEEP_S]:
@@ -103,7 +104,7 @@ class DataRoutes:
         used = dict.fromkeys(self._used_at, True)
         for node in sorted(self._failing):
             if node in self._routes and node not in used:
-                self._failing.discard(node)  # unused for long: the next sender will find out
+                self._failing.discard(node)  # long unused: the next sender tests the direct route again
             else:
                 used[node] = False
         if used == self._reported:

@@ -1,17 +1,23 @@
-"""The receiving half of flow control for each target. Wire format: `docs/spec/0001-wire.md`, section 6.2.
+"""The receiver's side of per-flow back-pressure. Wire format: `docs/spec/0001-wire.md`, section 6.2.
 
-A *flow* is the traffic of one sender to one receiver. A queue holds the ticket of each message that waits in it, and
-the ticket holds the credit of the message's batch. That alone paces a sender whose receivers keep up.
+A *flow* is the traffic of one sender to one receiver, such as a service or a subscription. All flows of a connection
+share its credit window, so one slow receiver could block the others (head-of-line blocking). This module prevents that:
 
-A ticket that stays held moves to the account of its flow, and the connection's credit returns. So a slow receiver does
-not close the connection for the others. From one window of waiting messages, the flow is *limited*, and its sender
-gets allowances: one message for every two that the receiver takes, or the rest of the flow's room if it takes none.
-A sender that ignores allowances gets the flow's room, and then no further credit.
+1. Each queued message holds a *ticket*, and the ticket holds the credit of the message's batch. That alone paces a
+   sender whose receivers keep up.
+2. A ticket that stays held moves to the account of its flow, and the connection's credit returns to the sender.
+3. A flow that holds one window of messages is *limited*, and its sender gets *allowances*. An allowance is one message
+   for every two that the receiver has consumed. If it has consumed none, the allowance is the flow's free capacity.
+4. A sender that ignores its allowances fills the flow to its capacity, and then gets no further credit.
 
-Two options keep a member's waiting messages on their connection's credit. Priorities act on the backlog at the sender.
-And a window that the user has lowered bounds all unhandled messages of a member.
+A flow's size is measured as its *fill*; see `_FULL`.
 
-Invariant: each held ticket counts against its connection's credit, or against a bounded flow, or against both.
+In two cases a member's queued messages stay on their connection's credit. Messages with priorities do, because
+priorities reorder only the backlog at the sender. All messages do if the user has lowered the window, which then bounds
+a member's unhandled messages.
+
+Invariant: each held ticket counts against its connection's credit, or against a bounded flow, or against both. So the
+memory of queued messages is bounded.
 """
 
 import asyncio
@@ -31,19 +37,21 @@ from fdn.transports.wire.runs import members
 
 __all__ = ("ALLOWANCES", "FLOWS", "BatchCredit", "FlowAccount", "FlowCredit", "FlowTicket")
 
-FLOWS: Final = "flows"  # the feature of nodes that send allowances, and of senders that keep to them
+FLOWS: Final = "flows"  # the feature of nodes that send allowances, and of senders that obey them
 ALLOWANCES: Final = "fdn.flows"  # the `to` of a CORE with allowances
 
 _TICK_S: Final = 0.05  # a ticket moves to its flow after one to two ticks
-_REPEAT_S: Final = 1.0  # between two notices to the sender of a limited flow; a lost notice then does no harm
+_REPEAT_S: Final = 1.0  # between two notices to the sender of a limited flow, so that a lost notice does no harm
 # A flow's fill is 1 when it holds as much as a connection's window and its sender's queue together.
 _FULL: Final = 1.0
-_STEP: Final = 1 / 8  # a change of the fill that the sender hears of before the next tick
-_GRANTS_BELOW: Final = 2.5  # above the overshoot of the messages that are under way when a flow becomes full
-_ROOM: Final = 4.0  # beyond which tickets keep the credit of a sender with the feature `flows`
-_ALL_FLOWS_MAX: Final = 64.0  # the same for the sum of all flows, for small messages
-_ALL_BYTES_MAX: Final = 1024 * 1024 * 1024  # the same in bytes, for large messages too
-_COPIED_BYTES_MAX: Final = 16 * 1024  # a smaller body leaves its batch, or it would keep the whole frame in memory
+_STEP: Final = 1 / 8  # a change of the fill that is reported to the sender at once, before the next tick
+# the fill at which allowances stop; it leaves a margin for the messages in flight when a flow becomes full
+_GRANTS_BELOW: Final = 2.5
+_ROOM: Final = 4.0  # the fill beyond which tickets keep their credit, for a sender with the feature `flows`
+_ALL_FLOWS_MAX: Final = 64.0  # the same limit for the summed fill of all flows, which bounds small messages
+_ALL_BYTES_MAX: Final = 1024 * 1024 * 1024  # the same limit in bytes, which bounds large messages too
+# a smaller body is copied out of its batch, or it would keep the whole frame in memory
+_COPIED_BYTES_MAX: Final = 16 * 1024
 _QUEUED_KINDS: Final = frozenset({Kind.CALL, Kind.CAST, Kind.EVENT, Kind.RUN})
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -51,11 +59,11 @@ GiveBack = Callable[[Session, int, int], None]
 
 
 class BatchCredit:
-    """The credit of one batch or large message. It returns when no ticket holds it.
+    """The credit of one batch or large message. It returns to the sender when no ticket holds it.
 
     Args:
         give_back: Returns the credit, given the session, the messages and the bytes.
-        is_large: Whether the credit is of the window for large messages.
+        is_large: Whether the credit belongs to the window for large messages.
 
     Attributes:
         tickets: The tickets that hold the credit, by target.
@@ -102,7 +110,7 @@ class FlowTicket:
     def __init__(self, credit: BatchCredit | None, target: str) -> None:
         self.credit = credit
         self.target = target
-        self.held = 1  # by the dispatch, until `FlowCredit.on_dispatched`
+        self.held = 1  # the dispatch holds the ticket until `FlowCredit.on_dispatched`
         self.share: _Share | None = None
 
     def switch_to(self, target: str) -> "FlowTicket":
@@ -124,7 +132,7 @@ class FlowTicket:
 
 
 class _Share:
-    """The part of a flow that one ticket stands for. It shrinks with the ticket's holds."""
+    """One ticket's contribution to its flow's totals. It shrinks as the ticket's messages are released."""
 
     __slots__ = ("_bytes_each", "_fill_each", "_flow", "_holds", "_messages", "is_withheld", "left")
 
@@ -141,7 +149,7 @@ class _Share:
         return self.left * self._fill_each
 
     def on_released(self, held: int) -> None:
-        # A queue may split a run, and then holds the ticket once for each message.
+        # A queue may split a RUN envelope, and then holds the ticket once for each message in it.
         self._holds = min(max(self._holds, held + 1), self._messages)
         taken = self.left - -(-self._messages * held // self._holds)
         if taken > 0:
@@ -150,11 +158,11 @@ class _Share:
 
 
 class _Flow:
-    """The waiting messages of one sender for one receiver.
+    """The queued messages of one sender for one receiver.
 
     Attributes:
-        withheld: The tickets beyond the flow's room, which keep their connection's credit.
-        taken: The messages that the receiver has taken since the last notice.
+        withheld: The tickets beyond the flow's capacity, which keep their connection's credit.
+        taken: The messages that the receiver has consumed since the last notice.
         told_fill: The fill at the last notice.
         has_priorities: Whether a member's message with a priority has waited in the flow.
     """
@@ -172,7 +180,7 @@ class _Flow:
 
     @property
     def allowance(self) -> int:
-        """The further messages that the sender may send. A receiver that makes progress gets to shorten its queue."""
+        """The further messages that the sender may send: half of those consumed, so that the queue shrinks."""
         if self.fill >= _GRANTS_BELOW or not self.messages:
             return 0
         return math.ceil(self.taken / 2 or max(0.0, _FULL - self.fill) * self.messages / self.fill)
@@ -181,6 +189,7 @@ class _Flow:
         return fill < self.account.room and self.account.owner.has_room and not self.has_priorities
 
     def add(self, ticket: FlowTicket, messages: int, size: int, fill: float) -> None:
+        """Account for a ticket in this flow. Its connection's credit returns if the flow has free capacity."""
         account = self.account
         has_room = not self.withheld and self._has_room(self.fill)
         ticket.share = _Share(self, ticket.held, messages, size, fill)
@@ -196,6 +205,7 @@ class _Flow:
         account.on_changed(self)
 
     def on_taken(self, messages: int, size: float, fill: float, was_withheld: bool) -> None:
+        """Subtract consumed messages, and return the credit of the withheld tickets that fit again."""
         self.messages -= messages
         self.taken += messages
         self.fill -= fill
@@ -232,11 +242,11 @@ class FlowAccount:
         self.told_at = 0.0
 
     def flow_to(self, receiver: str) -> _Flow:
-        """Return the flow to a receiver. A new flow needs a ticket at once."""
+        """Return the flow to a receiver. The caller must add a ticket to a new flow at once, or it is never removed."""
         return self.flows.get(receiver) or self.flows.setdefault(receiver, _Flow(self, receiver))
 
     def on_changed(self, flow: _Flow) -> None:
-        """Tell the sender of a flow that has become limited, has eased, or has moved by a step."""
+        """Notify the sender if a flow has become limited, is not limited any more, or has changed by `_STEP`."""
         if flow.receiver not in self.limited:
             if flow.fill >= self.owner.window_fill and not flow.has_priorities:
                 self.limited[flow.receiver] = flow
@@ -270,11 +280,11 @@ class FlowAccount:
 
 
 class FlowCredit:
-    """Moves held tickets to their flows. All methods belong to the data plane's loop.
+    """Moves long-held tickets to their flows. All methods belong to the data plane's loop.
 
     Attributes:
         window_fill: The fill of a flow that holds one window.
-        receiver_of: Returns the name of the receiver for which a session's messages to a target wait.
+        receiver_of: Returns the name of the receiver that queues a session's messages to a target.
     """
 
     def __init__(self, settings: Settings, limits: Limits, loop: asyncio.AbstractEventLoop) -> None:
@@ -293,18 +303,22 @@ class FlowCredit:
         self._accounts: dict[Hashable, FlowAccount] = {}
         self._recent: list[BatchCredit] = []  # held since the last tick
         self._older: list[BatchCredit] = []
-        self._size = self._fill = 0.0  # of all flows
+        self._size = self._fill = 0.0  # totals of all flows
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
         self.receiver_of: Callable[[Session, str], str] = lambda session, target: target
 
     @property
     def has_room(self) -> bool:
-        """Whether all flows together may take more."""
+        """Whether the totals of all flows are below their limits."""
         return self._size < _ALL_BYTES_MAX and self._fill < _ALL_FLOWS_MAX
 
     def on_dispatched(self, ticket: FlowTicket) -> None:
-        """End the dispatch of a batch. `ticket` is that of its last message."""
+        """End the dispatch of a batch, and return its credit if no message was queued.
+
+        Args:
+            ticket: The ticket of the batch's last message.
+        """
         credit = ticket.credit
         assert credit is not None
         session, tickets = credit.session, credit.tickets
@@ -324,7 +338,7 @@ class FlowCredit:
                 self.tick_within(_TICK_S)
 
     def add_local(self, ticket: FlowTicket, size: int, tell: Callable[[dict[str, int]], None]) -> None:
-        """Count a waiting message of this node to itself. Such a message has no credit."""
+        """Count a queued message from this node to itself. Such a message has no credit."""
         fill = max(1 / self._messages_max, size / self._large_bytes_max)
         self._account(tell, tell, _ROOM).flow_to(ticket.target).add(ticket, 1, size, fill)
 
@@ -353,6 +367,7 @@ class FlowCredit:
             self._timer = self._loop.call_at(due_at, self._tick)
 
     def _tick(self) -> None:
+        """Move the tickets that were held for a whole tick to their flows, and send the notices that are due."""
         self._timer = None
         older, self._older, self._recent = self._older, [it for it in self._recent if it.tickets], []
         for credit in older:

@@ -1,10 +1,12 @@
-"""The governor: looks at every link in use, at intervals, and applies what the pure cores of `fdn.runtime.flow` decide.
+"""The congestion controller of the data plane's links: the driver of the pure cores in `fdn.runtime.flow`.
 
-It costs a message nothing: all that it knows is in counters that are kept anyway, and in the answers to its probes. A
-link that carries little is left alone and has all of its credit. Probes and their answers are `CORE` envelopes to
-`fdn.probe` (docs/spec/0001-wire.md, section 6.1); they overtake what waits in our queue and nothing that has left it,
-so an answer tells three things: the round trip, what the receiver has taken up, and that all that had left before the
-probe was received.
+It polls the links in use, and applies the windows, batch sizes and lane counts that the cores choose. It adds no cost
+per message, because it reads only existing counters and the replies to its probes. A link with little traffic is not
+probed, and uses all of its credit.
+
+Probes and their replies are `CORE` envelopes to `fdn.probe` (docs/spec/0001-wire.md, section 6.1). A probe overtakes
+our send queue, but nothing that has left it. So a reply gives the round trip and the receiver's count of consumed
+messages. It also confirms that everything that had left before the probe was received.
 """
 
 import asyncio
@@ -30,21 +32,21 @@ from fdn.transports.wire.envelope import Envelope, Kind
 __all__ = ("PROBE", "FlowStats", "Governor")
 
 PROBE: Final = "fdn.probe"
-_BUSY_S: Final = 0.05  # between two looks while any link is in use
+_BUSY_S: Final = 0.05  # between two polls while any link is in use
 _IDLE_S: Final = 0.5
 _RESTING_S: Final = 2.0
-_RESTS_AFTER_S: Final = 10.0  # without a new or busy link
-_FEW_LINKS: Final = 32  # up to which each look visits the quiet links too
-_QUIET_LINK_S: Final = 0.005  # for each link, between two looks at all of many
-_LITTLE: Final = 32  # messages between two looks that make no link busy
+_RESTS_AFTER_S: Final = 10.0  # without a new or busy link, after which polls are `_RESTING_S` apart
+_FEW_LINKS: Final = 32  # up to this many links, each poll visits the quiet links too
+_QUIET_LINK_S: Final = 0.005  # per link: with many links, the time between two polls of all of them
+_LITTLE: Final = 32  # a link that sends no more messages than this between two polls counts as quiet
 _LITTLE_BYTES: Final = 64 * 1024
-_MESSAGES_MIN: Final = 64  # what a link may always have under way, if the peer lets it
+_MESSAGES_MIN: Final = 64  # the smallest congestion window, unless the peer's credit is smaller
 _BYTES_MIN: Final = 128 * 1024
-_PAUSE_S: Final = 1.0  # without use, after which a link is idle
-_LATE_S: Final = 0.25  # an answer that is not there by then counts as a round trip that took as long
-_LONG_S: Final = 0.005  # a round trip in which TCP's usual window of 3 MiB carries less than 5 Gbit/s
-_LONG_STEPS: Final = 16  # credit that returns in halves would leave half of a long link's window unused
-_PROBE_PATIENCE_S: Final = 5.0  # then an answer is given up, and another probe sent
+_PAUSE_S: Final = 1.0  # a link is idle after this long without traffic
+_LATE_S: Final = 0.25  # a reply that is missing for longer counts as a round trip of its current age
+_LONG_S: Final = 0.005  # the round trip from which TCP's usual window of 3 MiB carries less than 5 Gbit/s
+_LONG_STEPS: Final = 16  # grants per window on such a link: with two grants, half of its window would stay unused
+_PROBE_PATIENCE_S: Final = 5.0  # after this long a probe counts as lost, and another is sent
 _encode: Final = msgspec.msgpack.Encoder().encode
 _probe_decoder: Final = msgspec.msgpack.Decoder(tuple[int, int, int])
 _answer_decoder: Final = msgspec.msgpack.Decoder(tuple[int, int, int, int, int])
@@ -65,7 +67,7 @@ class FlowStats:
 
 
 class _Flow:
-    """One link epoch."""
+    """The congestion control state of one link epoch, which is one connection of a link."""
 
     __slots__ = (
         "answered",
@@ -92,26 +94,27 @@ class _Flow:
         self.before, self.looked_at = stats, now
         self.number = 0
         self.message_bytes = 1  # the mean of the last sample that had messages
-        self.probed_at: float | None = None  # of the probe that is not answered
-        self.mark: int | None = None  # of the keys that its answer confirms
-        self.rtt_s: float | None = None  # of an answer that is not in a sample yet
-        self.answered: tuple[float, int] | None = None  # when the last answer came, and how much was consumed then
-        self.rate: float | None = None  # messages a second that are consumed: between the last two answers
+        self.probed_at: float | None = None  # the send time of the probe in flight
+        self.mark: int | None = None  # the `LaneTable.mark` that the probe's reply confirms
+        self.rtt_s: float | None = None  # a measured round trip that no sample includes yet
+        self.answered: tuple[float, int] | None = None  # the time of the last reply, and its count of consumed messages
+        self.rate: float | None = None  # messages consumed per second, between the last two replies
         self.held_back = (0, 0)
         self.used_at = float("-inf")
-        self.steps = STEPS_MIN  # that the peer has confirmed
-        self.stripes = 1  # that the link has chosen by itself
+        self.steps = STEPS_MIN  # the grants per credit window that the peer has confirmed
+        self.stripes = 1  # parallel connections for large messages, as chosen by `_choose_stripes`
 
 
 class Governor:
-    """Probes the links in use, and adjusts their windows, batch sizes and lanes. All methods belong to the data plane's
-    loop.
+    """Probes the links in use, and adjusts their windows, batch sizes and lanes.
+
+    All methods belong to the data plane's loop.
 
     Args:
-        links: All our links.
-        lanes_of: The lanes that a link is one of; None if it is the only one and was never asked for them.
-        settings: `data`.
-        publish: Takes facts.
+        links: Yields all outgoing links.
+        lanes_of: Returns the `Lanes` that a link belongs to, or None if they have not been created.
+        settings: The `data` settings.
+        publish: Publishes a fact.
     """
 
     def __init__(
@@ -141,7 +144,7 @@ class Governor:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Look at the links at intervals, until none is open. Call it whenever a link opens."""
+        """Poll the links at intervals, until none is open. Call it whenever a link opens."""
         now = self._loop.time()
         was_resting, self._rests_at = now >= self._rests_at, now + _RESTS_AFTER_S
         if (self._timer is None or was_resting) and not self._is_closed:
@@ -150,13 +153,13 @@ class Governor:
             self._timer = self._loop.call_later(_IDLE_S / 2, self._look)
 
     def close(self) -> None:
-        """Look no more. Idempotent."""
+        """Stop polling. Idempotent."""
         self._is_closed = True
         cancel(self._timer)
         self._timer = None
 
     def flow(self, link: Link) -> FlowStats:
-        """What it makes of an open link."""
+        """Return the congestion control state of an open link, with the reasons for each choice."""
         flow, tuner = self._flows.get(link), self._tuners.get(link.first or link)
         pace = flow.pace if flow is not None and flow.epoch == link.epoch else SendPace(self._backlog_s)
         lanes = self._lanes_of(link)
@@ -191,7 +194,7 @@ class Governor:
     # -- probes
 
     def on_probe(self, session: Session, envelope: Envelope) -> bool:
-        """A peer probes one of its connections to us. False: that is no probe."""
+        """Reply to a peer's probe of one of its connections to us. Return False if the envelope is not a probe."""
         try:
             epoch, number, steps = _probe_decoder.decode(envelope.body)
         except (ValueError, RecursionError):
@@ -204,10 +207,10 @@ class Governor:
         return True
 
     def on_answer(self, links: Iterable[Link], envelope: Envelope) -> bool:
-        """A peer answers a probe of ours. False: that is no answer.
+        """Process the reply to one of our probes. Return False if the envelope is not such a reply.
 
         Args:
-            links: Those to this peer.
+            links: Our links to the peer that has replied.
         """
         try:
             epoch, number, steps, _, consumed = _answer_decoder.decode(envelope.body)
@@ -218,7 +221,7 @@ class Governor:
             if flow is None or flow.epoch != epoch or link.epoch != epoch:
                 continue
             if flow.probed_at is None or flow.number != number:
-                break  # late, or never asked
+                break  # a late or unsolicited reply
             now = self._loop.time()
             flow.rtt_s, flow.probed_at = now - flow.probed_at, None
             if flow.answered is not None and now > flow.answered[0]:
@@ -235,28 +238,34 @@ class Governor:
         return True
 
     def _probe(self, link: Link, connection: Connection, flow: _Flow, waiting: int) -> None:
+        """Send a probe, unless one is in flight. It also asks the peer for a number of grants per window."""
         now = self._loop.time()
         if flow.probed_at is not None and now - flow.probed_at < _PROBE_PATIENCE_S:
             return
         lanes = self._lanes_of(link)
         flow.number += 1
         flow.probed_at = now
-        # What waits in our queue is overtaken by the probe, and so is not confirmed by its answer.
+        # The probe overtakes our queued messages, so its reply does not confirm them.
         flow.mark = None if lanes is None or waiting else lanes.table.mark(link.lane)
         steps = max(_steps(flow.pace.share), _LONG_STEPS if flow.stripes * self._stripes > 1 else STEPS_MIN)
         body = msgspec.Raw(_encode((flow.epoch, flow.number, steps)))
         connection.send_exempt(Envelope(Kind.CORE, PROBE, body=body))
 
     def _choose_stripes(self, link: Link, connection: Connection, flow: _Flow) -> None:
-        """Give the first lane of a long link stripes. Unlike lanes, stripes keep the order of all messages."""
+        """Add stripes to lane 0 of a link with a long round trip.
+
+        Stripes are parallel connections for the chunks of large messages. Unlike lanes, they keep the order of all
+        messages.
+        """
         if flow.stripes == self._stripes_max or min(flow.pace.floor_s, flow.rtt_s or 0.0) < _LONG_S:
             return
         if not link.lane and connection.add_stripes(self._stripes_max):
             flow.stripes = self._stripes_max
 
-    # -- looking
+    # -- polling
 
     def _look(self) -> None:
+        """Sample and probe the links, apply the cores' decisions, and schedule the next poll."""
         now = self._loop.time()
         is_whole = len(self._flows) <= _FEW_LINKS or now >= self._looks_at_all_at
         links = self._links() if is_whole else [it for first in self._busy for it in (first, *first.siblings)]
@@ -305,9 +314,10 @@ class Governor:
     def _sample(
         self, link: Link, flow: _Flow, stats: ConnectionStats, before: ConnectionStats, messages: int, seconds: float
     ) -> None:
+        """Feed the link's counters since the last poll to its congestion window."""
         now = flow.looked_at
         if flow.rtt_s is None and flow.probed_at is not None and now - flow.probed_at > _LATE_S:
-            flow.rtt_s = now - flow.probed_at  # at least so long
+            flow.rtt_s = now - flow.probed_at  # a lower bound of the round trip
         window, window_bytes = link.credit
         if messages > 0:  # large messages exhaust the bytes long before the count
             flow.message_bytes = max(1, (stats.bytes_sent - before.bytes_sent) // messages)
@@ -327,8 +337,10 @@ class Governor:
         flow.rtt_s = None
 
     def _apply(self, link: Link, connection: Connection, flow: _Flow) -> None:
-        """A smaller share only as far as the peer grants in steps small enough for it, or we would wait for CREDIT that
-        it does not send before half of its own window is consumed.
+        """Apply the congestion window, by holding back a part of the peer's credit.
+
+        The window must span at least two of the peer's grant steps. Otherwise we would wait for a CREDIT that the peer
+        sends only after it has consumed more than we may send.
         """
         if not self._acts:
             return
@@ -340,6 +352,7 @@ class Governor:
             connection.hold_back(*held_back)
 
     def _tell(self, link: Link, flow: _Flow, was_congested: bool, now: float) -> None:
+        """Publish a fact if the link has become congested, or has recovered."""
         pace = flow.pace
         if pace.congested and not was_congested:
             self._publish(LinkCongested(now, link.peer, link.channel.value, link.lane, pace.why))
@@ -347,6 +360,7 @@ class Governor:
             self._publish(LinkRelieved(now, link.peer, link.channel.value, link.lane))
 
     def _tune(self, first: Link, sample: TunerSample) -> None:
+        """Feed a sample of all lanes to their tuner, and apply a changed batch size or lane count."""
         lanes = self._lanes_of(first)
         tuner = self._tuners.get(first)
         if tuner is None:
@@ -362,6 +376,7 @@ class Governor:
 
 
 def _steps(share: float) -> int:
+    """Return the grants per credit window that are needed to use only `share` of the window."""
     return max(STEPS_MIN, min(STEPS_MAX, math.ceil(2 / share)))
 
 

@@ -17,24 +17,26 @@ _NO_ROOM: Final = "the receiver's handlers or the network cannot keep up: slow d
 
 
 class Lanes:
-    """The lanes to one peer on one channel. Lane 0 is the link that exists anyway; others are made and opened when they
-    are first chosen.
+    """The lanes to one peer on one channel, and the choice among them for each message.
 
-    Order: messages of one key and priority share a lane. Casts and events without a key or priority use lane 0, and so
-    do the calls to a service that has been sent such a cast. Other calls take the lane where they wait least.
+    Lane 0 is the regular link. Further lanes are made and opened when they are first chosen.
+
+    Ordering holds only within a lane. So messages with the same key and priority share a lane. Casts and events without
+    a key or priority use lane 0, and so do the calls to a service that has been sent such a cast. Other calls take the
+    lane where they wait least.
 
     Args:
-        first: Lane 0.
+        first: The link of lane 0.
         make: Makes the link of another lane.
-        lanes_max: How many may be used; the peer may admit fewer.
-        on_shed: Called with the node and each CALL that was dropped, while it waited, for a more urgent message.
+        lanes_max: The largest number of lanes. The peer may admit fewer.
+        on_shed: Called with the node and each queued CALL that was dropped for a more urgent message.
         service_of: Returns the service that a target belongs to.
 
     Attributes:
-        links: Those that were made, by lane.
-        table: The lanes of keys.
-        why: Why the last message went where it went.
-        last: Its lane.
+        links: The links made so far, by lane.
+        table: The assignment of partition keys to lanes.
+        why: The reason for the last message's lane.
+        last: The last message's lane.
     """
 
     def __init__(
@@ -54,7 +56,7 @@ class Lanes:
         self.last = 0
         self._make = make
         self.lanes_max = lanes_max
-        self._limit = lanes_max  # what is wished for, at most `lanes_max`
+        self._limit = lanes_max  # set by `limit`; at most `lanes_max`
         self._current = 0
 
     @property
@@ -69,13 +71,13 @@ class Lanes:
         self._adjust()
 
     def link(self, lane: int) -> Link:
-        """The link of a lane, made if need be."""
+        """Return the link of a lane, and make it if necessary."""
         while len(self.links) <= lane:
             self.links.append(self._make(len(self.links)))
         return self.links[lane]
 
     def pick(self, options: SendOptions, size: int, called: str = "") -> Link:
-        """The link that a message takes now; it may have to be opened, and waited for. `called` is a call's target."""
+        """Choose the link for a message. The link may not be open yet. `called` is the target of a call."""
         active = self.active
         if options.key is not None:
             self.why, self.last = "its key: order is kept", self.table.lane_of(options.key)
@@ -90,7 +92,7 @@ class Lanes:
         connections: Sequence[Connection | None] = [link.connection for link in self.links[:active]]
         for link, connection in zip(self.links, connections, strict=False):
             if connection is None:
-                link.open()  # for the next ones: this message need not wait for it
+                link.open()  # for later messages; this one does not wait for the dial
         lane, self.why = choose_lane(connections, self._current, size, options.priority)
         if options.priority <= 0 and connections[lane] is not None:
             self._current = lane
@@ -98,18 +100,18 @@ class Lanes:
         return self.links[lane]
 
     def try_reach(self, options: SendOptions, size: int) -> Connection | None:
-        """The open connection with room that a message takes, or None: `reach` it, then."""
+        """Return the message's connection if it is open and has queue capacity. After None, await `reach`."""
         connection = self.pick(options, size).connection if self.links[0].connection is not None else None
         return None if connection is None or not connection.has_room(size) else connection
 
     async def reach(self, options: SendOptions, size: int, called: str = "") -> tuple[Link, Connection]:
-        """The link that a message takes, and its open connection with room: `send` before the next `await`.
+        """Wait until the message's link is open and has queue capacity. Call `send` before the next `await`.
 
         Raises:
-            Unreachable: It cannot be opened, or was lost while we waited for room.
-            Overloaded: There is no room, and `options.refuse`.
+            Unreachable: The link cannot be opened, or was lost during the wait.
+            Overloaded: The queue is full, and `options.refuse` is set.
         """
-        await self.links[0].wait_open()  # its WELCOME tells how many lanes there may be
+        await self.links[0].wait_open()  # its WELCOME states how many lanes the peer admits
         while True:
             link = self.pick(options, size, called)
             connection = link.connection
@@ -128,7 +130,7 @@ class Lanes:
                     )
 
     def send(self, connection: Connection, envelope: Envelope, options: SendOptions, deadline_at: float) -> None:
-        """Hand a message to the connection that `reach` or `try_reach` named."""
+        """Send a message on the connection that `reach` or `try_reach` has returned."""
         if options.priority or options.latest:
             connection.send_ranked(envelope, options.priority, options.latest, deadline_at)
         else:
@@ -144,6 +146,7 @@ class Lanes:
             self._cast_to.add(bucket_of(self._service_of(target)))
 
     def _shed(self, link: Link, connection: Connection, options: SendOptions, size: int) -> bool:
+        """Drop queued messages of lower priority to fit this one (load shedding). Return whether any were dropped."""
         dropped = connection.shed(options.priority, size)
         for envelope in dropped:
             if envelope.kind == Kind.CALL:  # only a call has a waiting caller
@@ -153,7 +156,7 @@ class Lanes:
         return bool(dropped)
 
     def on_lost(self, lane: int) -> None:
-        """What was under way there will not arrive any more."""
+        """Free the keys of a lane whose connection was lost: their messages in flight will never arrive."""
         self.table.on_received(lane, self.table.mark(lane))
 
     def _adjust(self) -> None:

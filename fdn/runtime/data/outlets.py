@@ -1,7 +1,7 @@
 """Outlets: ordered senders with back-pressure for the items of a stream.
 
-When the connection that carried an outlet's envelopes is lost, some of them may be lost, and so nothing more may
-follow.
+Invariant: an outlet sends nothing after its connection was lost. Some items may have been lost with the connection, and
+the stream must not have a gap.
 """
 
 import asyncio
@@ -24,29 +24,30 @@ from fdn.values.dtypes import find_extended, is_extended
 
 __all__ = ("ClientOutlet", "LinkOutlet", "Outlet", "does_not_fit_frame", "needs_dtypes", "send_to_client")
 
-_BACKOFF: Final = Backoff(0.002, 0.1)  # before a client whose queue was full is tried again
+_BACKOFF: Final = Backoff(0.002, 0.1)  # between retries to a client whose queue is full
 _PATIENCE_S: Final = 30.0  # a client that reads nothing for this long counts as gone, even if connected
 
 
 class Outlet(Protocol):
-    """Where envelopes of one stream leave, in their order."""
+    """The ordered sender of one stream's envelopes."""
 
     def try_send(self, envelope: Envelope) -> bool:
-        """Send if there is room. False: nothing was done; `wait_room` first."""
+        """Send the envelope if the queue has capacity. After False nothing was sent: await `wait_room`, and retry."""
 
     async def wait_room(self) -> None:
-        """Return when it is worth trying again.
+        """Wait until another `try_send` may succeed.
 
         Raises:
-            Unreachable: The other side is gone, or the connection that carried what came before.
+            Unreachable: The receiver is gone, or the connection that carried the earlier items was lost.
         """
 
 
 class LinkOutlet:
-    """On our own link to another node, within its credit.
+    """An outlet on our own link to another node, within that link's credit.
 
-    The link is opened at once and kept open as long as this lives, however quiet the stream. Closed as idle it could
-    lose what a paused peer has not read yet, and the loss of a connection is how the death of a peer is noticed first.
+    The link opens at once, and stays open while the outlet exists, however quiet the stream is. Closing it as idle
+    could lose the items that a paused peer has not read yet. A lost connection is also the first sign that a peer has
+    died.
     """
 
     __slots__ = ("__weakref__", "_link", "_losses", "_size")
@@ -54,7 +55,7 @@ class LinkOutlet:
     def __init__(self, link: Link) -> None:
         self._link = link
         self._losses = link.losses
-        self._size = 0  # of the large message that found no room
+        self._size = 0  # the size of a large message that did not fit into the queue
         link.users.add(self)
         link.open()
 
@@ -87,14 +88,14 @@ class LinkOutlet:
 
 
 class ClientOutlet:
-    """On the connection that a client has dialled.
+    """An outlet on the connection that a client has dialled. It polls a full queue with backoff.
 
     Args:
-        listener: Where it has dialled.
-        source: Its routing id there.
-        features: Optional parts of the protocol that it speaks.
-        loop: For waiting.
-        on_gone: Called with `source` when there is no such connection any more.
+        listener: The listener that the client has dialled.
+        source: The client's routing id on that listener.
+        features: The optional protocol features that the client supports.
+        loop: Times the backoff.
+        on_gone: Called with `source` when the connection has ended.
     """
 
     __slots__ = ("_features", "_full_since", "_gone", "_listener", "_loop", "_on_gone", "_pause", "_source")
@@ -166,12 +167,12 @@ def needs_dtypes(body: Any) -> bool:
 
 
 def send_to_client(listener: Listener, source: bytes, features: Collection[str], envelope: Envelope) -> bool:
-    """Send an envelope on the connection of a client, in the form that it understands. See `Listener.send`.
+    """Send an envelope on a client's connection, in a form that the client supports. See `Listener.send`.
 
     Raises:
-        BadRequest: It is larger than a client can be sent, or holds an array that this client cannot read.
+        BadRequest: The envelope is too large for a client, or holds an array that this client cannot read.
     """
-    if DTYPES not in features and needs_dtypes(envelope.body):  # the client would hand it on as an unknown extension
+    if DTYPES not in features and needs_dtypes(envelope.body):  # the client would return it as an unknown extension
         raise BadRequest(
             "a client cannot read an array of text or of structures",
             hint="upgrade the receiving client to fdn 0.5 or later, or send each field as an array of numbers",

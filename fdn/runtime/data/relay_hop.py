@@ -1,4 +1,7 @@
-"""The next hop of relayed traffic: one queue for everything that is relayed over one direct link."""
+"""The next hop of relayed traffic: one queue for everything that is relayed over one direct link.
+
+The queue is bounded for each origin, so that one member cannot crowd out the others.
+"""
 
 import asyncio
 import collections
@@ -13,7 +16,7 @@ from fdn.transports.wire.envelope import Envelope
 __all__ = ("Hop", "OnUnsent")
 
 OnUnsent = Callable[[str], None]
-"""Called with the reason when an envelope could not be passed on."""
+"""Called with the reason when an envelope could not be forwarded."""
 
 
 @dataclass(slots=True)
@@ -25,12 +28,12 @@ class _Waiting:
 
 
 class Hop:
-    """Sends in order, within the link's credit. What the link does not take at once waits here, within bounds.
+    """Sends relayed envelopes in order, within the link's credit, and queues those that must wait.
 
     Args:
-        link: The direct link as it is now.
-        messages_max: Envelopes of one origin that may wait; past it, further ones are refused.
-        bytes_max: Bytes of one origin that may wait.
+        link: Returns the current direct link. Raises `Unreachable` if there is none.
+        messages_max: The queued envelopes per origin. Further ones are refused.
+        bytes_max: The queued bytes per origin.
     """
 
     def __init__(
@@ -46,7 +49,7 @@ class Hop:
         self._pump: asyncio.Task[None] | None = None
 
     def send(self, envelope: Envelope, origin: str, on_unsent: OnUnsent) -> None:
-        """Pass on, now or as soon as the link takes it. Never waits."""
+        """Send an envelope now, or queue it until the link has capacity. Never waits; a failure calls `on_unsent`."""
         if not self._queue:
             try:
                 connection = self._link().connection
@@ -68,11 +71,11 @@ class Hop:
 
     @property
     def has_room(self) -> bool:
-        """Whether nothing waits here; else ask to be told with `when_room`."""
+        """Whether the queue is empty. If it is not, register a callback with `when_room`."""
         return not self._queue
 
     def when_room(self, callback: Callable[[], None]) -> None:
-        """Call back once when nothing waits here any more, sent or refused."""
+        """Call `callback` once, when every queued envelope has been sent or has failed."""
         self._room.append(callback)
 
     def close(self) -> None:
@@ -89,7 +92,7 @@ class Hop:
                 self._link()  # raises if the link was rerouted meanwhile
                 if connection.full:
                     await connection.wait_room()
-                    continue  # it may have ended meanwhile
+                    continue  # the connection may have ended meanwhile
                 connection.send(self._next().envelope)
         except Unreachable as error:
             while self._queue:

@@ -1,9 +1,11 @@
-"""Connections over relays. They have the same interface as direct connections.
+"""Connections that are tunnelled through relay nodes. They have the same interface as direct connections.
 
-A frame that a direct connection would hand to its socket goes into an envelope of kind RELAY, to the first node of the
-path. Handshake, credit, lanes and sessions are those of any connection, end to end; relays see none of that. A
-connection lives as long as every frame arrives: frames are numbered, and when one is lost the connection is over, so
-that what a connection promises (its order, and that what is missing is missing at the end) holds over relays too.
+Each frame that a direct connection would write to its socket is wrapped in a RELAY envelope, and sent to the first
+relay of the path. Handshake, credit, lanes and sessions work end to end, and the relays do not inspect them.
+`fdn.runtime.data.relaying` forwards the envelopes.
+
+Invariant: frames are numbered, and a missing frame ends the connection. So a relayed connection gives the same
+guarantee as a direct one: the receiver gets a prefix of the sent messages, in order.
 """
 
 import asyncio
@@ -38,10 +40,10 @@ __all__ = (
     "whole_body",
 )
 
-DIAL: Final = "dial"  # from the node that dialled to the other
-BACK: Final = "back"  # the listener's: WELCOME, REFUSED, BYE
-LOST: Final = "lost"  # to the dialler: a frame could not be passed on, the connection is over
-_WRAPPING_BYTES: Final = 8 * 1024  # what an envelope of kind RELAY adds to a frame at most: 7 node ids of 1 KiB
+DIAL: Final = "dial"  # a frame from the dialler to the listener
+BACK: Final = "back"  # a frame from the listener to the dialler: WELCOME, REFUSED or BYE
+LOST: Final = "lost"  # to the dialler: a frame could not be forwarded, so the connection has ended
+_WRAPPING_BYTES: Final = 8 * 1024  # the most that a RELAY envelope adds to a frame: 7 node ids of 1 KiB
 _decode_frame = msgspec.msgpack.Decoder(bytes).decode
 
 Relays = tuple[str, ...]
@@ -57,7 +59,7 @@ class RelayCarrier(Protocol):
     def hop(self, node: str, channel: Channel) -> Hop: ...
 
     def opened(self, connection: "RelayConnection") -> int:
-        """A new number for it; from now on it is told what comes for it."""
+        """Register a new connection for its incoming frames, and return its number."""
 
     def over(self, connection: "RelayConnection") -> None: ...
 
@@ -68,9 +70,9 @@ class RelayCarrier(Protocol):
 def relay_envelope(
     what: str, connection: int, origin: str, dest: str, relays: Relays, sequence: int, body: object
 ) -> Envelope:
-    """An envelope of kind RELAY as its origin sends it."""
+    """Build a RELAY envelope as its origin sends it. `what` is `DIAL`, `BACK` or `LOST`."""
     meta = {
-        # Between two nodes a large message may be overtaken by small ones, but not by those of its key.
+        # Between two nodes, small messages may overtake a large one, unless they have the same key.
         int(MetaKey.PARTITION_KEY): str(connection),
         int(MetaKey.ORIGIN): origin,
         int(MetaKey.DEST): dest,
@@ -82,24 +84,27 @@ def relay_envelope(
 
 
 def frame_of(envelope: Envelope) -> bytes:
-    """The frame in a received envelope.
+    """Return the frame that a received RELAY envelope carries.
 
     Raises:
-        ValueError: There is none.
+        ValueError: The body is not a frame.
     """
     return _decode_frame(whole_body(envelope))
 
 
 def whole_body(envelope: Envelope) -> Any:
-    """The body of a received envelope in one piece."""
+    """Return the body of a received envelope, with its attachments inlined."""
     body = envelope.body
     return body.inline() if isinstance(body, Parcel) else body
 
 
 class RelayConnection(Outbox):
-    """See `fdn.transports.transport.Connection`. Bodies go inline: relays need not know of attachments."""
+    """The dialler's end of a relayed connection; see `fdn.transports.transport.Connection`.
 
-    backoff_s = 0.0  # a lost frame ends the connection
+    Bodies are sent inline, so that relays need not handle attachments.
+    """
+
+    backoff_s = 0.0  # no retransmission: a lost frame ends the connection
 
     def __init__(
         self,
@@ -132,7 +137,7 @@ class RelayConnection(Outbox):
 
     @property
     def number(self) -> int:
-        """What it is called in envelopes of kind RELAY."""
+        """The id of this connection in RELAY envelopes."""
         return self._number
 
     def stats(self) -> ConnectionStats:
@@ -140,10 +145,10 @@ class RelayConnection(Outbox):
         return self._stats(self._intake)
 
     def agree(self, features: Collection[str]) -> None:
-        """See `Connection.agree`: what it adds to frames is for direct connections."""
+        """See `Connection.agree`. Does nothing: the optional frame formats apply to direct connections only."""
 
     def on_back(self, sequence: int, frame: bytes) -> None:
-        """A frame of the listener came."""
+        """Receive a frame from the listener. A gap in the sequence numbers ends the connection."""
         self._heard += 1
         if sequence != self._heard:
             self.lost("a frame was lost on the way back")
@@ -154,7 +159,7 @@ class RelayConnection(Outbox):
         """See `Connection.lend_by`: memory is shared over direct connections only."""
 
     def lost(self, reason: str) -> None:
-        """It is over: a relay is gone, or could not pass on."""
+        """End the connection, because a relay is gone or could not forward a frame."""
         self._finish(EventKind.CLOSED, reason)
 
     async def _connect(self) -> None:
@@ -193,7 +198,7 @@ class RelayConnection(Outbox):
         if not self._ended:
             on_event = self._on_event
             self._shut()
-            # Not at once: the hop may tell while the owner is still sending.
+            # Deferred, because the hop may report a failure while the owner is still inside a send.
             self._loop.call_soon(on_event, ConnectionEvent(kind, self._endpoint, detail))
 
     def _shut(self) -> None:
@@ -214,7 +219,7 @@ class RelayTransport:
         self._relays = relays
 
     def listen(self, channel: Channel, endpoint: str, receive: Receive) -> "RelayedListener":
-        """Not here.
+        """Fail: relayed traffic arrives on the direct listeners.
 
         Raises:
             AssertionError: Always.
@@ -228,14 +233,14 @@ class RelayTransport:
         return RelayConnection(self._carrier, channel, endpoint, self._target, self._relays, receive, on_event)
 
     async def close(self) -> None:
-        """Nothing is open but connections, and these have owners."""
+        """Do nothing: the connections are closed by their owners."""
 
 
 class RelayedListener:
-    """What sessions that came over relays have for a listener; see `fdn.transports.transport.Listener`.
+    """The stand-in listener of sessions that arrive over relays; see `fdn.transports.transport.Listener`.
 
     Args:
-        send: Sends a frame back on a connection: (source, frame), false if there is no such connection.
+        send: Sends a frame back, given (source, frame). Returns False if there is no such connection.
     """
 
     endpoint = "over relays"
@@ -267,12 +272,12 @@ class RelayedListener:
         return ListenerStats(refused_sends=self._refused_sends)
 
     def close(self) -> None:
-        """Nothing is bound."""
+        """Do nothing: no socket is bound."""
 
 
 def _ignore_event(event: ConnectionEvent) -> None:
-    """No event follows `close`."""
+    """Discard an event of a closed connection."""
 
 
 def _ignore_batch(batch: object) -> None:
-    """Nothing is handed up after `close`."""
+    """Discard a batch of a closed connection."""

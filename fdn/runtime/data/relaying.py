@@ -1,9 +1,12 @@
-"""Relaying on the data plane: our connections over others, those of others that end here, and what we pass on.
+"""Relaying on the data plane: this node as the origin, the destination or a relay of tunnelled connections.
 
-A relay follows the path that the origin has written down, over its own direct links, and reads nothing else. It passes
-on only between living members, and only what came from the node before it on that path; so no outsider can have
-anything relayed, and a member can put no other member's name under what it sends but where it is on the path. A path
-names no node twice and each node sends to the next one only: nothing can loop, even if views differ.
+Relaying uses source routing. The origin writes the path into each RELAY envelope. A relay forwards the envelope to the
+next node over its own direct link, and reads nothing else.
+
+- A relay forwards only between live members, so an outsider cannot have anything relayed.
+- A relay accepts an envelope only from its predecessor on the path. So a member can forge another member's name only on
+  a path that it is part of.
+- A path names no node twice, and each node sends only to the next one. So nothing can loop, even if views differ.
 """
 
 import asyncio
@@ -38,7 +41,7 @@ from fdn.transports.wire.handshake import Hello, Role
 __all__ = ("RELAYS_MAX", "PreviousHop", "Relaying", "RelayingPlane", "RelayingStats")
 
 _ID_MASK = 2**64 - 1
-RELAYS_MAX = 5  # the wire's
+RELAYS_MAX = 5  # the wire format's limit
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
 _reason_decoder = msgspec.msgpack.Decoder(str)
 
@@ -59,10 +62,10 @@ class PreviousHop(Protocol):
 
 
 class RelayingPlane(Protocol):
-    """What is needed of the data plane."""
+    """The interface that `Relaying` needs from the data plane."""
 
     def direct_link(self, node: str, channel: Channel) -> Link:
-        """Raises Unreachable where there is none."""
+        """Return the direct link to a member. Raise `Unreachable` if there is none."""
 
     def is_member(self, node: str) -> bool:
         """Whether a node is alive, or suspected."""
@@ -88,7 +91,7 @@ class _Inbound:
 
     origin: str
     number: int
-    relays: Relays  # from the origin's side
+    relays: Relays  # in the order from the origin to this node
     channel: Channel
     intake: Intake
     heard: int = 0
@@ -100,14 +103,15 @@ class Relaying:
     """Carries relayed connections, and forwards other members' frames. All methods belong to the data plane's loop.
 
     Args:
-        node: Our node id.
+        node: This node's id.
         plane: The data plane.
-        settings: Bounds.
-        limits: Of the plane's transport.
-        first_number: Of our connections: random at each start.
-        inbound_max: Connections of others that are held; past it the longest unused goes.
-        on_reached: Called with (node, relays as we would use them) when a member has reached us over relays.
-        on_undeliverable: Called with (node, relays) when a connection over them ended because something was lost.
+        settings: Whether relaying is enabled, and the limits of its queues.
+        limits: The limits of the plane's transport.
+        first_number: The start of the connection numbers, random at each start.
+        inbound_max: The largest number of incoming connections. Beyond it, the least recently used one is dropped.
+        on_reached: Called with (node, relays) when a member has reached us over relays. The relays are in the order
+            from us to the member.
+        on_undeliverable: Called with (node, relays) when a connection over those relays has ended with a loss.
     """
 
     def __init__(
@@ -139,7 +143,7 @@ class Relaying:
         self._n_relayed = self._n_unrelayed = self._n_lost = self._n_malformed = 0
 
     def transport(self, target: str, relays: Relays) -> RelayTransport:
-        """What dials a member over these relays."""
+        """Return a transport that dials a member over these relays."""
         return RelayTransport(self, target, relays)
 
     def stats(self) -> RelayingStats:
@@ -153,19 +157,19 @@ class Relaying:
         )
 
     def close(self) -> None:
-        """Drop everything that waits. Idempotent."""
+        """Drop all queued envelopes. Idempotent."""
         for hop in self._hops.values():
             hop.close()
         self._hops.clear()
 
     def on_hop_lost(self, node: str, channel: Channel) -> None:
-        """A direct link was lost: what was under way on it to relays is lost too."""
+        """End the relayed connections whose first hop was this direct link, because their frames in flight are lost."""
         for connection in [each for each in self._connections.values() if each.channel is channel]:
             if connection.relays[0] == node:
                 self._lose(connection, f"the {channel} link to the relay {node} was lost")
 
     def on_gone(self, node: str) -> None:
-        """A member is dead, has left or is forgotten."""
+        """End the connections to, from or through a member that is dead, has left or is forgotten."""
         for connection in [each for each in self._connections.values() if node in (each.target, *each.relays)]:
             self._lose(connection, f"node {node} is gone")
         for source in [source for source, each in self._inbound.items() if each.origin == node]:
@@ -204,10 +208,13 @@ class Relaying:
         """See `RelayCarrier.wait_open`."""
         await self._plane.direct_link(node, channel).wait_open()
 
-    # -- what comes in
+    # -- incoming envelopes
 
     def on_relay(self, sender: PreviousHop, envelope: Envelope, ticket: object) -> None:
-        """A RELAY came in."""
+        """Validate a RELAY envelope's path.
+
+        Then forward the envelope, or deliver it if this node is its destination.
+        """
         meta: dict[int, Any] = envelope.meta or {}
         origin, dest, ttl = meta.get(MetaKey.ORIGIN), meta.get(MetaKey.DEST), meta.get(MetaKey.TTL)
         sequence, path = meta.get(MetaKey.SEQUENCE), meta.get(MetaKey.PATH)
@@ -240,6 +247,7 @@ class Relaying:
             self._on_answer(envelope, origin, relays, sender.peer, sequence)
 
     def _pass_on(self, channel: Channel, envelope: Envelope, nodes: Relays, place: int, ttl: int) -> None:
+        """Forward an envelope to the next node of its path. If a dialler's frame fails, send `LOST` to the dialler."""
         origin, before = nodes[0], nodes[1:place]
 
         def unsent(reason: str) -> None:
@@ -256,6 +264,7 @@ class Relaying:
         self.hop(nodes[place + 1], channel).send(onward, origin, unsent)
 
     def _on_dial(self, channel: Channel, envelope: Envelope, origin: str, relays: Relays, sequence: int) -> None:
+        """Deliver a dialler's frame to its incoming connection. A gap in the sequence numbers ends the connection."""
         source = f"{origin} {envelope.id}".encode()
         inbound = self._inbound.get(source)
         if inbound is None and sequence == 1 and self._settings.enabled:
@@ -275,6 +284,7 @@ class Relaying:
         inbound.intake.take(source, frame)
 
     def _admit(self, source: bytes, channel: Channel, number: int, origin: str, relays: Relays) -> _Inbound:
+        """Create the state of a new incoming connection."""
         listener = self._listeners[channel]
 
         def receive(batch: Batch) -> None:
@@ -283,7 +293,8 @@ class Relaying:
                 self._n_malformed += 1  # a session's identity comes from its HELLO, and the path must agree
                 del self._inbound[source]
                 return
-            # A HELLO may have waited in a cut link for long. A second HELLO and a BYE mean that the origin leaves.
+            # Only other traffic proves that the route works. A first HELLO may have waited long in a broken link, and a
+            # second HELLO or a BYE means that the origin is leaving this route.
             if first.kind not in (Kind.HELLO, Kind.BYE) and not inbound.is_used:
                 inbound.is_used = True
                 self._on_reached(origin, relays[::-1])
@@ -298,10 +309,10 @@ class Relaying:
         return inbound
 
     def _on_answer(self, envelope: Envelope, origin: str, relays: Relays, last: str, sequence: int) -> None:
-        """Something for one of our own connections; a relay may only say that it is lost."""
+        """Handle `BACK` or `LOST` for a connection that we dialled. A relay may originate only `LOST`."""
         connection = self._connections.get(envelope.id)
         if connection is None:
-            self._n_unrelayed += 1  # it is over already
+            self._n_unrelayed += 1  # the connection has already ended
             return
         if last != connection.relays[0] or origin not in (connection.target, *connection.relays):
             self._n_malformed += 1
@@ -316,7 +327,7 @@ class Relaying:
         except (ValueError, TypeError):
             self._n_malformed += 1
 
-    # -- what goes out
+    # -- outgoing envelopes
 
     def _send_back(self, source: bytes, frame: bytes) -> bool:
         inbound = self._inbound.get(source)

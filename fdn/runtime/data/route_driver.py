@@ -18,7 +18,7 @@ __all__ = ("RELAY", "RELAY_FEATURE", "RouteDriver")
 
 _log = logging.getLogger("fdn.runtime.control_plane")
 RELAY = "fdn.relay"
-RELAY_FEATURE = "relay"  # in HELLO and WELCOME: messages may go over it, and to it over others
+RELAY_FEATURE = "relay"  # in HELLO and WELCOME: the node forwards for others, and accepts relayed connections
 
 
 class RouteDriver:
@@ -26,8 +26,9 @@ class RouteDriver:
 
     Args:
         claims: The control plane's live table of the other members.
+        pump: Drives the core.
         send: Sends a protocol's message to a member.
-        changed: Receives each change of a route.
+        changed: Called with each change of a route.
     """
 
     def __init__(
@@ -53,7 +54,7 @@ class RouteDriver:
             self.feed = self._pump.drive(self.core, self._carry_out).feed
 
     def explain(self) -> list[dict[str, Any]]:
-        """For each living member which way messages to it take, and why: maps of `node`, `name`, `via`, `why`."""
+        """Return the route to each live member and its reason, as maps of `node`, `name`, `via` and `why`."""
         core, names = self.core, self._names()
         return [
             {
@@ -71,17 +72,17 @@ class RouteDriver:
         self.feed(relay.InUse({NodeId(node): connects for node, connects in targets.items()}))
 
     def on_reached(self, node: str, relays: Sequence[str]) -> None:
-        """A member has reached us over relays."""
+        """Tell the core that a member has reached us over these relays."""
         self.feed(relay.Adopt(NodeId(node), tuple(map(NodeId, relays))))
 
     def on_undeliverable(self, node: str, relays: Sequence[str]) -> None:
-        """These relays do not pass on to a member."""
+        """Tell the core that these relays fail to forward to a member."""
         self.feed(relay.Undeliverable(NodeId(node), tuple(map(NodeId, relays))))
 
     def on_links(self, links: ControlLinks) -> None:
         """Tell the core which direct links are up and which are down."""
         if self.core is not None:
-            # By the links, which are few, not by the members: this is done with each link that comes or goes.
+            # This runs at each change of a link, so it iterates over the few links, and not over all members.
             up, down = (self._claims.keys() & nodes for nodes in (links.open_to(RELAY_FEATURE), links.down()))
             self.feed(relay.LinksUp(frozenset(up), frozenset(down)))
 

@@ -1,6 +1,6 @@
-"""The send options of one message: partition key, priority, conflation name, and whether to wait for room.
+"""The send options of one message: partition key, priority, conflation name, and whether to wait at a full queue.
 
-They travel as meta 2, 3, 23, 24 and 30 of the wire format. A message without any of them never meets this module.
+They travel as meta fields 2, 3, 23, 24 and 30 of the wire format. A message without options bypasses this module.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -67,7 +67,7 @@ class SendOptions:
         reply_ms: int = 0,
         lends: bool = False,
     ) -> None:
-        # Users' values: types are no promise here.
+        # The values come from users, so the type annotations cannot be trusted.
         if key is not None and not _is_key(key):
             raise BadRequest(
                 f"key={key!r}", hint=f"expected a str or bytes of 1 to {KEY_BYTES_MAX} bytes: write key=str(number)"
@@ -119,7 +119,7 @@ class SendOptions:
 
 
 class ForwardOptions(SendOptions):
-    """The options of a call that a node passes on. Its first caller has counted it, so this node does not."""
+    """The options of a call that a node forwards. The original caller has counted the call, so this node does not."""
 
     __slots__ = ()
     is_counted = False
@@ -130,7 +130,7 @@ class _OptionsWithId(SendOptions):
 
 
 def options_from_wire(meta: dict[int, Any] | None) -> SendOptions | None:
-    """What the sender of a message that is passed on has said; None if nothing, or nothing that can be read."""
+    """Return the send options in a forwarded message's `meta`, or None if it has none or they are invalid."""
     if not meta or _PASSED_ON.isdisjoint(meta):
         return None
     try:
@@ -153,13 +153,13 @@ def key_of(meta: Mapping[int, Any] | None) -> Key | None:
 
 
 def reply_ms_of(meta: Mapping[int, Any] | None) -> int:
-    """Milliseconds that the caller of a stream waits for a single reply; 0 if `meta` holds no valid value."""
+    """Return the milliseconds that a stream's caller waits for a single reply; 0 if `meta` has no valid value."""
     value = None if meta is None else meta.get(MetaKey.REPLY_MS)
     return value if type(value) is int and value > 0 else 0
 
 
 def clusters_of(meta: Mapping[int, Any] | None) -> tuple[str, ...]:
-    """The clusters that a message has come through; none if it began in this one."""
+    """Return the names of the clusters that a message has passed through; empty if it began in this cluster."""
     names = None if meta is None else meta.get(MetaKey.CLUSTERS)
     if not isinstance(names, list | tuple):
         return ()
@@ -167,9 +167,9 @@ def clusters_of(meta: Mapping[int, Any] | None) -> tuple[str, ...]:
 
 
 def node_of_key(key: Key, nodes: Sequence[str]) -> str:
-    """The node that messages of this key go to, as long as `nodes` stay the same: rendezvous hashing.
+    """Return the node that owns a key among `nodes`, by rendezvous hashing.
 
-    When one of them goes, only its keys move; when one comes, only those that it takes over.
+    When a node leaves, only its keys move. When a node joins, only the keys that it takes over move.
     """
     return nodes[0] if len(nodes) == 1 else max(nodes, key=rank_by(key))
 
@@ -188,4 +188,4 @@ def _is_key(key: object) -> bool:
     return isinstance(packed, bytes) and 0 < len(packed) <= KEY_BYTES_MAX
 
 
-NO_OPTIONS: Final = SendOptions()  # for those that say nothing, where there are several lanes to choose from
+NO_OPTIONS: Final = SendOptions()  # for a message without options that must still choose a lane

@@ -1,8 +1,11 @@
-"""Shared memory between the nodes of one host: segments for users to fill, passed as handles.
+"""Shared memory between the nodes of one host: users fill segments, which travel as handles without a copy.
 
-A peer is on this host when it has seen our probe (`fdn.transports.shm.probe`), which its WELCOME says. The connections
-to it then pass attachments that lie in segments as handles. The receiver maps it when the message arrives, and says so
-in a message of the core protocol `fdn.shm`, whose body is an array of the tokens of the handles.
+Each node creates a probe file in shared memory (`fdn.transports.shm.probe`), and names it in its HELLO. A peer that can
+see the file is on this host, and says so in its WELCOME. A connection to that peer then sends a handle for each
+attachment that lies in a segment.
+
+The receiver maps the segment when the message arrives. It acknowledges that in a CORE message to `fdn.shm`, whose body
+is the array of the handles' tokens.
 """
 
 import asyncio
@@ -37,15 +40,15 @@ _LOG_EVERY_S: Final = 1.0
 
 
 class Sharing:
-    """One node's part in the shared memory of its host. All but `allocate` belongs to the data plane's loop.
+    """One node's shared-memory pool and probe file. All methods but `allocate` belong to the data plane's loop.
 
     Args:
-        node: Our node id, for errors.
+        node: This node's id, for errors.
 
     Attributes:
-        probe: What to tell peers; empty when nothing is shared.
+        probe: The name of the probe file, for handshakes; empty if shared memory is not used.
         staging: The limit for large messages in shared memory; None if they travel as frames.
-        malformed: Peers' messages about handles that could not be read.
+        malformed: The number of acknowledgements that could not be decoded.
     """
 
     def __init__(self, node: str, settings: SharedSettings, loop: asyncio.AbstractEventLoop) -> None:
@@ -76,7 +79,7 @@ class Sharing:
         return self.probe
 
     def start(self) -> None:
-        """Remove what killed processes have left behind, now and from time to time."""
+        """Start the periodic sweep that removes the segments of killed processes."""
         if self.probe:
             self._begin_sweep()
 
@@ -85,7 +88,7 @@ class Sharing:
         return bool(self.probe) and sees(probe)
 
     def lender(self, peer: str) -> Lender | None:
-        """For a new connection to a peer that has seen our probe."""
+        """Return the lender for a new connection to a peer on this host, or None if shared memory is not used."""
         if not self.probe:
             return None
         loan = _Loan(self, self._pool, peer)
@@ -93,7 +96,7 @@ class Sharing:
         return loan
 
     def allocate(self, size: int) -> memoryview:
-        """Memory to be filled: shared if it can be had, else this process's own. From any thread."""
+        """Return a buffer to fill: shared memory if possible, otherwise private memory. Any thread may call it."""
         if self.probe and size:
             try:
                 return memoryview(self._pool.allocate(size))[:size]
@@ -102,11 +105,10 @@ class Sharing:
         return memoryview(PrivateSegment(size))
 
     def map_shared(self, session: Session, envelopes: Iterable[Envelope]) -> list[Envelope]:
-        """Put memory in the place of the handles in received messages, and say that it is done.
+        """Replace the handles in received messages with mapped memory, and acknowledge them to the sender.
 
         Returns:
-            The messages that can be handled. One whose memory is not there any more is not, and the caller that waits
-            for it gets an error.
+            The messages to dispatch. A message whose segment is gone is left out, and its waiting caller gets an error.
         """
         good: list[Envelope] = []
         tokens: list[int] = []
@@ -122,7 +124,7 @@ class Sharing:
                     continue
             good.append(envelope)
         session.answer(Envelope(Kind.CORE, SHM, 0, 0, None, msgspec.Raw(_encode(tokens))))
-        self._loop.call_soon(self._pool.settle)  # when the handlers that run at once have run
+        self._loop.call_soon(self._pool.settle)  # after the synchronous handlers have run
         return good
 
     def on_word(self, origin: Any, envelope: Envelope, ticket: Any) -> None:
@@ -154,10 +156,11 @@ class Sharing:
         self._pool.close()
 
     def ended(self, loan: Loan) -> None:
-        """A connection has ended."""
+        """Forget the loan of a connection that has ended."""
         self._loans.discard(loan)
 
     def _on_lost(self, session: Session, envelope: Envelope, lost: SegmentUnavailable, good: list[Envelope]) -> None:
+        """Report a message whose segment is gone, by an error to the remote caller or an error envelope in `good`."""
         self._tell(lost)
         error = Unreachable(
             f"the shared memory of a message from {session.peer} is not there: {lost}",
@@ -170,7 +173,7 @@ class Sharing:
             session.answer(Envelope(Kind.ERROR, "", envelope.id, 0, None, body))
         elif envelope.kind == Kind.REPLY:
             good.append(Envelope(Kind.ERROR, "", envelope.id, 0, None, body))
-        elif envelope.kind == Kind.ITEM:  # a stream with a hole is of no use
+        elif envelope.kind == Kind.ITEM:  # a stream with a gap is useless
             good.append(Envelope(Kind.END, envelope.to, envelope.id, 0, None, body))
 
     def _begin_sweep(self) -> None:
@@ -181,6 +184,7 @@ class Sharing:
             self._sweeping = offload(self._pool.sweep)
 
     def _tell(self, what: SegmentUnavailable) -> None:
+        """Log why shared memory is not used, at most once a second."""
         now = self._loop.time()
         if now - self._told_at >= _LOG_EVERY_S:
             self._told_at = now

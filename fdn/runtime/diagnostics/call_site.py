@@ -27,7 +27,8 @@ def _describe(innermost_first: Iterable[tuple[FrameType, int]]) -> str:
         if module == "asyncio.events":  # the frames beyond the event loop belong to no task
             break
         if package == "fdn":
-            called = called if code.co_name == "__get__" else code.co_name  # a lazy member stands before its verb
+            # report the called method, not the descriptor that loads it lazily
+            called = called if code.co_name == "__get__" else code.co_name
         elif package not in sys.stdlib_module_names:
             return f" ({called or code.co_name} at {code.co_filename}:{line})"
     return ""

@@ -1,4 +1,7 @@
-"""The typed stream of facts: one value per change of state, for users, the command line and later services."""
+"""Facts: the typed notifications of state changes that a node gives its own process, and their stream.
+
+Users read them with `node.facts()`. The command line and the node's parts read them too.
+"""
 
 import asyncio
 import collections
@@ -311,15 +314,15 @@ class FactStream:
         self._closed = False
 
     def publish(self, fact: Fact) -> None:
-        """Hand a fact to every reader. Never waits."""
+        """Record a fact, and queue it for every reader. Never waits."""
         self._record(fact)
         for reader in self._readers:
             reader.put(fact)
 
     def read(self) -> AsyncIterator[Fact]:
-        """Facts from now on, in the order of their happening, `FactsMissed` where some were dropped.
+        """Return an iterator over all facts from now on, in order. `FactsMissed` marks where some were dropped.
 
-        It ends when the stream is closed. A reader that is dropped costs nothing more.
+        The iterator ends when the stream is closed. An iterator that is garbage-collected is unsubscribed.
         """
         reader = _Reader(self._queue_max)
         if self._closed:
@@ -328,7 +331,7 @@ class FactStream:
         return reader
 
     def close(self) -> None:
-        """End every reader, once it has read what it has. Idempotent."""
+        """End every reader after it has consumed its queued facts. Idempotent."""
         self._closed = True
         for reader in self._readers:
             reader.end()

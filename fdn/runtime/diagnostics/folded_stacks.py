@@ -67,7 +67,10 @@ def is_idle(places: Places) -> bool:
 
 
 def folded_stacks(loop: asyncio.AbstractEventLoop, tasks_max: int, asking_thread: int = 0) -> list[FoldedStack]:
-    """Fold the other threads and at most `tasks_max` tasks of `loop`. Busy stacks come first."""
+    """Group the equal stacks of the threads and of at most `tasks_max` tasks of `loop`. Busy stacks come first.
+
+    The current thread and the thread `asking_thread` are left out.
+    """
     counts: collections.Counter[tuple[str, Places]] = collections.Counter()
     own = threading.get_ident(), asking_thread
     counts.update(("thread", places_of(frame)) for ident, frame in current_frames().items() if ident not in own)

@@ -1,7 +1,7 @@
 """Inspects the stacks of this process's threads and of the user's loop, from another thread.
 
-Nothing here asks the user's loop: it may be stuck, and that is when these are wanted. What is read may therefore have
-moved on by the time that it is shown.
+Nothing here waits for the user's loop, because stacks are most needed when that loop is stuck. The threads keep running
+during the inspection, so the result is not a consistent snapshot.
 """
 
 import asyncio
@@ -17,13 +17,14 @@ from fdn.metrics.frames import awaited_by, coroutine_of, current_frames, frame_a
 __all__ = ("FRAMES_MAX", "THREADS_MAX", "await_chain", "loop_state", "outward", "source_lines", "thread_stacks")
 
 THREADS_MAX: Final = 256
-FRAMES_MAX: Final = 64  # of one thread or task, the innermost
+FRAMES_MAX: Final = 64  # the innermost frames that are kept of one thread or task
 _TASKS_MAX: Final = 256
 
 
 def thread_stacks() -> list[dict[str, Any]]:
-    """Every Python thread and its frames, the innermost last: maps of `thread`, `ident`, `daemon` and `frames`, which
-    are maps of `function`, `file` and `line`.
+    """Return the stack of every Python thread, as maps of `thread`, `ident`, `daemon` and `frames`.
+
+    Each frame is a map of `function`, `file` and `line`. The innermost frame comes last.
     """
     threads = {thread.ident: thread for thread in threading.enumerate()}
     stacks = []
@@ -41,7 +42,7 @@ def thread_stacks() -> list[dict[str, Any]]:
 
 
 def source_lines(stacks: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The same stacks with the line of source of each frame, in `code`. Reads files: not for a loop's thread."""
+    """Add each frame's line of source as `code`, in place. It reads files, so do not call it on an event loop."""
     for stack in stacks:
         for frame in stack["frames"]:
             frame["code"] = linecache.getline(frame["file"], frame["line"]).strip()
@@ -49,9 +50,9 @@ def source_lines(stacks: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def loop_state(loop: asyncio.AbstractEventLoop) -> dict[str, Any]:
-    """What waits on a loop: maps of `name`, `coroutine` and `frames` for its tasks, and counts.
+    """Return a loop's counts of callbacks, timers and tasks, and each task's `name`, `coroutine` and `frames`.
 
-    `ready` and `timers` are None where the loop does not tell (uvloop).
+    `ready` and `timers` are None for a loop that does not expose them, such as uvloop.
     """
     tasks = asyncio.all_tasks(loop)
     shown = sorted(tasks, key=lambda task: task.get_name())[:_TASKS_MAX]
@@ -81,7 +82,7 @@ def _task(task: "asyncio.Task[Any]") -> dict[str, Any]:
 
 
 def await_chain(awaited: Any) -> Iterator[tuple[types.FrameType | None, Any]]:
-    """Yield each frame of a chain of awaits, and what it waits for. The chain ends at a frame that runs."""
+    """Yield each frame of a chain of awaits, with the object that it awaits. The chain ends at a running frame."""
     for _ in range(10 * FRAMES_MAX):
         if hasattr(awaited, "cr_code"):
             coroutine = getattr(awaited, "__wrapped__", awaited)
@@ -89,9 +90,9 @@ def await_chain(awaited: Any) -> Iterator[tuple[types.FrameType | None, Any]]:
         elif hasattr(awaited, "gi_code"):
             frame, awaited = frame_attribute(awaited, "gi_frame"), awaited_by(awaited)
             if awaited is None and frame is not None and frame.f_code.co_name == "__await__":
-                awaited = suspended_local(frame, "coroutine")  # a worker drives its handler by hand
+                awaited = suspended_local(frame, "coroutine")  # a worker task steps its handler's coroutine manually
         elif type(awaited).__name__ in ("async_generator_asend", "coroutine_wrapper"):
-            frame, awaited = None, gc.get_referents(awaited)[0]  # these have no attribute for what they run
+            frame, awaited = None, gc.get_referents(awaited)[0]  # these wrappers do not expose the object that they run
         elif hasattr(awaited, "ag_code"):
             frame, awaited = frame_attribute(awaited, "ag_frame"), awaited_by(awaited)
         else:

@@ -1,16 +1,16 @@
-"""One node's record of what changed. The part `journal` stores it, and merges the records of all members.
+"""One node's journal of changes, for operators. The part `journal` stores it, and merges those of all members.
 
-An entry's `text` is for people. Code reads `event`, `paths` and `versions`, so a sentence can change, and a value that
-it quotes cannot mislead a reader. A member of an earlier release sends its entries without an event.
+An entry's `text` is for people. Code reads only `event`, `paths` and `versions`. So the wording can change, and a value
+that it quotes cannot mislead a parser. A member of an earlier release sends its entries without an event.
 
     kind        event            meaning
     config      set              An operator's values at `paths` take effect: a release, a trial or an override.
-    config      undone           The values at `paths` are taken back for good. An experiment of the healer is no event.
+    config      undone           The values at `paths` are reverted permanently. A healing experiment has no event.
     deployment  started          A node starts. `versions` has `fdn`, and the checksums `code` and `settings`.
-    member      left, restarts   A member stops in order.
-    member      restart_ordered  The healer orders a restart, which explains the member's return.
+    member      left, restarts   A member stops gracefully.
+    member      restart_ordered  Self-healing requests a restart, which explains the member's return.
     service     up, replaced     An instance starts, or changes its version. `versions` has `service`.
-    service     gone, lost       An instance ends in order, or with the death of its node.
+    service     gone, lost       An instance ends gracefully, or with the death of its node.
 """
 
 import collections
@@ -52,7 +52,7 @@ class JournalEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Journal:
-    """A ring of entries for each kind, so that a flood of one kind displaces no other. Any thread may use it.
+    """A ring buffer of entries for each kind, so that a flood of one kind evicts no other. Any thread may use it.
 
     Attributes:
         on_written: Called after each new entry, on the writer's thread.
@@ -153,7 +153,7 @@ class Journal:
                 self._append(msgspec.structs.replace(entry, hlc=self._clock.tick(0)))
 
     def synchronise(self, hlc: int = 0) -> int:
-        """Take another member's hybrid logical time, and return a later time."""
+        """Merge another member's hybrid logical time into the journal's clock, and return a later time."""
         with self._lock:
             self._clock.heard(hlc)
             return self._clock.tick(int(self._wall() * 1000))
@@ -169,4 +169,5 @@ class Journal:
 
 
 def _fitted(text: str) -> str:
+    """Truncate a text, and replace the lone surrogates that MessagePack cannot encode."""
     return text[:_TEXT_MAX] if text.isascii() else text[:_TEXT_MAX].encode(errors="replace").decode()

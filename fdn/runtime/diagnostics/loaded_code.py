@@ -1,4 +1,7 @@
-"""The source of this process's modules as it was when a node started. A later deployment may replace the files."""
+"""A snapshot of the source of this process's modules, as it was loaded.
+
+A later deployment may replace the files on disk, so they need not show the code that runs.
+"""
 
 import contextlib
 import importlib.machinery
@@ -18,7 +21,7 @@ __all__ = ("LOADED", "LoadedCode", "ModuleSource", "is_library_name", "is_own_fi
 _FDN: Final = os.path.dirname(fdn.__file__) + os.sep
 _STANDARD_LIBRARY: Final = os.path.dirname(os.__file__) + os.sep
 _ALIASES: Final = ("fdn", "transports", "topologies", "consensus")
-_MODULES_MAX: Final = 2000  # kept from the start; further modules are read at their first use
+_MODULES_MAX: Final = 2000  # modules that are read at a node's start; further modules are read at their first use
 
 
 class ModuleSource(msgspec.Struct, frozen=True, eq=False):
@@ -64,7 +67,7 @@ def read_source(name: str, path: str, unchanged_since: float = float("inf")) -> 
 
 
 class LoadedCode:
-    """Keeps each module's source from its first reading. Any thread may use it.
+    """Caches each module's source when it is first read. Any thread may use it.
 
     Attributes:
         watched_since: When `watch` was first called, in seconds since 1970, or 0.
@@ -74,12 +77,13 @@ class LoadedCode:
     def __init__(self) -> None:
         self.watched_since = 0.0
         self.imports = 0
-        self._at_import: dict[str, ModuleSource] = {}  # by path, until the module's first reading
+        # read by the import hook, by path; moved to `_kept` at the first use
+        self._at_import: dict[str, ModuleSource] = {}
         self._packages: set[str] = set()
         self._real_paths: dict[str, str] = {}
         self._kept: dict[str, tuple[object, ModuleSource]] = {}  # by path; a reload gives a module a new spec
         self._started_at = float("inf")
-        # Further nodes of this process skip the scan while no module was imported or reloaded.
+        # A cache, so that further nodes of this process skip the scan unless a module was imported or reloaded.
         self._checksums: dict[tuple[frozenset[str], int], tuple[list[tuple[str, object]], int]] = {}
 
     def watch(self) -> None:
@@ -90,7 +94,7 @@ class LoadedCode:
             sys.meta_path.insert(0, self)
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> None:
-        """As a finder in `sys.meta_path`, read the file that Python is about to import."""
+        """As a finder in `sys.meta_path`, read the file that Python is about to import. Python's finders load it."""
         if not is_library_name(name):
             file = getattr(importlib.machinery.PathFinder.find_spec(name, path), "origin", None) or ""
             is_own = is_own_file(file) or (file.endswith(".py") and name.partition(".")[0] in self._packages)
@@ -170,9 +174,9 @@ def module_name(name: str) -> str:
 
 
 def _modules(is_wanted: Callable[[str], bool] = bool) -> list[tuple[str, dict[str, Any]]]:
-    """Return the name and the globals of each module with a source file, without waking a lazy module.
+    """Return the name and the globals of each module with a source file, without loading a lazy module.
 
-    A look at a module costs a forked process a copy of its pages, so `is_wanted` judges the name first.
+    Touching a module makes a forked process copy its memory pages, so `is_wanted` filters by name first.
     """
     found = {}
     for name in filter(is_wanted, [*sys.modules]):

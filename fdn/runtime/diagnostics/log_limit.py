@@ -1,6 +1,4 @@
-"""Rate limit for log lines. Each logging call in the library has a quota, so that no peer can fill the
-disk with logs.
-"""
+"""A rate limit for log lines: each logging call in the library has a quota, so that no peer can fill the disk."""
 
 import atexit
 import logging
@@ -21,12 +19,12 @@ class LogLimit(logging.Filter):
     def __init__(self) -> None:
         super().__init__()
         self._ends = 0.0
-        self._lines: dict[tuple[str, int], int] = {}  # in this minute, by place
+        self._lines: dict[tuple[str, int], int] = {}  # the lines of this minute, by file and line of the logging call
         self._timer: threading.Timer | None = None
         self._unwritten: dict[tuple[str, int], int] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Whether it is written. Called with the handler's lock held."""
+        """Return whether the record is written. Called with the handler's lock held."""
         if record.name.partition(".")[0] not in ROOMS:
             return True
         if time.monotonic() >= self._ends:
@@ -49,7 +47,7 @@ class LogLimit(logging.Filter):
         return True
 
     def flush(self) -> None:
-        """Log how many lines were held back, at the end of the minute and when the process exits."""
+        """Log how many lines were suppressed. Called at the end of the minute, and when the process exits."""
         if self._timer is not None:
             self._timer.cancel()
             atexit.unregister(self.flush)

@@ -28,9 +28,12 @@ def clipped(text: str, characters_max: int) -> str:
 
 
 class LogLine(msgspec.Struct, frozen=True, gc=False):
-    """One formatted record. `callees` is the set whose identity tells which service has logged it.
+    """One formatted log record.
 
-    `template` is the message without its arguments; empty if it has none.
+    Attributes:
+        callees: The value of `callees_var` at the logging call. The set's identity tells which service has logged the
+            line.
+        template: The message without its arguments; empty if it has no arguments.
     """
 
     number: int
@@ -51,7 +54,7 @@ class LogRing:
         self._numbers = itertools.count(1)
 
     def hold(self, lines_max: int) -> None:
-        """Record from here on. With several nodes in one process, the largest `lines_max` counts."""
+        """Start to record the last `lines_max` lines. With several nodes in one process, the largest value applies."""
         held = self.lines.maxlen or 0
         if lines_max <= held:
             return

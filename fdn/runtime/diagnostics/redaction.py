@@ -7,7 +7,7 @@ from typing import Any, Final
 __all__ = ("REDACTED", "redacted", "redacted_source", "redacted_tree")
 
 REDACTED: Final = "[redacted]"
-# Each pattern below needs one of these words. Most text has none, and costs no search.
+# Each pattern below contains one of these words. Most text has none of them, and skips the regular expressions.
 _CUES: Final = (
     *("pass", "pwd", "secret", "token", "credential", "key", "authorization", "cookie"),
     *("://", "bearer ", "eyj", "sk-", "sk_live_", "ghp_", "xox", "akia"),

@@ -1,7 +1,11 @@
-"""Detects a blocked user loop. The control plane sends beats, and the age of the oldest unanswered beat is the lag.
+"""The watchdog of the user's event loop. Pure; `OwnRecord` drives it.
 
-A node whose user loop is wedged must not look healthy: the lag is gossiped, and past a limit the node is alive but not
-reachable. Pure: the driver sends the beats and tells of the answers.
+The control plane posts heartbeats (*beats*) to the user's loop, one at a time. The age of the unanswered beat is the
+loop's lag.
+
+The control plane keeps replying to SWIM's probes while user code blocks, so the node would look healthy. The node
+therefore gossips the lag. It is *stalled* from `warn_s`, and callers avoid it. It is *wedged* from `max_s`, and counts
+as alive but unreachable.
 """
 
 import collections
@@ -17,7 +21,7 @@ _STALLS_MAX: Final = 200
 
 
 class LoopStall(NamedTuple):
-    """One block of the user's loop: its start, its length, and the blocking code."""
+    """One stall of the user's loop: its start, its length, and the blocking code."""
 
     at: float
     lag_s: float
@@ -25,30 +29,30 @@ class LoopStall(NamedTuple):
 
 
 class StallAction(enum.Enum):
-    """What is to be done."""
+    """An effect for the driver: `TELL` reports a change of the state, and `BEAT` sends a heartbeat."""
 
     TELL = "tell"  # the state has changed
     BEAT = "beat"
 
 
 class StallWatch:
-    """Times one loop from another.
+    """Measures the lag of one event loop from another loop.
 
     Args:
         interval_s: Seconds between beats.
-        warn_s: Lag from which the node is `STALLED`.
-        max_s: Lag from which it is `WEDGED`.
+        warn_s: The lag from which the node is `STALLED`.
+        max_s: The lag from which the node is `WEDGED`.
 
     Attributes:
-        stalls: The latest blocks, oldest first.
-        patience: Multiplies all three times.
+        stalls: The latest stalls, oldest first.
+        patience: A factor on all three times.
     """
 
     def __init__(self, interval_s: float, warn_s: float, max_s: float) -> None:
         self._interval_s = interval_s
         self._warn_s = warn_s
         self._max_s = max_s
-        self._asked_at: float | None = None  # of the beat that is not answered yet; one is under way at a time
+        self._asked_at: float | None = None  # the send time of the beat in flight; there is at most one
         self._next_at = 0.0
         self.state = NodeState.SERVING
         self.patience = 1.0
@@ -57,18 +61,18 @@ class StallWatch:
         self.stalls: collections.deque[LoopStall] = collections.deque(maxlen=_STALLS_MAX)
 
     def handle(self, input: Tick, now: float) -> list[StallAction]:
-        """Look at the time."""
+        """Process a tick, and return the actions that are due."""
         return [StallAction.TELL] * self.check(now) + [StallAction.BEAT] * self.due(now)
 
     def due(self, now: float) -> bool:
-        """Whether to send a beat now; counts it as sent."""
+        """Return whether a beat is due now, and record it as sent if so."""
         if self._asked_at is not None or now < self._next_at:
             return False
         self._asked_at = now
         return True
 
     def answered(self, now: float) -> bool:
-        """The beat under way was answered. Returns whether the state has changed."""
+        """Record the reply to the beat in flight. Return whether the state has changed."""
         if self._asked_at is None:
             return False
         self.last_lag_s = now - self._asked_at
@@ -80,7 +84,7 @@ class StallWatch:
         return self._become(NodeState.SERVING)
 
     def check(self, now: float) -> bool:
-        """Returns whether the state has changed because the beat under way is overdue."""
+        """Update the state from the age of the beat in flight. Return whether the state has changed."""
         lag = self.lag_s(now)
         if lag < self.patience * self._warn_s:
             return False
@@ -88,16 +92,16 @@ class StallWatch:
         return self._become(NodeState.WEDGED if lag >= self.patience * self._max_s else NodeState.STALLED)
 
     def note_stall(self, where: str, now: float) -> None:
-        """Record the block under way, once."""
+        """Record the current stall, unless it is already recorded."""
         if self._asked_at is not None and not (self.stalls and self.stalls[-1].at == self._asked_at):
             self.stalls.append(LoopStall(self._asked_at, self.lag_s(now), where))
 
     def lag_s(self, now: float) -> float:
-        """Seconds that the beat under way has waited; 0.0 if none is."""
+        """Return the age of the beat in flight in seconds, or 0.0 without one."""
         return 0.0 if self._asked_at is None else now - self._asked_at
 
     def next_deadline(self) -> float | None:
-        """When to call `due` and `check` next; None while only an answer can change anything."""
+        """Return when the next tick is due, or None while only a reply can change the state."""
         if self._asked_at is None:
             return self._next_at
         if self.state is NodeState.WEDGED:

@@ -1,13 +1,13 @@
 """Chooses the lane of a message: one of several parallel connections to a peer.
 
 Messages with a partition key keep their order: keys are hashed into buckets, and a bucket stays on one lane. When the
-number of lanes in use changes, a bucket moves only once everything that was sent of it is known to have been received;
-one that is never quiet stays where it is. That is the rule of Partisan's `partition_key` (a key modulo the number of
-connections) made safe for a number that changes.
+number of lanes changes, a bucket moves only after all its messages are known to have been received. Otherwise a message
+on the new lane could overtake them. A bucket that always has messages in flight never moves. This is Partisan's
+`partition_key` (the key modulo the number of connections), made safe for a changing number.
 
-Calls without a key, and messages with a priority, go where they wait least. Large ones take the last lane, so that
-small ones do not queue behind them, and urgent ones the emptiest. The others stay on one lane until it is behind
-another by a whole batch, because a batch that is spread over lanes is no batch.
+Calls without a key, and messages with a priority, go where they wait least. Large messages take the last lane, so that
+small ones do not queue behind them. Urgent messages take the emptiest lane. All others stay on one lane until it is a
+whole batch behind another, because spreading them would prevent batching.
 """
 
 import zlib
@@ -17,42 +17,42 @@ from typing import Final, Protocol
 __all__ = ("BUCKETS", "BULK_BYTES", "LaneLoad", "LaneTable", "bucket_of", "choose_lane")
 
 BUCKETS: Final = 256
-BULK_BYTES: Final = 64 * 1024  # a batch; what is larger travels alone
+BULK_BYTES: Final = 64 * 1024  # the size of a batch; a larger message travels alone
 _LAG_BYTES: Final = 64 * 1024
 
 
 class LaneLoad(Protocol):
-    """What counts of an open lane: a `fdn.transports.transport.Connection` is one."""
+    """The load of an open lane. A `fdn.transports.transport.Connection` implements it."""
 
     @property
     def backlog(self) -> int:
-        """Estimated bytes that wait in its queue."""
+        """The estimated bytes in the lane's send queue."""
 
     @property
     def has_credit(self) -> bool:
-        """Whether the peer takes a further batch now."""
+        """Whether the peer has granted credit for another batch."""
 
 
 class LaneTable:
-    """The lanes of keys.
+    """The assignment of key buckets to lanes.
 
     Args:
-        active: How many lanes are in use at first; raise or lower it with `set_active`.
+        active: The initial number of lanes in use. Change it with `set_active`.
     """
 
     def __init__(self, active: int) -> None:
         self.active = active
         self._lanes: list[int] = [-1] * BUCKETS  # by bucket; -1: never used
-        self._last: list[int] = [0] * BUCKETS  # by bucket: number on its lane of what was sent last
-        self._sent: dict[int, int] = {}  # by lane: keyed messages handed to it
-        self._received: dict[int, int] = {}  # by lane: those of them that are known to have been received, or lost
+        self._last: list[int] = [0] * BUCKETS  # by bucket: the sequence number, on its lane, of its last message
+        self._sent: dict[int, int] = {}  # by lane: the number of keyed messages sent
+        self._received: dict[int, int] = {}  # by lane: how many of them are known to be received or lost
 
     def set_active(self, lanes: int) -> None:
-        """Set the number of lanes in use. A bucket moves once it is quiet."""
+        """Set the number of lanes in use. A bucket moves once it has no message in flight."""
         self.active = lanes
 
     def lane_of(self, key: str | bytes) -> int:
-        """Where a message of this key must go now. Ask again after waiting for anything."""
+        """Return the lane for a message with this key. The result is valid only until the next `await`."""
         bucket = bucket_of(key)
         lane, wanted = self._lanes[bucket], bucket % self.active
         if lane == wanted:
@@ -63,31 +63,31 @@ class LaneTable:
         return lane
 
     def on_sent(self, key: str | bytes) -> None:
-        """A message of this key was handed to the lane that `lane_of` named."""
+        """Record that a message with this key was sent on the lane that `lane_of` returned."""
         bucket = bucket_of(key)
         lane = self._lanes[bucket]
         self._last[bucket] = self._sent[lane] = self._sent.get(lane, 0) + 1
 
     def mark(self, lane: int) -> int:
-        """A number for `on_received`: it stands for all that was handed to this lane so far."""
+        """Return the lane's current sequence number, to pass to `on_received` later."""
         return self._sent.get(lane, 0)
 
     def on_received(self, lane: int, mark: int) -> None:
-        """The peer has received all that `mark` stands for; or it never will, because the connection is lost."""
+        """Record that the lane's messages up to `mark` were received, or were lost with their connection."""
         self._received[lane] = max(self._received.get(lane, 0), mark)
 
     def stray(self) -> int:
-        """Buckets that wait to be moved to the lane where they belong."""
+        """Return the number of buckets that still have to move to their target lane."""
         return sum(0 <= lane != bucket % self.active for bucket, lane in enumerate(self._lanes))
 
 
 def choose_lane(lanes: Sequence[LaneLoad | None], current: int, size: int, priority: int) -> tuple[int, str]:
-    """The lane of a message without a key, and why.
+    """Return the lane for a message without a key, and the reason for the choice.
 
     Args:
-        lanes: Those in use; None is one that is not open. The first is taken if none is.
-        current: Where small messages went last.
-        size: Bytes of the body.
+        lanes: The lanes in use, with None for a lane that is not open. If none is open, lane 0 is chosen.
+        current: The lane of the last small message.
+        size: The bytes of the body.
         priority: As on the wire: above 0 is urgent.
     """
     last = len(lanes) - 1
@@ -95,7 +95,8 @@ def choose_lane(lanes: Sequence[LaneLoad | None], current: int, size: int, prior
         return last, "large: the last lane, out of the way of small messages"
     best, best_rank = 0, (2, 0)
     for index, lane in enumerate(lanes):
-        if lane is None or (index == last > 0 and lane.backlog > BULK_BYTES):  # bulk is under way there
+        # the last lane is busy with large messages
+        if lane is None or (index == last > 0 and lane.backlog > BULK_BYTES):
             continue
         rank = (0 if lane.has_credit else 1, lane.backlog)
         if rank < best_rank:

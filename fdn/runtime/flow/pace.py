@@ -1,16 +1,20 @@
-"""Congestion control of one link: additive increase and multiplicative decrease of its share of the peer's credit.
+"""The congestion window of one link: additive increase and multiplicative decrease (AIMD). Pure.
 
-Intuition: credit says what the receiver could hold, not what it is good to send. What is under way cannot be overtaken
-by an urgent message, expires unseen, and could have gone to another node. So when a round trip takes far longer than it
-can, when messages have to be sent again, or when what was sent would take the receiver longer than `backlog_s` to work
-off, the share shrinks; and it grows back step by step when nothing of that is seen. A link that is not used has all of
-its credit: at idle nothing is changed by this.
+The window is a share of the peer's credit. Credit says how much the receiver could buffer, not how much is useful to
+send. A message in flight cannot be overtaken by an urgent one, may expire in a queue, and could have gone to another
+node. So the share shrinks on any of three signals:
 
-The round trip is that of a probe which overtakes what waits in our queue, but nothing that has left it (docs/spec,
-section 6.1). Its floor is the least of the last five minutes, so that a path which has become longer is found to be so.
+- Messages were retransmitted.
+- The round trip is far above its minimum.
+- The messages in flight would take the receiver longer than `backlog_s` to process.
 
-After Jacobson, "Congestion avoidance and control" (1988), and for the floor, BBR's `min_rtt` filter (Cardwell and
-others, 2016). The driver hands in samples and applies `share`; it has no other duty.
+Without a signal, the share grows step by step. An idle link has all of its credit.
+
+The round trip is that of a probe, which overtakes our send queue but nothing that has left it (docs/spec, section 6.1).
+Its minimum covers only the last five minutes, so that a path that has become longer is detected.
+
+After Jacobson, "Congestion avoidance and control" (1988), and BBR's `min_rtt` filter (Cardwell and others, 2016). The
+driver only supplies samples and applies `share`.
 """
 
 from typing import Final
@@ -20,31 +24,32 @@ from fdn._dataclass import dataclass
 __all__ = ("SHARE_MIN", "PaceSample", "SendPace")
 
 SHARE_MIN: Final = 1 / 32
-_STEP: Final = 1 / 16  # added at most for each sample without congestion,
-_STEP_OF_SHARE: Final = 1 / 8  # and so much of the share at most, or a small one would double at once
+_STEP: Final = 1 / 16  # the largest increase for a sample without congestion
+# the increase is also capped at this fraction of the share, or a small share would double
+_STEP_OF_SHARE: Final = 1 / 8
 _CUT_RETRANSMIT: Final = 0.5
 _CUT_INFLATED: Final = 0.7
 _CUT_BACKLOG: Final = 0.8
-_HOLD_S: Final = 0.1  # between two cuts at least, and a round trip: before that the first cannot have been felt
+_HOLD_S: Final = 0.1  # two cuts are this long and one round trip apart, because the first has no effect earlier
 _INFLATED_TIMES: Final = 4.0
 _INFLATED_S: Final = 0.025  # Python's loops can delay a probe this long without any congestion
-_FLOOR_AGE_S: Final = 30.0  # of each of the spans that the least round trip is kept for
+_FLOOR_AGE_S: Final = 30.0  # the length of each span for which the minimum round trip is kept
 _FLOOR_SPANS: Final = 10
 _RATE_WEIGHT: Final = 0.3
 
 
 @dataclass(frozen=True, slots=True)
 class PaceSample:
-    """What was seen of one link since the last sample.
+    """The measurements of one link since the last sample.
 
     Attributes:
         now: Monotonic seconds.
-        idle: Whether nothing has been sent for a while, and nothing waits.
-        consumed: Taken up by the receiver's handlers since the last sample, as far as is known.
-        starved: Whether it ran out of credit, or of its share.
-        retransmitted: Messages sent again.
-        rtt_s: Of the newest probe, if one was answered since; seconds.
-        window: Messages that the peer lets us have under way, unconsumed; 0 is no limit.
+        idle: Whether nothing has been sent for a while, and nothing is queued.
+        consumed: The messages that the receiver's handlers have consumed since the last sample, as far as is known.
+        starved: Whether the link ran out of credit, or of its share of the credit.
+        retransmitted: The messages that were sent again.
+        rtt_s: The round trip of the newest probe, or None if no reply has arrived since the last sample.
+        window: The unconsumed messages in flight that the peer's credit allows; 0 means no limit.
     """
 
     now: float
@@ -60,15 +65,15 @@ class SendPace:
     """The congestion state of one link.
 
     Args:
-        backlog_s: Seconds of work that may be under way to the receiver.
+        backlog_s: The seconds of the receiver's work that may be in flight.
 
     Attributes:
-        share: Of the credit that may be used, `SHARE_MIN` to 1.
-        why: What the last sample made of it.
-        rtt_s: Round trip, smoothed; 0 before the first.
-        floor_s: The least round trip of the last five minutes; 0 before the first.
-        rate: Messages a second that the receiver takes up, smoothed.
-        congested: Whether the last cut is still being felt.
+        share: The usable share of the credit, from `SHARE_MIN` to 1.
+        why: The reason for the last decision, for operators.
+        rtt_s: The smoothed round trip; 0 before the first measurement.
+        floor_s: The minimum round trip of the last five minutes; 0 before the first measurement.
+        rate: The smoothed number of messages that the receiver consumes per second.
+        congested: Whether the share has not yet recovered from its last cut.
     """
 
     def __init__(self, backlog_s: float) -> None:
@@ -78,7 +83,7 @@ class SendPace:
         self.rtt_s = 0.0
         self.rate = 0.0
         self.congested = False
-        self._floors: list[tuple[float, float]] = []  # (begin, least) of each span, the oldest first
+        self._floors: list[tuple[float, float]] = []  # (start time, minimum round trip) of each span, oldest first
         self._last_at: float | None = None
         self._cut_at = float("-inf")
 
@@ -87,7 +92,7 @@ class SendPace:
         return min((least for _, least in self._floors), default=0.0)
 
     def on_sample(self, sample: PaceSample) -> bool:
-        """Take one sample in. Whether `share` has changed."""
+        """Process one sample. Return whether `share` has changed."""
         before = self.share
         if sample.rtt_s is not None:
             self._measure(sample.rtt_s, sample.now)
@@ -113,7 +118,7 @@ class SendPace:
         return self.share != before
 
     def _judge(self, sample: PaceSample) -> tuple[float, str]:
-        """By how much to cut, 0.0 for not at all, and why."""
+        """Return the factor by which to cut the share, and the reason. The factor 0.0 means no congestion."""
         if sample.retransmitted:
             return _CUT_RETRANSMIT, f"{sample.retransmitted} messages had to be sent again"
         bound = max(_INFLATED_TIMES * self.floor_s, self.floor_s + _INFLATED_S)

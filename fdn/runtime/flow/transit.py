@@ -1,12 +1,13 @@
-"""Estimates the queueing delay of a peer's messages without synchronised clocks.
+"""Estimates the queueing delay of a peer's messages without synchronised clocks. Pure.
 
-A deadline travels as the time that is left, and the time in either side's sockets and in the network is not subtracted.
-Normally that time is negligible. When we cannot keep up it is seconds, and we would work for callers who have long
-given up. The peer says now and then what its clock shows. What our clock shows then differs from that by an unknown
-offset, by the shortest way there is, and by the time that was lost in queues; the least difference of the last minutes
-is the first two.
+A deadline travels as the remaining time, which ignores the time spent in sockets and in the network. Normally that time
+is negligible. On an overloaded node it is seconds, and the node would work for callers that have already timed out.
 
-After the one-way delays of LEDBAT (RFC 6817, section 3.4.2): least of minutes, so that clocks that drift do no harm.
+The peer therefore sends a timestamp now and then. The difference from our clock is the sum of an unknown offset, the
+base delay of the path, and the queueing delay. The minimum difference of the last five minutes estimates the first two,
+and the rest is the queueing delay.
+
+This is the one-way delay of LEDBAT (RFC 6817, section 3.4.2). Old minima expire, so that clock drift does no harm.
 """
 
 from typing import Final
@@ -18,20 +19,20 @@ _SPANS: Final = 10
 
 
 class Transit:
-    """One connection.
+    """The estimated queueing delay of one incoming connection.
 
     Attributes:
-        age_s: How old its messages were when they came in lately, beyond the shortest way; seconds.
+        age_s: The latest estimate: the seconds that messages spent in transit beyond the base delay.
     """
 
     __slots__ = ("_floors", "age_s")
 
     def __init__(self) -> None:
         self.age_s = 0.0
-        self._floors: list[tuple[float, float]] = []  # (begin, least difference) of each span, the oldest first
+        self._floors: list[tuple[float, float]] = []  # (start time, minimum difference) of each span, oldest first
 
     def on_clock(self, theirs_s: float, now: float) -> None:
-        """Messages came in that left when the peer's clock showed `theirs_s`."""
+        """Update the estimate with a batch that was sent at `theirs_s` on the peer's clock."""
         difference = now - theirs_s
         if not self._floors or now - self._floors[-1][0] >= _SPAN_S:
             self._floors.append((now, difference))

@@ -1,13 +1,13 @@
-"""Tunes a link's batch size and number of lanes, slowly, with bounds and hysteresis.
+"""Tunes a link's batch size and number of lanes, slowly, with bounds and hysteresis. Pure.
 
-Batches. While a batch leaves nothing can overtake it, so it should take about `BATCH_S` at the rate of the link: 64 KiB
-are 0.1 ms on a fast one and 60 ms at 1 MB/s. The size is a power of two; it changes when the right one was off by a
-factor of two or more for `PATIENCE` samples on end. Inside that band nothing happens, however the rate wavers.
+Batch size: nothing can overtake a batch that is being sent, so a batch should take about `BATCH_S` at the link's rate.
+64 KiB take 0.1 ms on a fast link, and 60 ms at 1 MB/s. The size is a power of two. It changes only after it was off by
+a factor of two or more for `PATIENCE` consecutive samples, and four times as many to grow.
 
-Lanes. One more is tried when the network, and not the receiver, has held the link up for `PATIENCE` samples: then one
-connection may be what limits. If the rate does not rise by `GAIN` over the next `TRIAL` samples, the lane is given up
-again, and the next attempt waits twice as long as the one before: so it ends with the number that pays, and does not
-swing. A lane that is not needed goes after `QUIET` samples without any hold-up at less than half the best rate seen.
+Lanes: if the network, and not the receiver, has limited the link for `PATIENCE` samples, one connection may be the
+bottleneck. The tuner then tries one more lane. It keeps the lane if the rate rises by the factor `GAIN` over the next
+`TRIAL` samples. Otherwise it removes the lane, and backs off exponentially, so that the count does not oscillate. A
+lane is also removed after `QUIET` samples without a network limit, at less than half the best rate seen.
 """
 
 import math
@@ -34,19 +34,19 @@ PATIENCE: Final = 3
 GAIN: Final = 1.1
 TRIAL: Final = 5
 QUIET: Final = 40
-_BACKOFF_MIN: Final = 20  # samples between an attempt that failed and the next; doubles
+_BACKOFF_MIN: Final = 20  # samples between a failed trial and the next; doubles with each failure
 _BACKOFF_MAX: Final = 1280
 
 
 @dataclass(frozen=True, slots=True)
 class TunerSample:
-    """What was seen of all lanes to one peer since the last sample.
+    """The measurements of all lanes to one peer since the last sample.
 
     Attributes:
-        seconds: Since the last sample.
-        bytes: Sent.
-        held_up: Whether the network took no more at some time, while there was credit.
-        busy: Whether something waits.
+        seconds: The time since the last sample.
+        bytes: The bytes sent.
+        held_up: Whether the socket reached its high-water mark while there was credit.
+        busy: Whether messages are queued.
     """
 
     seconds: float
@@ -59,12 +59,12 @@ class Tuner:
     """Chooses the batch size and the number of lanes for one peer.
 
     Args:
-        lanes_max: The bound of `lanes`.
-        lanes: How many there are at first.
+        lanes_max: The upper bound of `lanes`.
+        lanes: The initial number of lanes.
 
     Attributes:
-        batch_bytes: Bytes at which a batch is closed, `BATCH_BYTES_MIN` to `BATCH_BYTES_MAX`.
-        lanes: 1 to `lanes_max`.
+        batch_bytes: The size at which a batch is closed, from `BATCH_BYTES_MIN` to `BATCH_BYTES_MAX`.
+        lanes: The number of lanes to use, from 1 to `lanes_max`.
         why_batch: The reason for `batch_bytes`.
         why_lanes: The reason for `lanes`.
     """
@@ -75,19 +75,19 @@ class Tuner:
         self.batch_bytes = BATCH_BYTES_MAX
         self.why_batch = "no traffic that would call for smaller ones"
         self.why_lanes = "one connection has been enough" if lanes == 1 else "the configured number"
-        self._off = 0  # samples on end for which another batch size was right
-        self._held_up = 0  # samples on end
+        self._off = 0  # consecutive samples that called for another batch size
+        self._held_up = 0  # consecutive samples in which the network was the limit
         self._quiet = 0
         self._rate = 0.0  # bytes a second, smoothed
         self._best = 0.0
-        self._trial = 0  # samples left of one
+        self._trial = 0  # the remaining samples of the current trial of a lane
         self._rate_before = 0.0
         self._trial_sum = 0.0
         self._backoff = _BACKOFF_MIN
-        self._rest = 0  # samples before the next attempt
+        self._rest = 0  # the remaining samples of backoff before the next trial
 
     def on_sample(self, sample: TunerSample) -> bool:
-        """Take one sample in. Whether anything has changed."""
+        """Process one sample. Return whether the batch size or the number of lanes has changed."""
         if not sample.bytes and not sample.busy:
             self._off = self._held_up = 0
             self._quiet += 1
@@ -100,7 +100,7 @@ class Tuner:
         return (batch, lanes) != (self.batch_bytes, self.lanes)
 
     def _tune_batch(self, held_up: bool) -> None:
-        # What the link could carry is known only while it is the network that limits; else larger ones do no harm.
+        # The link's capacity is known only while the network is the limit. Otherwise large batches do no harm.
         wanted = BATCH_BYTES_MAX
         if held_up:
             wanted = min(BATCH_BYTES_MAX, max(BATCH_BYTES_MIN, int(self._rate / self.lanes * BATCH_S)))
@@ -108,7 +108,7 @@ class Tuner:
             self._off = 0
             return
         self._off += 1
-        if self._off < (PATIENCE if wanted < self.batch_bytes else 4 * PATIENCE):  # slow to trust a respite
+        if self._off < (PATIENCE if wanted < self.batch_bytes else 4 * PATIENCE):  # grow more slowly than shrink
             return
         self._off = 0
         self.batch_bytes = 1 << round(math.log2(wanted))
@@ -132,6 +132,7 @@ class Tuner:
             self._leave()
 
     def _try(self, rate: float) -> None:
+        """Add a sample to the trial of a new lane. At the end of the trial, keep or remove the lane."""
         self._trial -= 1
         self._trial_sum += rate
         if self._trial:
@@ -146,7 +147,7 @@ class Tuner:
             self.why_lanes = f"one more lane gained {100 * (gained - 1):.0f} %, which is too little"
 
     def _leave(self) -> bool:
-        """Give up a lane that has not been needed for long."""
+        """Remove one lane after `QUIET` quiet samples. Return whether a lane was removed."""
         if self._quiet < QUIET or self.lanes == 1:
             return False
         self._quiet = 0

@@ -54,5 +54,5 @@ def _is_local(host: str) -> bool:
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
             probe.bind((host, 0))
     except OSError as error:
-        return error.errno != errno.EADDRNOTAVAIL  # a lack of descriptors says nothing about the address
+        return error.errno != errno.EADDRNOTAVAIL  # another error, such as a lack of descriptors, proves nothing
     return True

@@ -1,4 +1,8 @@
-"""Chooses the reply path of each session: this node's own link for a node, and the dialled connection for a client."""
+"""The reply path of each data-plane session (incoming connection).
+
+A reply to a node travels on this node's own link to it. A client has no listener, so its replies travel on the
+connection that it has dialled.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -23,12 +27,12 @@ class Answering:
     """Gives each new session its reply path. All methods belong to the user's loop.
 
     Args:
-        node: Our node id.
-        links: Ours to other nodes.
+        node: This node's id.
+        links: The outgoing links to other nodes.
         close: Ends the session of a client that is gone.
 
     Attributes:
-        unanswerable: Answers dropped because the requester cannot be reached.
+        unanswerable: The number of replies that were dropped because the requester cannot be reached.
     """
 
     def __init__(
@@ -68,7 +72,7 @@ class Answering:
         return LinkOutlet(link)
 
     def _link_back(self, session: Session) -> Link | None:
-        """Our own link to a node that has said HELLO; made if there is none."""
+        """Return our link to the session's node, and make it if necessary. Return None if that is impossible."""
         node, channel = session.peer, session.channel
         link = self._links.first.get((node, channel))
         if link is None:
@@ -78,8 +82,9 @@ class Answering:
         return link
 
     def _lane_back(self, session: Session) -> Link | None:
-        """Return the link back with the same lane number, if it exists, so that parallel requests get
-        parallel answers.
+        """Return our link with the session's lane number, so that parallel requests get parallel replies.
+
+        With fewer lanes in use, the number wraps around.
         """
         first = self._links.first.get((session.peer, session.channel)) or self._link_back(session)
         if first is None:
@@ -93,7 +98,7 @@ class Answering:
             self.unanswerable += 1
 
     def _answerer(self, session: Session) -> Callable[[Envelope], None]:
-        """Return the function that answers a node on our own link to it, and opens that link if necessary."""
+        """Return the function that replies to a node on our own link to it, and opens that link if necessary."""
         links, key = self._links.first, (session.peer, session.channel)
 
         def answer(envelope: Envelope) -> None:
@@ -106,6 +111,7 @@ class Answering:
         return answer
 
     def _answer_client(self, session: Session, envelope: Envelope) -> None:
+        """Send a reply to a client. If the reply is unsendable or the queue is full, try to send an error instead."""
         try:
             sent = send_to_client(session.listener, session.source, session.hello.features, envelope)
         except BadRequest as error:
@@ -119,17 +125,19 @@ class Answering:
             session.listener.send(session.source, Envelope(Kind.ERROR, "", envelope.id, body=refusal))
 
     def _endpoint_of(self, identity: Identity, channel: Channel) -> str:
-        """Return the endpoint of a node that has sent a HELLO. The endpoint in the HELLO counts only if membership does
-        not know the node. Otherwise an impostor would get that member's answers.
+        """Return the endpoint at which to reply to a node that has sent a HELLO.
+
+        The endpoint in the HELLO is used only if membership does not know the node. Otherwise an impostor would get
+        that member's replies.
         """
         member = self._links.view.members.get(identity.node)
         return (identity if member is None else member).endpoints.get(channel.value, "")
 
     def _is_said_elsewhere(self, session: Session) -> bool:
-        """Return whether a member claims a newer incarnation at another address, of which membership has not heard.
+        """Return whether a member's HELLO claims a newer incarnation at an address that membership does not know.
 
-        The member has just restarted, or an impostor uses its name. So answers go to the claimed address, and nothing
-        else does.
+        The member has just restarted, or an impostor uses its name. So this session's replies go to the claimed
+        address, and nothing else does.
         """
         identity, channel = session.hello.identity, session.channel.value
         member = self._links.view.members.get(identity.node)

@@ -25,7 +25,7 @@ _PORTS = 1 << 16
 
 
 async def bind_all(settings: Settings, host: PlaneHost, control: "ControlPlane", data: DataPlane) -> dict[str, str]:
-    """Bind every channel as `bind` says; returns channel name to endpoint, with real ports.
+    """Bind every channel according to the setting `bind`. Return each channel's endpoint, with its real port.
 
     Raises:
         Conflict: A port is taken, or with `+` no group of four is free.
@@ -58,7 +58,7 @@ async def bind_all(settings: Settings, host: PlaneHost, control: "ControlPlane",
 
 
 def advertised(bound: Mapping[str, str], settings: Settings) -> dict[str, str]:
-    """The endpoints that others are told: the bound ones, or those of `advertise`."""
+    """Return the endpoints to announce to other nodes: those of the setting `advertise`, or else the bound ones."""
     advertise = settings.advertise_address
     if not advertise:
         return dict(bound)

@@ -1,4 +1,7 @@
-"""Keeps some of the process's file descriptors from clients, for the stores and the members."""
+"""A reserve of file descriptors: near its limit, the process refuses new clients.
+
+The remaining descriptors are left for the stores and for the connections between members.
+"""
 
 import os
 import resource
@@ -15,10 +18,10 @@ _RESERVE_MAX: Final = 512
 
 
 def shortage() -> str:
-    """Return why the process takes no further client, or an empty string."""
+    """Return why the process accepts no further client, or an empty string if it has enough descriptors."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     try:
-        os.close(used := os.open(os.devnull, os.O_RDONLY))  # the system gives out the lowest free number
+        os.close(used := os.open(os.devnull, os.O_RDONLY))  # the lowest free number estimates the count in use
     except OSError:
         used = limit
     if limit < 0 or used < limit - min(max(limit // 8, _RESERVE_MIN), _RESERVE_MAX):
@@ -27,7 +30,7 @@ def shortage() -> str:
 
 
 def problems_of_shortage(node: str) -> "Iterator[Problem]":
-    """Report that a node refuses clients."""
+    """Yield the problem `node_full` while the node refuses clients."""
     if why := shortage():
         from fdn.problems import Problem
 

@@ -1,6 +1,7 @@
-"""Builds this node's handshake messages, and checks those of its peers.
+"""The handshake: builds this node's HELLO and WELCOME, and checks the HELLO of a peer.
 
-Each plane has its own, built from the same immutable facts, so that neither asks the other before it admits a peer.
+The dialler sends HELLO, and the listener replies with WELCOME or REFUSED. Each plane has its own `Greeter`, built from
+the same values, so that neither plane waits for the other before it admits a peer.
 """
 
 from collections.abc import Callable, Mapping
@@ -30,7 +31,7 @@ HANDSHAKE_BYTES_MAX = 16 * 1024
 
 
 def fingerprint(agreed: Mapping[str, object]) -> str:
-    """BLAKE3 of the settings that should be equal on every node, as 16 hex digits."""
+    """Return the BLAKE3 digest of the settings that should be equal on every node, as 16 hex digits."""
     packed: bytes = msgspec.msgpack.encode(sorted(agreed.items()))
     return blake3.blake3(packed).hexdigest(length=8)
 
@@ -40,20 +41,21 @@ class Greeter:
 
     Args:
         cluster: The cluster's name.
-        identity: This node's identity; replaced with `now_known_as` when the incarnation rises.
+        identity: This node's identity. `now_known_as` replaces it when the incarnation rises.
         fingerprint_: See `fingerprint`.
-        credit: (messages, bytes) that a peer may send per link epoch before our first CREDIT.
-        object_to: A further judgement of a HELLO that is otherwise good; None admits.
-        features: Optional parts of the protocol that we speak on this plane.
-        probe: Returns the name of our file in shared memory, or an empty string.
-        sees: Whether another's is on this host.
-        bulk: Bytes of large messages that a peer may begin per link epoch before our first CREDIT for them.
-        vouch: Why a peer with this key may not be that node or client, or be called so; None without keys.
-        frame_bytes_max: The largest body in one frame, which clients are told.
-        body_bytes_max: The largest body in chunks, which clients are told; 0 if this plane takes no chunks.
+        credit: The (messages, bytes) that a peer may send on a new connection before our first CREDIT.
+        object_to: An additional check of a valid HELLO. Returns a refusal, or None to admit the peer.
+        features: The optional protocol features that this plane supports.
+        probe: Returns the name of our probe file in shared memory, or an empty string.
+        sees: Returns whether a peer's probe file is visible, so that the peer is on this host.
+        bulk: The bytes of large messages that a peer may begin on a new connection before our first CREDIT for them.
+        vouch: Checks a peer's key against its node id, role and name. Returns the reason for a denial, or an empty
+            string. None in a cluster without keys.
+        frame_bytes_max: The largest body in one frame, announced to clients.
+        body_bytes_max: The largest body in chunks, announced to clients; 0 if this plane accepts no chunks.
 
     Attributes:
-        cluster_id: See `Hello`; a peer with another one is refused.
+        cluster_id: See `Hello`. A peer with another id is refused.
         on_rival: Called with the name, cluster id and `restored_at` of a node that belongs to another consensus group.
     """
 
@@ -89,19 +91,19 @@ class Greeter:
         self.vouch = vouch
 
     def now_known_as(self, identity: Identity) -> None:
-        """Greet with a new incarnation, or with endpoints that are known only now, from here on."""
+        """Use this identity in later handshakes. It has a new incarnation, or the endpoints after binding."""
         self.identity = identity
 
     def has_feature(self, feature: str) -> bool:
-        """Whether this node's greetings name the feature."""
+        """Whether this node announces the feature in its handshakes."""
         return feature in self._features
 
     def set_feature(self, feature: str, is_on: bool) -> None:
-        """Name a feature in later handshakes, or stop naming it."""
+        """Announce a feature in later handshakes, or stop announcing it."""
         self._features = (*(each for each in self._features if each != feature), *[feature] * is_on)
 
     def hello(self, channel: Channel, epoch: int, lane: int = 0) -> Hello:
-        """What we say first on a connection that we dialled; `lane` is its number among parallel ones."""
+        """Build the HELLO for a connection that we dialled. `lane` is its number among the parallel connections."""
         return Hello(
             versions=PROTOCOL_VERSIONS,
             cluster=self.cluster,
@@ -118,7 +120,10 @@ class Greeter:
         )
 
     def answer(self, hello: Hello, channel: Channel, key: bytes | None = None) -> Welcome | Refused:
-        """Judge a HELLO that came in on `channel` from a peer with `key`. A refusal names both sides."""
+        """Check a HELLO that a peer with `key` has sent on `channel`, and return the reply.
+
+        The reason of a refusal names both sides.
+        """
         version = common_version(hello.versions)
         if version is None:
             ours, theirs = PROTOCOL_VERSIONS, hello.versions

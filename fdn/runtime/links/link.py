@@ -1,11 +1,14 @@
-"""A link: the outgoing connection to one peer on one channel, with its handshake and redials. Parallel links are lanes.
+"""A link: the outgoing connection to one peer on one channel, with its handshake and redials.
 
-One connection is one DEALER for one attempt. The link dials, says HELLO, waits for WELCOME, and only then lets
-messages pass; when the connection ends it tells its owner why and, if it is a kept one, dials again after a jittered,
-capped pause. What was queued on an ended connection is dropped with it, so that no stale queue outlives a peer.
+Parallel links to the same peer are *lanes*. Each attempt uses a new DEALER socket, and a new *link epoch*, which
+identifies its messages and events. The link dials, sends HELLO, and lets messages pass only after the WELCOME. When the
+connection ends, the link notifies its owner. A *kept* link then redials by itself, with capped and jittered exponential
+backoff.
 
-A link has one connection at a time, because the peer stops reading an older connection once a newer one is used. To
-change its route without loss, the link sends a second HELLO behind its last message, and dials after the WELCOME.
+- The queue of an ended connection is dropped with it, so that no stale queue outlives a peer.
+- A link has one connection at a time, because the peer stops reading an older connection once a newer one is used.
+- To change its route without loss, the link sends a second HELLO behind its last message. The WELCOME confirms that the
+  peer has read everything, and only then does the link dial the new route.
 """
 
 import asyncio
@@ -34,26 +37,27 @@ from fdn.values.backoff import Backoff
 
 __all__ = ("CROWD_PATIENCE", "Link", "LinkOwner", "LinkState")
 
-CROWD_PATIENCE = 8  # times `links.handshake_timeout_s`, for a peer that may be busy with a crowd
+CROWD_PATIENCE = 8  # a factor on `links.handshake_timeout_s`, for a peer that may be busy with a join storm
 _log = logging.getLogger("fdn.runtime.link")
 _welcome_decoder = msgspec.msgpack.Decoder(Welcome)
 _refused_decoder = msgspec.msgpack.Decoder(Refused)
 _encode = msgspec.msgpack.Encoder().encode
-_PENDING_BYTES_MAX = 256 * 1024 * 1024  # of answers that wait for a link: as many as for a client that does not read
-_BYE_LINGER_S = 0.25  # how long a goodbye and what precedes it may take to leave
-_REROUTE_POLL_S = 0.02  # between looks at the queue of a connection that is to be replaced
-_STALLED_S = 1.0  # retransmission back-off from which a connection is not drained
+# of replies that wait for the link to open; equals the limit for a client that does not read
+_PENDING_BYTES_MAX = 256 * 1024 * 1024
+_BYE_LINGER_S = 0.25  # how long a closing socket may take to flush its queue and the BYE
+_REROUTE_POLL_S = 0.02  # between two polls of the queue of a connection that is to be replaced
+_STALLED_S = 1.0  # a connection in a TCP retransmission backoff this long is dropped instead of drained
 
 
 class LinkState(enum.Enum):
-    """Where a link stands."""
+    """The state of a link."""
 
     IDLE = "idle"  # no connection; the next use dials
     DIALING = "dialing"  # connecting, or waiting for WELCOME
     OPEN = "open"
     DRAINING = "draining"  # waiting for the peer to confirm the last message on the former route
-    WAITING = "waiting"  # pausing before the next attempt
-    CLOSED = "closed"  # for good
+    WAITING = "waiting"  # in backoff before the next attempt
+    CLOSED = "closed"  # permanently
 
 
 class LinkOwner(Protocol):
@@ -66,7 +70,7 @@ class LinkOwner(Protocol):
     def on_link_lost(self, link: "Link", event: ConnectionEvent, was_open: bool, dropped: int) -> None: ...
 
     def on_link_batch(self, link: "Link", batch: Batch) -> None:
-        """Anything but the handshake that came back on the connection."""
+        """Handle a batch that arrived on the open connection, and is not part of the handshake."""
 
 
 class Link:
@@ -75,22 +79,22 @@ class Link:
     Args:
         transport: Makes the connections.
         channel: The traffic class.
-        endpoint: Where to dial.
-        peer: The node id that must answer there, or empty while unknown (a seed).
-        kept: Whether it dials again by itself when it is lost.
-        lane: Its number among the parallel links to this peer on this channel.
-        compresses: Whether batches are compressed where they shrink, if the peer takes them so.
+        endpoint: The address to dial.
+        peer: The node id that is expected at the endpoint, or empty while unknown (a seed).
+        kept: Whether the link redials by itself after a loss.
+        lane: The link's number among the parallel links to this peer on this channel.
+        compresses: Whether to compress the batches that shrink, if the peer supports that.
 
     Attributes:
-        connection: The connection while the link is open, else None: the hot path sends on it directly.
-        losses: Attempts and connections that ended otherwise than by our own wish: what was sent may be lost.
-        users: The users that need the connection to stay: while there are any, it is not closed as idle.
-        lanes_admitted: How many lanes the peer took when it last said WELCOME.
-        siblings: Of lane 0: the links of the other lanes, in their order.
+        connection: The connection while the link is open, else None. The hot path sends on it directly.
+        losses: The number of failed attempts and lost connections. After an increase, earlier messages may be lost.
+        users: The objects that need the connection to stay open. While there are any, it is not closed as idle.
+        lanes_admitted: The number of lanes that the peer's last WELCOME allowed.
+        siblings: On lane 0, the links of the other lanes, in order.
         first: The link of lane 0 to this peer on this channel. None on lane 0.
-        handshake_s: From the dial to the WELCOME of the open connection, seconds; 0 before.
-        credit: (messages, bytes) that the peer lets us have under way; (0, 0) is no limit.
-        retransmitted: Messages that had to be sent again; the governor takes the count away.
+        handshake_s: The seconds from the dial to the last WELCOME; 0 before the first.
+        credit: The (messages, bytes) that the peer allows in flight; (0, 0) means no limit.
+        retransmitted: The number of messages that were sent again. `Governor` reads and resets it.
         patience: Returns the factor by which a handshake may exceed `links.handshake_timeout_s`.
         is_relayed: Returns whether the link leads over relays.
         was_connected: Whether the newest attempt has reached a listener.
@@ -128,7 +132,7 @@ class Link:
         self.is_relayed: Callable[[], bool] = bool
         self.was_connected = False
         self._dialled_at = self._timeout_s = 0.0
-        self._key: bytes | None = None  # of the peer that answered
+        self._key: bytes | None = None  # the peer's public key, from its WELCOME
         self.state = LinkState.IDLE
         self.connection: Connection | None = None
         self.opened_count = 0
@@ -143,7 +147,7 @@ class Link:
         self._loop = loop
         self._rng = rng
         self._epoch = rng.getrandbits(32)
-        self._attempts = 0  # since the link was last open
+        self._attempts = 0  # failed attempts since the link was last open
         self._insists = False
         self._is_second_try = False
         self._timer: asyncio.TimerHandle | Patience | None = None
@@ -154,11 +158,11 @@ class Link:
 
     @property
     def epoch(self) -> int:
-        """The link epoch of the newest attempt: what its HELLO said."""
+        """The link epoch of the newest attempt, as sent in its HELLO."""
         return self._epoch
 
     def open(self) -> None:
-        """Dial, unless that is under way or done. A link that failed a moment ago waits out its pause first."""
+        """Dial if the link is idle. After a recent failure, the dial waits for the rest of the backoff."""
         if self.state is not LinkState.IDLE:
             return
         pause = self._not_before - self._loop.time()
@@ -169,19 +173,19 @@ class Link:
             self._dial()
 
     def insist(self) -> None:
-        """Dial, with the usual pauses, until the link has opened once."""
+        """Dial, and retry with the usual backoff until the link has opened once."""
         self._insists = self.connection is None
         self.open()
 
     def redial_now(self) -> None:
-        """Skip a pause: there is news that the peer lives."""
+        """Skip the current backoff, because the peer is known to be alive."""
         if self.state is LinkState.WAITING:
             self._cancel_timer()
             self._attempts = 0
             self._dial()
 
     def redial_late(self) -> None:
-        """Take the longest pause before the next attempt. `redial_now` still ends it."""
+        """Extend the current backoff to about `links.redial_max_s`. `redial_now` still ends it."""
         if self.state is LinkState.WAITING:
             self._cancel_timer()
             self._timer = self._loop.call_later(self._rng.uniform(0.75, 1.0) * self._settings.redial_max_s, self._dial)
@@ -190,7 +194,7 @@ class Link:
         """Dial if needed, and return the open connection.
 
         Raises:
-            Unreachable: The attempt under way failed, or the link was closed.
+            Unreachable: The current attempt failed, or the link was closed.
         """
         self.open()
         if self.connection is not None:
@@ -206,16 +210,16 @@ class Link:
                 self._waiters.remove(waiter)
         if self.state is LinkState.DRAINING:
             return await self.wait_open()
-        if self.connection is None:  # opened and lost again before we ran
+        if self.connection is None:  # the link opened and was lost again before this task resumed
             raise self._unreachable(self.last_failure)
         return self.connection
 
     def send_exempt(self, envelope: Envelope) -> bool:
-        """Send what needs no credit, or hold it until the link is open. Never waits.
+        """Send an envelope that needs no credit, or buffer it until the link is open. Never waits.
 
         Returns:
-            False when the link is closed, or `links.pending_messages_max` or too many octets are held already: dropped,
-            for the caller to count.
+            False if the envelope was dropped, which the caller counts. Either the link is closed, or its buffer holds
+            `links.pending_messages_max` envelopes or too many bytes.
         """
         if self.connection is not None:
             self.connection.send_exempt(envelope)
@@ -233,21 +237,22 @@ class Link:
 
     @property
     def held(self) -> int:
-        """Envelopes that wait until the link is open."""
+        """The number of envelopes that wait for the link to open."""
         return len(self._pending)
 
     def replace(self, former: "Link") -> None:
-        """Take the place of one that did not open: close it, and send what it held."""
+        """Take over from a link that did not open: close it, and send its buffered envelopes."""
         held = list(former._pending)
         former.close()
         for envelope in held:
             self.send_exempt(envelope)
 
     def close(self, goodbye: str = "") -> None:
-        """Close for good. Idempotent.
+        """Close the link permanently. Idempotent.
 
         Args:
-            goodbye: A reason to tell the peer: what is queued then still leaves. Empty drops it at once.
+            goodbye: The reason to send in a BYE, after the queued messages. With an empty string, the queue is dropped
+                at once.
         """
         if self.state is LinkState.CLOSED:
             return
@@ -261,7 +266,7 @@ class Link:
             self._dialled.copy_lent()
 
     def hang_up(self, goodbye: str) -> None:
-        """Close the connection of a link that stays usable (idle)."""
+        """Close the connection, and return to the idle state. The next use dials again."""
         self._hang_up(goodbye)
         if self.state is not LinkState.CLOSED:
             self.state = LinkState.IDLE
@@ -270,7 +275,7 @@ class Link:
         """Continue over another transport. Nothing is lost or reordered if the current connection still delivers.
 
         Args:
-            at_once: If the queue is empty, even the messages of this pass of the loop take the new transport.
+            at_once: If the queue is empty, even the messages of the current loop iteration take the new transport.
         """
         self._transport = transport
         self._attempts, self._not_before = 0, 0.0
@@ -282,7 +287,7 @@ class Link:
             self._dial()
 
     def reconnect(self, why: str) -> None:
-        """Give up a connection that does not deliver, and dial at once. Senders that wait for the link keep waiting."""
+        """Drop a connection that does not deliver, and dial at once. Senders that wait for the link keep waiting."""
         assert self._dialled is not None
         dropped = self._dialled.stats().queued_messages
         self.losses += 1
@@ -292,7 +297,7 @@ class Link:
         self._owner.on_link_lost(self, ConnectionEvent(EventKind.CLOSED, self.endpoint, why), True, dropped)
 
     def judge_key(self) -> None:
-        """Other keys are authorised now: end the connection if its peer's is not any more."""
+        """End the connection if the peer's key is not authorised any more. Call it when the keys change."""
         vouch = self._greeter.vouch
         if vouch is not None and self.connection is not None and (why := vouch(self._key, self.peer, Role.NODE, "")):
             self._lost(EventKind.CLOSED, why)
@@ -305,7 +310,7 @@ class Link:
             self.reconnect("the former route delivers nothing")
         elif connection.backlog or connection.stats().queued_messages:
             self._timer = self._loop.call_later(_REROUTE_POLL_S, self._drain)
-        elif not was_empty:  # senders that waited for room run first
+        elif not was_empty:  # let the senders that waited for queue capacity run first
             self._timer = self._loop.call_later(0, self._drain, True)
         else:
             self.state, self.connection = LinkState.DRAINING, None
@@ -329,12 +334,14 @@ class Link:
                 self.peer,
             )
         except TransportError as error:
-            # A peer may claim any endpoint. Fail later, so that the code that asked for the dial can first wait for it.
+            # A peer may claim an invalid endpoint. Fail asynchronously, so that the caller can first begin to wait for
+            # the link.
             self._timer = self._loop.call_later(0, self._lost, EventKind.FAILED, str(error))
             return
         self._greet(self._dialled)
 
     def _greet(self, connection: Connection) -> None:
+        """Send HELLO, and start the handshake timeout."""
         epoch = self._epoch
         hello = self._greeter.hello(self.channel, epoch, self.lane)
         connection.send_exempt(Envelope(Kind.HELLO, body=msgspec.Raw(_encode(hello))))
@@ -343,7 +350,7 @@ class Link:
 
     def _on_batch(self, batch: Batch, epoch: int) -> None:
         if epoch != self._epoch or self._dialled is None:
-            return  # a late word from an attempt that was given up
+            return  # a late batch from an abandoned attempt
         first = batch.envelopes[0]
         if first.kind == Kind.WELCOME and self.state is LinkState.DIALING:
             self._on_welcome(first, batch.key)
@@ -358,6 +365,7 @@ class Link:
             self._owner.on_link_batch(self, batch)
 
     def _on_welcome(self, envelope: Envelope, key: bytes | None) -> None:
+        """Validate the WELCOME, open the link, send the buffered envelopes, and wake the waiting senders."""
         try:
             welcome = _welcome_decoder.decode(_bounded(envelope.body))
         except (ValueError, RecursionError) as error:
@@ -427,13 +435,14 @@ class Link:
         if epoch == self._epoch and self.state in (LinkState.DIALING, LinkState.DRAINING):
             self._timer = None
             more_s = self._settings.handshake_timeout_s * self.patience() - self._timeout_s
-            if more_s > 0 and self.was_connected:  # a crowd has come since the dial, and a second dial would add to it
+            if more_s > 0 and self.was_connected:  # a join storm has begun, and a second dial would add to it
                 self._timeout_s += more_s
                 self._timer = Patience(self._loop, more_s, lambda: self._on_handshake_timeout(epoch))
                 return
             self._lost(EventKind.UNREACHABLE, f"no WELCOME within {self._timeout_s:g} s")
 
     def _lost(self, kind: EventKind, detail: str) -> None:
+        """Handle the end of a connection or attempt: retry at once in two special cases, or report the loss."""
         if self.state is LinkState.DRAINING:
             self.reconnect(f"the former route did not confirm its last messages: {detail}")
             return
@@ -443,7 +452,8 @@ class Link:
             and self.is_relayed()
             and not self._is_second_try
         ):
-            # Nothing was sent, and a relay's refusal brings another route. The senders wait for it.
+            # Nothing was sent yet, and a relay's refusal causes a new route. So the senders keep waiting for one more
+            # attempt.
             self._hang_up("")
             self.state, self._is_second_try = LinkState.WAITING, True
             self._timer = self._loop.call_later(self._settings.redial_min_s, self._dial)
@@ -453,14 +463,14 @@ class Link:
         self._owner.on_link_lost(self, ConnectionEvent(kind, self.endpoint, detail), was_open, dropped)
 
     def _end_attempt(self, failure: str) -> int:
-        """Close the connection, fail the waiters, and pause or dial again. Returns how many messages were dropped."""
+        """Close the connection, fail the waiters, and begin the backoff. Return how many messages were dropped."""
         dropped = len(self._pending)
         self._pending.clear()
         self._pending_bytes = 0
         self.losses += 1
         self.last_failure = failure
         if self.state is LinkState.OPEN and self._dialled is not None:
-            stats = self._dialled.stats()  # it has ended, or is about to
+            stats = self._dialled.stats()  # the connection has ended, or is about to
             dropped += stats.dropped + stats.queued_messages
         self._hang_up("")
         self._attempts += 1

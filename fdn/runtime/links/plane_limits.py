@@ -9,13 +9,13 @@ from fdn.transports.limits import FRAME_SLACK_BYTES, Limits
 
 __all__ = ("control_limits", "data_limits")
 
-_WAN_SLOWNESS = 5.0  # as that preset's probes
+_WAN_SLOWNESS = 5.0  # the factor by which the preset `wan` slows its probes
 
 
 def data_limits(settings: Settings) -> Limits:
     """Return the limits of the data plane's transport."""
     data, links = settings.data, settings.links
-    # However small the bodies: the cores' own messages go up to 64 KiB.
+    # The cores' own messages have up to 64 KiB, however small the limit on bodies is.
     in_one_frame = max(min(data.body_bytes_max, data.frame_bytes_max), FRAME_SLACK_BYTES)
     return Limits(
         frame_bytes_max=in_one_frame + FRAME_SLACK_BYTES,
@@ -35,7 +35,7 @@ def data_limits(settings: Settings) -> Limits:
 def control_limits(limits: Limits, settings: Settings) -> Limits:
     """Derive the limits of the control plane, which has no credit and little traffic.
 
-    A link times its own dial, and waits longer in a crowd. The transport must not give up before it.
+    A link times its own dial, and waits longer in a join storm. The transport must not time out before the link does.
     """
     dial_s = CROWD_PATIENCE * settings.links.handshake_timeout_s
     return dataclasses.replace(

@@ -1,13 +1,17 @@
-"""Sessions: the identified peers of this node's listeners. No frame is accepted before its connection has sent a HELLO.
+"""Sessions: the incoming connections of this node's listeners, each identified by its HELLO.
 
-A ROUTER tells connections apart by a routing id, which a peer may choose: not that of a connection that is open, but of
-one that has ended. So a session is known by its key as well. What libzmq does not tell is that a connection ended; a
-session therefore goes when its peer says BYE or is declared dead, and when there are too many, of one peer or in all,
-the least recently used sessions of the peer with the most go.
+No frame is accepted from a connection before its HELLO.
 
-A member's newer connection replaces its older ones on the same channel and lane with its first message. Otherwise, what
-TCP retransmits on an abandoned connection after a cut would arrive behind newer messages. A member without the feature
-`drains` keeps using its connections after a change of route, so those are exempt.
+A ROUTER socket tells connections apart by a routing id, which a peer may choose. A peer cannot take the id of an open
+connection, but it can reuse the id of an ended one. So a session is identified by its CURVE key as well.
+
+libzmq does not report that a connection has ended. A session therefore ends when its peer sends BYE or is declared
+dead, or by eviction. A peer with too many sessions loses its oldest one. If there are too many in all, the peer with
+the most loses its least recently used one.
+
+A member's newer connection replaces its older ones on the same channel and lane with its first message. Otherwise, data
+that TCP retransmits on an abandoned connection after an outage would arrive behind newer messages. A member without the
+feature `drains` keeps using its connections after a change of route, so those are exempt.
 """
 
 import collections
@@ -35,37 +39,40 @@ _log = logging.getLogger("fdn.runtime.sessions")
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
 _encode = msgspec.msgpack.Encoder().encode
 _PER_PEER_MAX = 4  # sessions of one peer on one lane of one channel
-_OWED_MAX = 1024  # goodbyes that could not be sent and are remembered
-_HELLO_WEIGHT = 1000  # messages that a further HELLO on a connection, or a refused one, counts as: it costs as much
+_OWED_MAX = 1024  # the BYEs that could not be sent, and are remembered for a retry
+# A repeated or refused HELLO counts as this many messages against the flood limit, because it costs as much.
+_HELLO_WEIGHT = 1000
 
 _HELLO = int(Kind.HELLO)  # an enum's member is slow to look up
-_BYTES_WEIGH = 2048  # of a stranger's batch, as much as a message: 1 KiB on the wire may be 1 MiB here
+# For the flood limit, this many bytes from a connection without a session count as one message. 1 KiB on the wire may
+# expand to 1 MiB.
+_BYTES_WEIGH = 2048
 
 
 class Session:
-    """One connection that introduced itself.
+    """One incoming connection whose HELLO was accepted.
 
     Attributes:
-        source: Routing id on `listener`.
-        listener: Where it came in.
+        source: The connection's routing id on `listener`.
+        listener: The listener that accepted the connection.
         channel: The traffic class.
-        hello: What it said.
-        peer: The node id (or client id) that it claims.
-        lane: Which of the peer's parallel connections on this channel it is.
-        is_client: Whether it is no member.
-        key: Its public key, or None without CURVE.
-        owner: Its key, which may use any number of ids, or its id in a cluster without keys.
+        hello: The peer's HELLO.
+        peer: The node id (or client id) that the peer claims.
+        lane: The connection's number among the peer's parallel connections on this channel.
+        is_client: Whether the peer is a client, and not a member.
+        key: The peer's public key, or None without CURVE.
+        owner: The identity that quotas apply to: the key, which may use any number of ids. Without keys, it is the id.
         is_replaceable: Whether a newer connection of the member may end this session.
         replaces: The older sessions that end with the first message on this one.
         has_said_bye: Whether the peer has ended the session on purpose.
-        has_moved: Whether the peer is a client that has left for another node.
-        transit: How long its messages are on their way.
-        grant: What it may send us, and what we have consumed of it.
-        overdraft: Bytes that are kept of what it has sent beyond that.
-        answer: Sends an envelope back to this peer, without waiting: for a client on this very connection, for a node
-            on our own connection to it.
-        outlet: Makes a way out for the items of one stream to this peer.
-        withdraw: Stops what is still on its way out of a large answer to a call of this peer.
+        has_moved: Whether the peer is a client that has switched to another node.
+        transit: The estimated queueing delay of the peer's messages.
+        grant: The credit window: how much the peer may send, and how much we have consumed.
+        overdraft: The bytes still queued of the messages that the peer has sent without credit.
+        answer: Sends an envelope back to the peer, without waiting. A client gets it on this connection, and a node on
+            our own link to it.
+        outlet: Returns an `Outlet` for the items of one stream to the peer.
+        withdraw: Cancels the unsent remainder of a large reply to one of the peer's calls.
     """
 
     __slots__ = (
@@ -111,11 +118,11 @@ class Session:
         self.withdraw: Callable[[int], None] = _no_answer_under_way
 
     def _answer_here(self, envelope: Envelope) -> None:
-        self.listener.send(self.source, envelope)  # counted by the listener when the peer is gone or full
+        self.listener.send(self.source, envelope)  # the listener counts a failed send
 
 
 def _no_answer_under_way(call_id: int) -> None:
-    """Answers to clients leave at once, whole."""
+    """Do nothing: a reply to a client is sent whole and at once, so there is no remainder to cancel."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,15 +140,17 @@ class Sessions:
     """The sessions of one plane.
 
     Args:
-        greeter: Judges HELLOs.
-        sessions_max: How many are held; past that the least recently used session of the owner with the most is closed.
-        credit: (messages, bytes) window that each gets.
+        greeter: Checks each HELLO.
+        sessions_max: The largest number of sessions. Beyond it, the owner with the most loses its least recently used
+            session.
+        credit: The (messages, bytes) window of each session.
         on_open: Called with each new session.
         on_refused: Called with the HELLO and the refusal.
         on_close: Called with a session that ended (BYE, replaced, evicted or dropped).
 
     Attributes:
-        before_welcome: Called with each new session, and the function that sends its WELCOME. It may call that later.
+        before_welcome: Called with each new session, and the function that sends its WELCOME. It may call that function
+            later.
     """
 
     def __init__(
@@ -167,7 +176,7 @@ class Sessions:
         self._admitted = self._refused = self._unintroduced = self._evicted = 0
 
     def of(self, channel: Channel, listener: Listener, batch: Batch) -> Session | None:
-        """The session a batch belongs to, opened if the batch begins with a good HELLO; None means: drop it."""
+        """Return the session of a batch, or None if the batch must be dropped. A leading HELLO opens a session."""
         envelopes = batch.envelopes
         if envelopes[0].kind == _HELLO:
             return self._introduce(channel, listener, batch)
@@ -205,9 +214,9 @@ class Sessions:
             self.give_up(session, "you are held dead, or have left")
 
     def judge_keys(self) -> None:
-        """Other keys are authorised now: end the sessions of those that are not any more.
+        """End the sessions whose key is not authorised any more. Call it when the keys change.
 
-        Nothing that they still send is heard. libzmq keeps their connections open until they close them.
+        libzmq keeps those connections open until the peers close them, but their messages are dropped.
         """
         vouch = self._greeter.vouch
         for session in self.open_sessions():
@@ -215,7 +224,7 @@ class Sessions:
                 self.give_up(session, why, RefusedCode.DENIED)
 
     def identity_of(self, peer: str) -> Identity | None:
-        """What a node last said of itself on any channel, if a session of it is open."""
+        """Return the identity in the HELLO of a node's newest session on any one channel, or None."""
         latest = [sessions[-1] for channel in Channel if (sessions := self._by_peer.get((channel, peer)))]
         return next((session.hello.identity for session in latest if not session.is_client), None)
 
@@ -231,24 +240,25 @@ class Sessions:
         return (channel, peer) in self._by_peer
 
     def open_sessions(self) -> tuple[Session, ...]:
-        """All that are open, the longest unused first."""
+        """Return all open sessions, the least recently used first."""
         return tuple(self._by_source.values())
 
     def stats(self) -> SessionsStats:
         return SessionsStats(len(self._by_source), self._admitted, self._refused, self._unintroduced, self._evicted)
 
     def give_up(self, session: Session, reason: str, code: str = "") -> None:
-        """End one session and say so to its peer, now or when it is heard again."""
-        # A ROUTER cannot close one connection. A peer that was only paused would go on sending on it, unheard, and
-        # never say HELLO again; the goodbye makes it dial anew.
+        """End a session, and send its peer a BYE. At a full queue, the BYE follows the peer's next message."""
+        # A ROUTER cannot close a single connection. A peer that was only paused would keep sending on it in vain, and
+        # never repeat its HELLO. The BYE makes the peer redial.
         is_told = session.listener.send(session.source, _reply(Kind.BYE, Bye(reason, code)))
         if not is_told and not session.listener.gone:
-            self._owed[session.channel, session.source] = None  # its queue is full: told when it is heard again
+            self._owed[session.channel, session.source] = None  # retried when the peer sends again
             if len(self._owed) > _OWED_MAX:
                 self._owed.popitem(last=False)
         self.close(session)
 
     def _replace_older(self, session: Session, batch: Batch) -> None:
+        """End the sessions that `session` replaces, if the batch holds a message other than BYE."""
         if batch.envelopes and batch.envelopes[0].kind != Kind.BYE:
             older, session.replaces = session.replaces, ()
             for each in older:
@@ -256,19 +266,19 @@ class Sessions:
                     self.give_up(each, "a newer connection has replaced this one")
 
     def _keep_all_of(self, peer: str) -> None:
+        """Exempt all sessions of a peer from being replaced by a newer connection."""
         for channel in Channel:
             for session in self._by_peer.get((channel, peer), ()):
                 session.is_replaceable = False
 
     def _most_dispensable(self) -> Session:
-        """Return the least recently used session of the owner with the most, so that no peer can push the
-        others out.
-        """
+        """Return the least recently used session of the owner with the most, so that no peer can evict the others."""
         most = max(self._of_owner.values())
         return next(session for session in self._by_source.values() if self._of_owner[session.owner] == most)
 
     def _introduce(self, channel: Channel, listener: Listener, batch: Batch) -> Session | None:
-        # A second HELLO on a connection begins a new link epoch; what the old one was owed is void.
+        """Check the HELLO at the head of a batch. Return the new session, or send REFUSED and return None."""
+        # A second HELLO on a connection begins a new link epoch. The credit of the former session is void.
         former = self._by_source.get((channel, batch.source))
         if former is not None:
             listener.blame(batch.source, _HELLO_WEIGHT)
@@ -296,6 +306,7 @@ class Sessions:
         return self._admit(channel, listener, batch, hello, answer)
 
     def _admit(self, channel: Channel, listener: Listener, batch: Batch, hello: Hello, welcome: Welcome) -> Session:
+        """Register a session for an accepted HELLO, evict another one if a limit is reached, and send WELCOME."""
         session = Session(batch, listener, channel, hello, GrantWindow(*self._credit))
         # A HELLO alone replaces nothing: a joining node may dial twice, and keep the first connection.
         siblings = [each for each in self._by_peer.get((channel, session.peer), ()) if each.lane == session.lane]
@@ -305,7 +316,7 @@ class Sessions:
         if len(self._by_source) >= self._max:
             oldest = self._most_dispensable()
             self._evicted += 1
-            # The first and each doubling, so that no peer can fill the disk.
+            # Log only when the count is a power of two, so that no peer can fill the disk.
             if self._evicted & (self._evicted - 1) == 0:
                 _log.warning(
                     "session of %s given up: links.sessions_max=%d reached (%d so far)",
@@ -333,7 +344,8 @@ def _is_same_member(one: Session, other: Session) -> bool:
     return (
         not (one.is_client or other.is_client)
         and (one.key == other.key or None in (one.key, other.key))
-        and one.hello.identity.incarnation[0] == other.hello.identity.incarnation[0]  # refutations raise the counter
+        # only the boot generation: refutations raise the counter
+        and one.hello.identity.incarnation[0] == other.hello.identity.incarnation[0]
         and one.hello.identity.endpoints == other.hello.identity.endpoints
     )
 

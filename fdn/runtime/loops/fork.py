@@ -1,8 +1,8 @@
 """Fork safety: a process with a node may fork, but the child must not use the node.
 
-The child has neither the threads behind the sockets nor a right to them. What it inherits is marked, so that using it
-is a clear error, and nothing of it is waited for when the child exits. The child gives up its copies of the node's
-sockets and locks, so that a killed node can start again while the child lives.
+The child lacks the threads behind the sockets, and the sockets belong to the parent. So each inherited node is marked:
+using it raises a clear error, and the child does not wait for it at exit. The child also releases its copies of the
+node's sockets and locks, so that a killed node can restart while the child lives.
 """
 
 import asyncio
@@ -26,7 +26,10 @@ _forking = threading.local()
 
 
 class ForkGuard:
-    """Knows whether its owner was made in this very process.
+    """Detects that its owner was inherited through a fork.
+
+    Args:
+        what: The owner's description, for the error message.
 
     Attributes:
         forked: True in a child.
@@ -40,8 +43,10 @@ class ForkGuard:
         _guards.add(self)
 
     def check(self) -> None:
-        """Raises:
-        Error: We are a forked child of the process that made it.
+        """Refuse the use of the owner in a forked child.
+
+        Raises:
+            Error: This process is a forked child of the process that created the guard.
         """
         if self.forked:
             raise Error(
@@ -51,10 +56,10 @@ class ForkGuard:
 
 
 def detach_loop(loop: asyncio.AbstractEventLoop) -> None:
-    """In a child: take its copy of the loop off the parent's epoll instance, which the two share.
+    """In a child, detach the inherited loop from the epoll instance that it shares with the parent.
 
-    A child that leaves `asyncio.run` closes its copy of the loop, and with that unregisters the parent's descriptors:
-    the parent would never wake again. The descriptor is replaced by that of an empty instance.
+    A child that leaves `asyncio.run` closes its copy of the loop. That would unregister the parent's descriptors, and
+    the parent would never wake again. So the descriptor is replaced by that of an empty epoll instance.
     """
     selector = getattr(loop, "_selector", None)
     if selector is None or not hasattr(select, "epoll") or not hasattr(selector, "fileno"):
@@ -64,14 +69,14 @@ def detach_loop(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def drop_inherited(listening: Iterable[str], peers: Iterable[str], locks: Iterable[Path]) -> None:
-    """In a child: give up a node's sockets and lock files. The parent keeps its own.
+    """In a child, release a node's inherited sockets and lock files. The parent keeps its own.
 
-    libzmq does not reveal its descriptors, so all open ones are examined. Each is replaced by `/dev/null`, because the
-    objects that own their numbers still exist.
+    libzmq does not reveal its descriptors, so all open ones are examined. Each match is replaced by `/dev/null` instead
+    of being closed, because objects in the child still own those numbers.
 
     Args:
-        listening: The node's own addresses. Their listeners and accepted connections are given up.
-        peers: The addresses of the other members. Connections to them are given up.
+        listening: The node's own addresses. Their listeners and accepted connections are released.
+        peers: The addresses of the other members. Connections to them are released.
         locks: The files that the node may have locked.
     """
     ports, remotes = {_host_port(each)[1] for each in listening}, {*map(_host_port, peers)}
@@ -82,7 +87,7 @@ def drop_inherited(listening: Iterable[str], peers: Iterable[str], locks: Iterab
             files.add((found.st_dev, found.st_ino))
     with contextlib.suppress(OSError), open(os.devnull, "rb") as null:
         for descriptor in map(int, os.listdir("/dev/fd")):
-            with contextlib.suppress(OSError):  # it is closed, or a socket without a peer
+            with contextlib.suppress(OSError):  # the descriptor is closed, or is a socket without a peer
                 found = os.fstat(descriptor)
                 is_socket = stat.S_ISSOCK(found.st_mode)
                 if _is_ours(descriptor, ports, remotes) if is_socket else (found.st_dev, found.st_ino) in files:
@@ -90,6 +95,7 @@ def drop_inherited(listening: Iterable[str], peers: Iterable[str], locks: Iterab
 
 
 def _is_ours(descriptor: int, ports: set[str], remotes: set[tuple[str, str]]) -> bool:
+    """Return whether a socket uses one of the node's ports, or is connected to one of its peers."""
     # The flag keeps Python from changing the blocking mode, which the parent shares.
     found = socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=descriptor)
     try:
@@ -116,7 +122,7 @@ def _mark() -> None:
 
 
 def _hold_sigterm() -> None:
-    """A child must not get SIGTERM before its guards have handed the signal back: Python would drop it."""
+    """Block SIGTERM across a fork. Python would drop one that reached the child before its guards have run."""
     _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 
 

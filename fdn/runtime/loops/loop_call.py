@@ -14,12 +14,12 @@ T = TypeVar("T")
 
 
 async def run_on(loop: asyncio.AbstractEventLoop, make: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> T:
-    """Run a coroutine on `loop`, which may be this one, and wait for its result here.
+    """Run a coroutine on `loop`, which may be the current loop, and await its result.
 
     Args:
-        loop: Where it runs.
-        make: Makes the coroutine, on `loop`.
-        timeout_s: Past it the coroutine is cancelled, as soon as its loop turns again.
+        loop: The loop that runs the coroutine.
+        make: Creates the coroutine. It is called on `loop`.
+        timeout_s: After this time the coroutine is cancelled, as soon as its loop runs again.
 
     Raises:
         TimeoutError: There is no result in time.
@@ -54,7 +54,7 @@ async def run_there(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T
 
     def on_done(task: "asyncio.Task[T]") -> None:
         if not task.cancelled():
-            task.exception()  # the caller may have stopped waiting
+            task.exception()  # mark it as retrieved: the caller may have stopped waiting
         with contextlib.suppress(RuntimeError):  # the caller's loop has ended
             here.call_soon_threadsafe(settle, ended, task)
 

@@ -1,4 +1,7 @@
-"""A reading that the control plane takes on the user's loop, which user code may keep busy."""
+"""A measurement that must run on the user's loop, refreshed from the control plane with a bounded wait.
+
+User code may keep that loop busy. The requester then continues with the previous result, whose age is known.
+"""
 
 import asyncio
 import contextlib
@@ -16,7 +19,10 @@ _GIVE_UP_S: Final = 60.0
 
 
 class LoopReading:
-    """Runs `read` on `loop`, one run at a time. A late run goes on without its reader, so the next reader gets it."""
+    """Runs `read` on `loop`, one run at a time (single flight). `read` stores its own result.
+
+    A run that outlasts its requester's timeout continues, so the next requester gets its result.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, read: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._loop = loop
@@ -26,11 +32,11 @@ class LoopReading:
 
     @property
     def age_s(self) -> float:
-        """The seconds since the start of the last run that has ended; infinite before the first."""
+        """The seconds since the start of the last completed run; infinite before the first."""
         return asyncio.get_running_loop().time() - self._fresh_at
 
     async def refresh(self, patience_s: float) -> None:
-        """Begin a run unless one is under way, and wait until it has ended or is `patience_s` old."""
+        """Start a run unless one is in progress, and wait until it has ended or is `patience_s` old."""
         now = asyncio.get_running_loop().time()
         if self._running is None or self._running.done():
             self._began_at = now
@@ -41,7 +47,7 @@ class LoopReading:
             running.result()
 
     async def close(self) -> None:
-        """End the run under way."""
+        """Cancel the run in progress."""
         await stop_task(self._running)
 
     async def _run(self) -> None:

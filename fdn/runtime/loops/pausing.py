@@ -1,4 +1,4 @@
-"""Sleeping by the clock of a given event loop."""
+"""Sleeping by the clock of a given event loop, which may run in virtual time."""
 
 import asyncio
 
@@ -16,5 +16,5 @@ async def pause(loop: asyncio.AbstractEventLoop, seconds: float) -> None:
 
 
 def _end(done: "asyncio.Future[None]") -> None:
-    if not done.done():  # else it was cancelled in this very pass
+    if not done.done():  # otherwise the sleeper was cancelled in this same loop iteration
         done.set_result(None)

@@ -1,7 +1,7 @@
 """The event loop of a plane: on its own thread, or shared with the caller.
 
-The two planes talk only through `post`, which hands a callable's run to the other loop in order, and through immutable
-snapshots. Nothing else is shared, so that the control plane can become a process behind the same seam.
+The two planes communicate only by calls that are posted to the other loop, in order, and through immutable snapshots.
+They share nothing else, so that the control plane could move into its own process behind the same interface.
 """
 
 import asyncio
@@ -22,26 +22,26 @@ _EMPTY = contextvars.Context()
 
 
 class PlaneHost(Protocol):
-    """A loop to run a plane on."""
+    """The event loop that runs a plane, with the methods that reach it from another loop."""
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop: ...
 
     def post(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Run on that loop, soon, in the order of posting. From any thread. Dropped once the loop has ended."""
+        """Schedule a call on the plane's loop, in order, from any thread. It is dropped if the loop has ended."""
 
     async def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run there and wait for the result here."""
+        """Run a coroutine on the plane's loop, and await its result."""
 
     async def call(self, function: Callable[[], T]) -> T:
-        """Call a plain function there and wait for the result here."""
+        """Call a plain function on the plane's loop, and await its result."""
 
     async def close(self, timeout_s: float) -> bool:
-        """End it. Returns False if it did not end in time (it is then left behind, as a daemon)."""
+        """Stop the loop. Return False after the timeout; its thread is then left running as a daemon."""
 
 
 class InlinePlane:
-    """Both planes on one loop: for tests and virtual time."""
+    """A `PlaneHost` that shares the caller's loop, for tests and virtual time."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
@@ -64,7 +64,8 @@ class PlaneLoop(asyncio.SelectorEventLoop):
     """The loop of a `PlaneThread`. It runs in real time, and runs no user code."""
 
     def __init__(self, selector: WatchingSelector) -> None:
-        # It saves a Python call several times a message. At the import, a test may have replaced the clock.
+        # This saves several Python calls per message. It is bound here, because a test may have replaced the clock at
+        # import time.
         vars(self)["time"] = time.monotonic
         super().__init__(selector)
 
@@ -112,7 +113,7 @@ class PlaneThread:
         if self._thread.is_alive():
             if not await done_within(timeout_s, ended.wait()):
                 return False
-            self._thread.join()  # it has nothing left to do
+            self._thread.join()  # the thread is about to exit, so this does not block
         return True
 
     def _run(self) -> None:
@@ -125,7 +126,7 @@ class PlaneThread:
             loop.run_until_complete(_cancel_all())
             loop.run_until_complete(loop.shutdown_asyncgens())
             loop.close()
-            with contextlib.suppress(RuntimeError):  # the caller's loop is closed: it has not waited
+            with contextlib.suppress(RuntimeError):  # the caller's loop has closed without waiting
                 self._on_end()
 
 

@@ -1,11 +1,13 @@
-"""The driver of every pure core: hands it inputs with the time, has its effects carried out, keeps one timer for all.
+"""The driver of the pure cores: feeds them inputs and the time, carries out their effects, and runs their timer.
 
-`feed` takes its turn: an input that arises while effects are carried out waits until all of them are, so that a core is
-never entered twice. `feed_now` is for an input that one core's effect is to another: what follows from it is carried
-out at once, before the effects that come after.
+A *core* is a sans-I/O state machine; see `ProtocolCore`. All cores of a pump share one timer.
 
-A loop that goes round late has answers in its sockets that it has not read. A core that judges others has its ticks
-only after it had a moment to read them: a failure detector would else accuse those who had answered in time.
+Inputs run to completion. An input that is passed to `feed` while effects are being carried out is queued, so a core is
+never re-entered. `feed_now` bypasses the queue. Use it when one core's effect is another core's input, and must take
+effect before the following effects.
+
+A loop that runs late has unread replies in its sockets. The ticks of a core with `on_late` are therefore delayed until
+the loop has had time to read them. Otherwise a failure detector would suspect peers that replied in time.
 """
 
 import asyncio
@@ -21,12 +23,12 @@ __all__ = ("CorePump", "Driven", "ProtocolCore")
 
 _Input = TypeVar("_Input", contravariant=True)
 _Effect = TypeVar("_Effect", covariant=True)
-_LEAST_PAUSE_S = 0.001  # a core whose deadline has passed must not keep the loop from its sockets
+_LEAST_PAUSE_S = 0.001  # so that a core with an overdue deadline cannot keep the loop from reading its sockets
 _LATE_S = 0.05
 
 
 class ProtocolCore(Protocol[_Input, _Effect]):
-    """What all cores have in common; each takes `Tick` among its inputs."""
+    """A sans-I/O state machine, which maps an input and the time to effects. Every core accepts `Tick`."""
 
     def handle(self, input: _Input, now: float, /) -> Sequence[_Effect]: ...
 
@@ -34,7 +36,7 @@ class ProtocolCore(Protocol[_Input, _Effect]):
 
 
 class Driven(Generic[_Input]):
-    """One core with its driver.
+    """One core that a `CorePump` drives, with the methods that feed it.
 
     Args:
         pump: The pump that drives the core.
@@ -44,7 +46,7 @@ class Driven(Generic[_Input]):
         on_late: See `CorePump.drive`.
 
     Attributes:
-        waits_until: Its ticks wait until this time, because the loop was late or has more urgent work.
+        waits_until: The core's ticks are deferred until this time, because the loop was late or has more urgent work.
         slack_s: See `CorePump.drive`.
     """
 
@@ -65,17 +67,17 @@ class Driven(Generic[_Input]):
         self._after = after
 
     def feed(self, input: _Input) -> None:
-        """Hand in an input when its turn has come."""
+        """Queue an input behind those that the pump is processing. An idle pump processes it at once."""
         self._pump.run(lambda: self.feed_now(input))
 
     def feed_now(self, input: _Input) -> None:
-        """Hand in what another core's effect is to this one."""
+        """Process an input and its effects at once, ahead of the queue. Call it only inside a step of the pump."""
         for effect in self.core.handle(input, self._pump.loop.time()):
             self._carry_out(effect)
         self._after()
 
     def feed_all_now(self, inputs: Iterable[_Input]) -> None:
-        """Hand in a batch as `feed_now` does, and call `after` only once."""
+        """Process several inputs as `feed_now` does, and call `after` only once."""
         now = self._pump.loop.time()
         for input in inputs:
             for effect in self.core.handle(input, now):
@@ -87,8 +89,8 @@ class CorePump:
     """Feeds inputs to the cores of one loop, carries out their effects, and runs their timers.
 
     Args:
-        loop: For the time, and the timer.
-        settled: Called when nothing is left to be done; what it feeds is done, too.
+        loop: Supplies the time and the timer.
+        settled: Called whenever the queue has become empty. Inputs that it feeds are processed too.
 
     Attributes:
         on_wake: Called first whenever the timer has woken the loop, for work that needs no timer of its own.
@@ -98,14 +100,14 @@ class CorePump:
         self.loop = loop
         self._settled = settled
         self.on_wake: Callable[[], None] = lambda: None
-        self._ends_at = math.inf  # the timer
-        self._due_at = math.inf  # the same, until it was noticed that we are late
+        self._ends_at = math.inf  # when the timer fires
+        self._due_at = math.inf  # the reference for measuring lag: `_ends_at`, until a lag has been reported
         self._driven: list[Driven[Any]] = []
         self._waiting: collections.deque[Callable[[], None]] = collections.deque()
         self._is_pumping = False
         self._is_closed = False
         self._timer: asyncio.TimerHandle | None = None
-        self._looks_soon = False  # at the deadlines
+        self._looks_soon = False  # whether a call of `set_timer` is scheduled
 
     def drive(
         self,
@@ -115,11 +117,11 @@ class CorePump:
         on_late: Callable[[float], float] | None = None,
         slack_s: float = 0.0,
     ) -> Driven[_Input]:
-        """Drive a core from now on; see `Driven`.
+        """Register a core, and return the object that feeds it; see `Driven`.
 
         Args:
-            on_late: For one that judges others: called first when the loop turns out to be late, with by how many
-                seconds. Returns how many its ticks wait for what has come to be read.
+            on_late: For a core that times its peers. Called first when the loop runs late, with the lag in seconds.
+                Returns how long to defer the core's ticks, so that pending replies are read first.
             slack_s: How long a tick may wait for the timer of another core, which saves a wake-up.
         """
         driven: Driven[_Input] = Driven(self, core, carry_out, after, on_late)
@@ -128,7 +130,7 @@ class CorePump:
         return driven
 
     def run(self, step: Callable[[], None]) -> None:
-        """Do something that may feed cores, when its turn has come."""
+        """Queue a step that may feed cores, and process the queue unless that is already in progress."""
         if self._is_closed:
             return
         self._waiting.append(step)
@@ -143,7 +145,7 @@ class CorePump:
                     self._settled()
         finally:
             self._is_pumping = False
-        if not self._looks_soon:  # once for all inputs of one pass of the loop: no timer ends within it
+        if not self._looks_soon:  # once per loop iteration is enough, because no timer fires within one
             self._looks_soon = True
             self.loop.call_soon(self._look)
 
@@ -156,13 +158,14 @@ class CorePump:
                 self._due_at = own_due_at
 
     def set_timer(self) -> None:
-        """Look at all deadlines again."""
+        """Set the timer to the earliest deadline of all cores."""
         deadlines = [due + driven.slack_s for driven in self._driven if (due := self._due(driven)) is not None]
         if not deadlines or self._is_closed:
             return self._cancel_timer()
         first = min(deadlines)
         at = max(first, self.loop.time() + _LEAST_PAUSE_S)
-        # An earlier timer stays, or a busy loop would postpone it for ever, unless nothing is due until well after it.
+        # Keep an earlier timer, or a busy loop would postpone it forever. Replace it only if nothing is due until well
+        # after it.
         if self._timer is None or at < self._ends_at or first > self._ends_at + _LATE_S:
             self._cancel_timer()
             self._ends_at = self._due_at = at
@@ -180,7 +183,7 @@ class CorePump:
         self._due_at = math.inf
 
     def _notice_lag(self) -> None:
-        """Before anything else is done."""
+        """If the loop runs late, put the `on_late` callbacks at the head of the queue."""
         now = self.loop.time()
         lag_s = now - self._due_at
         if lag_s < _LATE_S:
@@ -192,7 +195,7 @@ class CorePump:
 
     def _tell_late(self, driven: Driven[Any], on_late: Callable[[float], float], lag_s: float, now: float) -> None:
         wait_s, due = on_late(lag_s), driven.core.next_deadline()
-        # One that is due since it waited last does not wait again: a loop that is always late has ticks, too.
+        # A deadline is deferred only once, so that a loop that is always late still has ticks.
         if due is not None and due > driven.waits_until:
             driven.waits_until = now + wait_s
 
@@ -209,14 +212,14 @@ class CorePump:
     def _on_timer(self) -> None:
         now = self.loop.time()
         if now - self._due_at >= _LATE_S:
-            self.run(lambda: None)  # notices it
-        self._cancel_timer()  # it has ended
+            self.run(lambda: None)  # `run` reports the lag
+        self._cancel_timer()  # the timer has fired
         try:
             self.on_wake()
             for driven in self._driven:
                 due = self._due(driven)
                 if due is not None and due <= now:
                     driven.feed(Tick())
-        finally:  # a fault in one core must not stop the clock of all
+        finally:  # a bug in one core must not stop the timer of all
             if not self._looks_soon:
                 self.set_timer()

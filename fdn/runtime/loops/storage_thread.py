@@ -1,10 +1,11 @@
-"""The storage thread: what must be on the disk is written there, while the loop goes on.
+"""The storage thread: performs a store's durable writes, while the event loop keeps running.
 
-Writes that gather while one is under way make the next one together (group commit). Snapshots are read and written on a
-second thread: a large one must not hold up the log.
+Writes that queue up during one write are committed together (group commit). Snapshots are read and written on a second
+thread, so that a large one does not delay the log.
 
-A report through the loop costs more than a fast disk's sync. The loop may therefore block for a lone write, with a time
-limit. It never touches the disk itself, so a disk that hangs cannot stop it.
+A completion callback through the loop costs more than a fast disk's sync. The loop may therefore block for a lone
+write, with a time limit; see `write_within`. The loop never touches the disk itself, so a disk that hangs cannot stop
+it.
 """
 
 import asyncio
@@ -25,12 +26,12 @@ _Opened = TypeVar("_Opened")
 _Write_contra = TypeVar("_Write_contra", contravariant=True)
 _Opened_co = TypeVar("_Opened_co", covariant=True)
 _KEEP_UP_S: Final = 0.05  # delay after a write, for the deferred work of `keep_up`
-_TIDY_AFTER_S: Final = 1.0  # without a write: a quiet moment
+_TIDY_AFTER_S: Final = 1.0  # `tidy` runs after this long without a write
 _LINGER_S: Final = 0.1  # the thread waits for the next write, which saves an executor job
 
 
 class Disk(Protocol[_Write_contra, _Opened_co]):
-    """What all storages have in common; see `fdn.consensus.storage.Storage`."""
+    """The interface that `StorageThread` needs from a store; see `fdn.consensus.storage.Storage`."""
 
     def open(self) -> _Opened_co: ...
 
@@ -44,13 +45,15 @@ class Disk(Protocol[_Write_contra, _Opened_co]):
 
 
 class StorageThread(Generic[_Write, _Opened]):
-    """One storage, for one loop. How much may wait is bounded by the writer: Raft's `uncommitted_bytes_max`.
+    """Runs one store on its own threads, for one event loop.
+
+    The queue is unbounded. The writer must limit it, as Raft does with `uncommitted_bytes_max`.
 
     Args:
-        storage: Must not be used by other code.
+        storage: The store. No other code may use it.
         name: The thread's name, which shows in a debugger.
-        loop: Where everything is called back.
-        on_failure: Called once, when a write has failed: nothing is known of the disk any more.
+        loop: The loop on which all callbacks run.
+        on_failure: Called once, when a write has failed. The state of the disk is unknown from then on.
     """
 
     def __init__(
@@ -65,9 +68,9 @@ class StorageThread(Generic[_Write, _Opened]):
         self._on_failure = on_failure
         self._log = DiskThread(name)
         self._files = DiskThread(f"{name}-files")
-        # Writes with their callbacks, and chores. None ends the thread's lingering.
+        # An item is (write, callback), or (None, maintenance job). None ends the thread's wait for further items.
         self._queue: queue.SimpleQueue[tuple[_Write | None, Callable[[], None]] | None] = queue.SimpleQueue()
-        self._unreported = 0  # writes and chores
+        self._unreported = 0  # queued items whose completion the loop has not seen yet
         self._linger_s = 0.0
         self._write_s = 0.0  # duration of the latest write
         # Holds a lock while the loop blocks on it. The thread that pops the lock decides how the write is reported.
@@ -84,7 +87,7 @@ class StorageThread(Generic[_Write, _Opened]):
         return await self._loop.run_in_executor(self._log, self._storage.open)
 
     def write(self, write: _Write, done: Callable[[], None] = lambda: None) -> None:
-        """Write, in the order of these calls; `done` is called when it is on the disk, and never if that fails."""
+        """Queue a write, in call order. `done` is called once the write is durable, and never after a failure."""
         if self._failed or self._closed:
             return
         if self._own_services is None:
@@ -113,7 +116,7 @@ class StorageThread(Generic[_Write, _Opened]):
         return True
 
     def on_files(self, job: Callable[[Any], _T], done: Callable[[_T | StorageError], None]) -> None:
-        """Do something with snapshots, beside the log; `done` gets what it returned, or why it failed."""
+        """Run a job on the snapshot thread, concurrently with the log. `done` gets its result or `StorageError`."""
         if self._closed:
             return
 
@@ -128,7 +131,7 @@ class StorageThread(Generic[_Write, _Opened]):
         self._loop.run_in_executor(self._files, job, self._storage).add_done_callback(ended)
 
     async def close(self) -> None:
-        """Return when what was given is on the disk, and the storage closed. Idempotent."""
+        """Wait until all queued writes are durable, and close the store. Idempotent."""
         if self._closed:
             return
         while self._working is not None:
@@ -140,7 +143,7 @@ class StorageThread(Generic[_Write, _Opened]):
         await asyncio.shield(self.let_go())
 
     def let_go(self) -> "asyncio.Future[None]":
-        """Close the storage behind its queued writes, without waiting. That frees its directory. Idempotent."""
+        """Close the store after its queued writes, which frees its directory. Return at once. Idempotent."""
         if self._closing is None:
             self._closed, self._linger_s = True, 0.0
             for timer in filter(None, (self._own_services, self._tidying)):
@@ -152,6 +155,7 @@ class StorageThread(Generic[_Write, _Opened]):
         return self._closing
 
     def _give(self, write: _Write | None, then: Callable[[], None]) -> None:
+        """Queue a write with its callback, or a maintenance job if `write` is None. Start the worker if needed."""
         if self._failed:
             return
         self._unreported += 1
@@ -164,7 +168,7 @@ class StorageThread(Generic[_Write, _Opened]):
         self._working.add_done_callback(self._on_rest)
 
     def _work_off(self) -> None:
-        """On the storage thread: work until the queue stays empty."""
+        """On the storage thread, commit the queued writes in groups and run the jobs, until the queue stays empty."""
         writes: list[_Write] = []
         done: list[Callable[[], None]] = []
         while True:
@@ -189,7 +193,7 @@ class StorageThread(Generic[_Write, _Opened]):
                 self._loop.call_soon_threadsafe(self._report, 1, ())
 
     def _unblock(self) -> bool:
-        """End the loop's wait. Returns False if there is none, or the other thread has ended it."""
+        """End the loop's wait in `write_within`. Return False if there is none, or the other thread has ended it."""
         try:
             self._blocked.pop().release()
         except IndexError:
@@ -202,12 +206,13 @@ class StorageThread(Generic[_Write, _Opened]):
             each()
 
     def _on_rest(self, working: "asyncio.Future[None]") -> None:
+        """Handle the end of the worker: report its failure, or restart it if items are left."""
         self._working = None
         error = None if working.cancelled() else working.exception()
         if error is not None:
             self._fail(error)
         elif self._unreported and not self._queue.empty() and self._closing is None:
-            self._work()  # it came just then
+            self._work()  # an item arrived just as the worker ended
 
     def _keep_up(self) -> None:
         self._own_services = None

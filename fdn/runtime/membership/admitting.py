@@ -1,4 +1,8 @@
-"""Sends a batch of joiners the records of all members, and tells the other members about the batch."""
+"""Batch admission at a seed: sends the joiners all members' records, and announces the joiners to the members.
+
+In a join storm, a seed's SWIM core collects joiners, and admits them together. One snapshot and one announcement per
+batch replace a broadcast per joiner. See `docs/explanation/crowds.md`.
+"""
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Final
@@ -14,16 +18,18 @@ __all__ = ("RECORDS", "SWIM", "Admitting")
 SWIM: Final = "fdn.swim"
 RECORDS: Final = "fdn.records"
 _RECORD_BYTES_MAX: Final = records.RecordsSettings().record_bytes_max
-_DIRECT_MAX: Final = 32  # members that hear directly; their tree may not exist yet if the batch has ended a full mesh
-_RECENT_S: Final = 15.0  # for which a joiner may still lack the neighbours that pass broadcasts on
+# up to this many members are notified directly: their tree may not exist yet if the batch has ended a full mesh
+_DIRECT_MAX: Final = 32
+_RECENT_S: Final = 15.0  # for this long, a new member may still lack the neighbours that forward broadcasts
 _BODY_BYTES_MAX: Final = 48 * 1024  # fits into a broadcast
 
 
 class Admitting:
-    """The seed's side of a batch. Each message is encoded once, whatever the number of its receivers.
+    """The seed's side of a batch of joiners. Each message is encoded once, whatever the number of its receivers.
 
     Args:
         claims: The control plane's live table of the other members.
+        held: The anti-entropy core that holds all members' records.
         send: Sends a protocol's message to one member.
         broadcast: Sends a protocol's message along the tree; returns False in a full mesh, which has none.
     """
@@ -40,11 +46,14 @@ class Admitting:
         self._send = send
         self._broadcast = broadcast
         self._waiting: dict[NodeId, Entries] = {}
-        self._previewed: set[bytes] = set()  # the keys of the records that the waiting batch has
+        self._previewed: set[bytes] = set()  # the keys of the records that `preview` has sent to the waiting batch
         self._recent: dict[NodeId, float] = {}  # when each joiner was admitted
 
     def hold(self, joiner: NodeId, message: Message, waiting: Collection[NodeId]) -> None:
-        """Keep a waiting joiner's own record for `release`. It gets all other records with its batch."""
+        """Keep a waiting joiner's own record for `release`, and ignore the rest of its anti-entropy message.
+
+        The joiner gets all other records when its batch is admitted.
+        """
         if len(self._waiting) > 2 * len(waiting):
             self._waiting = {node: held for node, held in self._waiting.items() if node in waiting}
         for entry in message.entries if isinstance(message, Entries) else ():
@@ -60,9 +69,10 @@ class Admitting:
         return node in self._recent and now - self._recent[node] < _RECENT_S
 
     def preview(self, joiners: Sequence[NodeId], readers: Sequence[NodeId]) -> None:
-        """Send some waiting joiners the records of their batch."""
+        """Send the records of a waiting batch (`joiners`) to some of its nodes (`readers`), ahead of the admission."""
         entries = [self._waiting[node].entries[0] for node in joiners if node in self._waiting]
-        self._previewed = self._previewed or {entry.key for entry in entries}  # the first readers get the fewest
+        # the first preview is the smallest, so all readers have it
+        self._previewed = self._previewed or {entry.key for entry in entries}
         self._send_records(readers, records.in_messages(entries, _BODY_BYTES_MAX))
 
     def _send_records(self, joiners: Sequence[NodeId], messages: Sequence[Message]) -> None:
@@ -71,7 +81,10 @@ class Admitting:
                 self._send(joiner, RECORDS, body)
 
     def on_admitted(self, joiners: Sequence[NodeId], now: float) -> None:
-        """Send the records first, so that a receiver knows what a member serves when it learns of the member."""
+        """Send the joiners a snapshot of the records, and announce the joiners to the earlier members.
+
+        Records go before claims, so that a receiver knows what a member serves when it learns of the member.
+        """
         sent, self._previewed = self._previewed, set()
         self._send_records(joiners, self._held.snapshot(None, _BODY_BYTES_MAX, but=sent))
         news = [(RECORDS, records.encode(message)) for message in self._held.snapshot(joiners, _BODY_BYTES_MAX)]
@@ -87,6 +100,7 @@ class Admitting:
 
 
 def _told(claims: Sequence[swim.MemberClaim]) -> Iterator[bytes]:
+    """Encode claims as SWIM gossip, split into messages that fit into a broadcast."""
     body = swim.encode(Gossip(tuple(claims), is_told=True))
     if len(body) <= _BODY_BYTES_MAX or len(claims) == 1:
         yield body

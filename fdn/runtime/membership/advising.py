@@ -1,4 +1,8 @@
-"""The advisor's driver: what it sees of the cluster, and what is done when it recommends another overlay."""
+"""The driver of the topology advisor, which estimates the cost of each overlay for the current cluster.
+
+The driver supplies the cluster's size, round trips and rate of updates. It reports a recommendation, and with
+`overlay.automatic` the coordinator also starts the switch.
+"""
 
 import dataclasses
 import logging
@@ -36,10 +40,10 @@ class Advising:
     """Feeds the overlay advisor, and acts on its recommendations. All methods belong to the control plane's loop.
 
     Args:
-        overlays: Whose overlay is judged, and changed if `overlay.automatic` says so.
-        rtt_s: The shortest measured round trip to a member, if there is one.
-        publish: Takes the fact that another overlay is recommended.
-        is_slow: Returns whether all members are slow just now. Round trips then say nothing of the overlay.
+        overlays: The driver of the overlay that is assessed, and switched if `overlay.automatic` is set.
+        rtt_s: Returns the shortest measured round trip to a member, or None.
+        publish: Publishes the fact that another overlay is recommended.
+        is_slow: Returns whether all members are slow just now. Round trips are then no measure of the overlay.
     """
 
     def __init__(
@@ -54,7 +58,7 @@ class Advising:
         self._is_slow = is_slow
         self._overlays = overlays
         self._shape = overlays.shape
-        self._told: Shape | None = None  # what was recommended in its place: said once, not every minute
+        self._told: Shape | None = None  # the last reported recommendation, so that it is not repeated every minute
         self._loop = pump.loop
         self._is_automatic = settings.automatic
         self._prices = AdvisorSettings(active_max=settings.active_max, homes=settings.homes)
@@ -65,12 +69,14 @@ class Advising:
         self._driven = pump.drive(self._core, self._carry_out, slack_s=1.0)
 
     def on_news(self) -> None:
-        """All members hear of something."""
+        """Count one membership or record update, which every member receives."""
         self._driven.feed(BroadcastHeard())
 
     def plan(self) -> dict[str, Any]:
-        """What the advisor makes of the cluster now: what it `saw`, the `costs` of each overlay, the cheapest first,
-        and which of them is `recommended`. It changes nothing unless it is `automatic`.
+        """Return the advisor's current assessment, without changing anything.
+
+        `saw` holds its inputs, `costs` the cost of each overlay with the cheapest first, and `recommended` the cheapest
+        overlay. `automatic` says whether recommendations are applied.
         """
         seen = msgspec.structs.replace(self._seen(), news_per_s=self._core.news_per_s(self._loop.time()))
         ranked = costs(seen, self._prices)
@@ -84,6 +90,7 @@ class Advising:
         }
 
     def _seen(self) -> Seen:
+        """Measure the advisor's inputs. The caller or the core fills in the rate of updates."""
         members = self._overlays.members
         round_trips = [rtt_s for node in members if (rtt_s := self._rtt_s(node)) is not None]
         servers = sum(self._server_tag in claim.tags for claim in members.values()) + self._overlays.is_server

@@ -21,7 +21,7 @@ _NOTHING_SAID = NodeRecord(), bytes(NodeRecord().offers)
 
 
 class DecodedRecords:
-    """Each member's present record, decoded once: a view is made with each change, and most records are unchanged."""
+    """A cache of each member's decoded record. Each change makes a view, but most records stay unchanged."""
 
     def __init__(self, record: Callable[[NodeId], Record | None]) -> None:
         self._record = record
@@ -59,27 +59,30 @@ def make_view(
     direct_max: int = EMPTY_VIEW.direct_max,
     changed: Iterable[swim.MemberClaim] | None = None,
 ) -> View:
-    """The cluster as of now.
+    """Build an immutable view from SWIM's claims, the members' records, and the state of the links.
 
     Args:
-        me: What we say of ourselves.
-        others: What we believe of the others.
-        records: What each node says of itself.
-        rtt_s: The measured round trip to it.
-        is_linked: Whether our coordination link to it is open.
-        neighbours: The members to which links are wanted; None: to all.
+        me: This node's claim about itself.
+        others: SWIM's claims about the other members.
+        records: The record that each node gossips about itself.
+        rtt_s: Returns the measured round trip to a member, or None.
+        is_linked: Returns whether this node has a link to a member.
+        neighbours: The members to which the overlay wants links; None means all.
         broadcast_peers: The members with which broadcasts are exchanged.
-        routes: Relays to those that are not talked to directly.
-        former: The view before: members and offers that are as they were stay the same objects, so that a reader of
-            both can see by identity what has changed.
-        changed: The claims of all members that may differ from `former`. It counts while a neighbour is linked.
+        routes: The relays to each member that is not reached directly.
+        former: The previous view. Unchanged members and offers stay the same objects, so that readers can detect
+            changes by identity.
+        direct_max: See `View`.
+        changed: The claims of all members that may differ from `former`. While a neighbour is linked, only these
+            members are rebuilt.
     """
     members: dict[str, Member] = {}
     offers: dict[str, bytes] = {}
     parts: dict[str, Mapping[str, bytes]] = {}
     dead_workers = set(former.dead_workers)
     dead_visitors = set(former.dead_visitors)
-    # Where links are few, that there is none says nothing of a member; that we have none at all says it of all.
+    # In a partial overlay, a missing link proves nothing about a member. But without any linked neighbour, this node is
+    # isolated.
     in_touch = neighbours is not None and any(map(is_linked, neighbours))
     if in_touch and changed is not None:
         members, offers, parts, others = _copied(former.members), _copied(former.offers), dict(former.parts), changed
@@ -138,7 +141,7 @@ def make_view(
 
 
 def _copied(mapping: Mapping[str, _T]) -> dict[str, _T]:
-    """`dict` would read a proxy key by key."""
+    """Copy a mapping. For a proxy, `copy` is faster than `dict`, which would read it key by key."""
     return mapping.copy() if isinstance(mapping, types.MappingProxyType) else dict(mapping)
 
 
@@ -146,5 +149,5 @@ def _decoded(payload: bytes) -> tuple[NodeRecord, bytes]:
     try:
         said = _record_decoder.decode(payload)
     except (ValueError, RecursionError):
-        return _NOTHING_SAID  # a peer of another version; its services cannot be known
+        return _NOTHING_SAID  # a peer of another version; its services are unknown
     return said, bytes(said.offers)

@@ -1,8 +1,8 @@
 """Keeps two processes from running with one node id, as after a copied `data_dir` or a cloned machine.
 
-A member refuses a HELLO that names a living member at another address. The refusal proves nothing yet: the node may
-have moved before its death was noticed. So the refused process dials the other address, and stops only if a process
-with its own id answers there. With keys, that process must also hold the node's key.
+A member refuses a HELLO that names a live member at another address. The refusal proves nothing yet: the node may have
+moved before its death was detected. So the refused process dials the other address, and stops only if a process with
+its own id replies there. With keys, that process must also hold the node's key.
 """
 
 import asyncio
@@ -25,19 +25,19 @@ __all__ = ("DUPLICATE_HINT", "DuplicateWatch", "lives_elsewhere")
 
 _log = logging.getLogger("fdn.runtime.duplicates")
 DUPLICATE_HINT: Final = "give this node an empty data_dir and a name of its own, or stop the other process"
-_TRUCE_S: Final = 1.0  # a process that has told its duplicate to stop does not check for this long
-_START_WAIT_S: Final = 0.5  # a silent former address delays the start by at most this
+_TRUCE_S: Final = 1.0  # a process that has refused its duplicate skips its own check for this long, or both could stop
+_START_WAIT_S: Final = 0.5  # the longest that an unresponsive former address delays the start
 
 
 def lives_elsewhere(identity: Identity, claim: MemberClaim | None) -> str:
-    """The other address at which membership holds this node to be alive, or an empty string."""
+    """Return the address at which membership believes the node alive, if it differs from `identity`; else ""."""
     if claim is None or claim.status is not Status.ALIVE or not identity.endpoints:
         return ""
     return _address(claim.endpoints) if _address(claim.endpoints) != _address(identity.endpoints) else ""
 
 
 class _CheckGreeter(Greeter):
-    """Greets as a client, so that a foreign node at that address does not gain a member."""
+    """Sends its HELLO as a client, so that an unrelated node at the checked address does not add a member."""
 
     def hello(self, channel: Channel, epoch: int, lane: int = 0) -> Hello:
         return msgspec.structs.replace(super().hello(channel, epoch, lane), role=Role.CLIENT)
@@ -66,7 +66,11 @@ class DuplicateWatch:
         self.on_conflict: Callable[[Conflict], None] = lambda conflict: None
 
     def objection(self, hello: Hello, claim: MemberClaim | None) -> Refused | None:
-        """The refusal for a HELLO whose node id is in use at another address. `claim` is membership's entry for it."""
+        """Return the refusal for a HELLO whose node id is in use at another address, or None.
+
+        Args:
+            claim: Membership's entry for the node id in the HELLO.
+        """
         me, them = self._greeter.identity, hello.identity
         if self.conflict is not None:
             return Refused(RefusedCode.LEAVING, f"node {me.name!r} is stopping", retry=True)
@@ -76,7 +80,7 @@ class DuplicateWatch:
         address = _address(me.endpoints)
         if _address(them.endpoints) in ("", address):
             return None
-        if hello.role is Role.CLIENT:  # the duplicate checks, and stops on this answer: both must not stop
+        if hello.role is Role.CLIENT:  # the duplicate's check: it stops on this refusal, so this process must go on
             self.close()
             if self._loop.time() >= self._truce_until:
                 _log.warning("refused a duplicate: %s", _twice(them, address))
@@ -84,7 +88,7 @@ class DuplicateWatch:
         return Refused(RefusedCode.ID_TAKEN, _twice(them, address), endpoint=address)
 
     def check(self, address: str) -> None:
-        """Dial an address once, and set `conflict` if a process with this node's id answers."""
+        """Dial an address once, and set `conflict` if a process with this node's id replies."""
         if self._link is not None and self._link.endpoint == address:
             return
         if self.conflict is not None or self._loop.time() < self._truce_until:
@@ -111,13 +115,13 @@ class DuplicateWatch:
         timer.cancel()
 
     def close(self) -> None:
-        """End the check that is under way. Idempotent."""
+        """Abandon the check in progress. Idempotent."""
         if self._link is not None:
             self._link.close("checked" if self._link.connection is not None else "")
             self._link = None
             self._checked.set()
 
-    # -- the link reports
+    # -- events from the link; see `LinkOwner`
 
     def on_link_refused(self, link: Link, refused: Refused) -> None:
         if refused.code == RefusedCode.ID_TAKEN:

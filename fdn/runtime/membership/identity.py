@@ -1,8 +1,8 @@
-"""A node's persistent identity: its id and its boot generation.
+"""A node's persistent identity: its id and its boot generation, in the file `identity.json` of its data directory.
 
-The name is for people; the node id is the name and 64 random bits. With a data directory both the bits and a boot
-counter survive a restart, so that the restarted node is the same member with a newer incarnation. Without one every
-start is a new node.
+The name is for people; the node id is the name and 64 random bits. With a data directory, the id and a boot counter
+survive a restart. The restarted node is then the same member with a newer incarnation. Without a data directory, every
+start is a new node. A file lock keeps two processes from using one directory.
 """
 
 import contextlib
@@ -34,7 +34,7 @@ __all__ = (
 )
 
 LOG_FOLDER = "consensus"  # in the data directory
-COPIES_FILE = "copies.sqlite"  # beside it: what needs no leader
+COPIES_FILE = "copies.sqlite"  # in the data directory: the leaderless data
 ACKNOWLEDGED_FILE = f"{LOG_FOLDER}/acknowledged.json"  # see `fdn.coordination.raft_group.rollback`
 _FILE = "identity.json"
 _LOCK = "lock"
@@ -42,21 +42,21 @@ _LOCK = "lock"
 
 @dataclass(slots=True)
 class NodeIdentity:
-    """A node's identity for the time that it runs.
+    """A node's identity while it runs. `keep` stores most fields under their names.
 
     Attributes:
         node: The node id.
         name: The name for people.
-        generation: Boots of this data directory, from 1; always 1 without one.
-        lock_fd: Descriptor that holds the data directory's lock, or -1.
-        cluster_id: Of the cluster that it belongs to; empty while that is not known.
-        has_log: Whether it holds, or has held, a log of the cluster's consensus in `LOG_FOLDER`.
-        aside: Whether it was told not to hold one.
+        generation: The number of boots of this data directory, from 1; always 1 without a directory.
+        lock_fd: The descriptor that holds the data directory's lock, or -1.
+        cluster_id: The id of the node's cluster; empty while unknown.
+        has_log: Whether the node holds, or has held, the cluster's Raft log in `LOG_FOLDER`.
+        aside: Whether the node was told to hold no Raft log.
         folder: The data directory, or None.
         endpoint: The coordination endpoint of the last start; empty if unknown.
         confirmed: The oldest version of fdn that must be able to read the stores; empty while that is unknown.
         restored_at: When another cluster's backup was restored into this cluster, in seconds since 1970; 0 if never.
-        backs: The candidacy that this node backs; see `fdn.coordination.founding.candidacy`.
+        backs: The bootstrap candidacy that this node votes for; see `fdn.coordination.founding.candidacy`.
     """
 
     node: str
@@ -87,20 +87,20 @@ class NodeIdentity:
         return self.folder is not None and (self.folder / COPIES_FILE).exists()
 
     def belong(self, cluster_id: str, has_log: bool) -> None:
-        """Keep to which cluster this node belongs, and whether it has a log of it.
+        """Store the id of this node's cluster, and whether the node has that cluster's Raft log.
 
         Raises:
-            OSError: It cannot be kept.
+            OSError: The identity cannot be stored.
         """
         if (cluster_id, has_log) != (self.cluster_id, self.has_log):
             dataclasses.replace(self, cluster_id=cluster_id, has_log=has_log).keep()
             self.cluster_id, self.has_log = cluster_id, has_log
 
     def back(self, candidacy: str) -> None:
-        """Store which candidacy this node backs, before any member hears of it.
+        """Store the bootstrap candidacy that this node votes for. Call it before the vote is gossiped.
 
         Raises:
-            OSError: It cannot be stored.
+            OSError: The identity cannot be stored.
         """
         dataclasses.replace(self, backs=candidacy).keep()
         self.backs = candidacy
@@ -115,24 +115,27 @@ class NodeIdentity:
         self.confirmed = version
 
     def runs_at(self, endpoint: str) -> None:
-        """Store where this node runs, so that a copy of its data directory can look for it there."""
+        """Store this node's endpoint, so that a copy of its data directory can check there for a running original."""
         if endpoint != self.endpoint:
             self.endpoint = endpoint
             with contextlib.suppress(OSError):  # the members still refuse such a copy
                 self.keep()
 
     def catch_up(self, generation: int) -> None:
-        """Store the generation that the members know, if this directory is an older copy. The next boot exceeds it."""
+        """Store the higher generation that the members know, if this directory is an old copy.
+
+        The next boot then exceeds that generation.
+        """
         if generation > self.generation:
             self.generation = generation
             with contextlib.suppress(OSError):  # the next boot asks the members again
                 self.keep()
 
     def keep(self) -> None:
-        """Write it to the data directory, if there is one.
+        """Write the identity to the data directory, if there is one.
 
         Raises:
-            OSError: It cannot be written.
+            OSError: The file cannot be written.
         """
         if self.folder is not None:
             kept = ("node", "name", "generation", "cluster_id", "has_log", "aside", "endpoint", "backs", "confirmed")
@@ -140,14 +143,14 @@ class NodeIdentity:
             replace_file(self.folder / _FILE, with_checksum(content))
 
     def release(self) -> None:
-        """Give the data directory free for another process. Idempotent."""
+        """Unlock the data directory for another process. Idempotent."""
         if self.lock_fd >= 0:
             os.close(self.lock_fd)
             self.lock_fd = -1
 
 
 def default_name() -> str:
-    """A name for a node that was given none: the host's, made fit, and 32 random bits."""
+    """Return a name for an unnamed node: the sanitised host name, and 32 random bits."""
     host = "".join(c if (c.isascii() and c.isalnum()) or c == "-" else "-" for c in socket.gethostname().lower()).strip(
         "-"
     )
@@ -158,17 +161,17 @@ def kept_name(data_dir: str) -> str:
     """Return the name of the node that owns a data directory, or "" if none can be read."""
     try:
         kept = _read(Path(data_dir) / _FILE) if data_dir else None
-    except OSError:  # `establish` names the cause
+    except OSError:  # `establish` reports the error later
         return ""
     return "" if kept is None else str(kept["name"])
 
 
 def establish(name: str, data_dir: str) -> NodeIdentity:
-    """Take the identity kept in `data_dir`, or make one.
+    """Lock `data_dir`, load or create its identity, and count this boot.
 
     Args:
-        name: The configured name; empty takes the kept one, or makes one.
-        data_dir: A directory, made if missing; empty keeps nothing.
+        name: The configured name. If it is empty, the stored name or a default name is used.
+        data_dir: The data directory, which is created if missing. If it is empty, nothing is stored.
 
     Raises:
         ConfigError: The directory or its file cannot be used, or belongs to another name.
@@ -217,10 +220,10 @@ def _lock(directory: Path) -> int:
 
 
 def visit(data_dir: str) -> NodeIdentity:
-    """The identity kept in a data directory, without raising its boot generation. It stays locked until `release`.
+    """Lock a data directory and read its identity, without counting a boot. Unlock it with `release`.
 
     Raises:
-        ConfigError: There is none, or it cannot be read.
+        ConfigError: The directory has no identity, or it cannot be read.
         Conflict: Another process uses the directory.
     """
     directory = Path(data_dir)
@@ -233,6 +236,7 @@ def visit(data_dir: str) -> NodeIdentity:
 
 
 def _renew(directory: Path, name: str, lock_fd: int) -> NodeIdentity:
+    """Load the identity and raise its generation, or create a new identity. Then store it."""
     kept = _read(directory / _FILE)
     if kept is None:
         name = name or default_name()
@@ -246,7 +250,8 @@ def _renew(directory: Path, name: str, lock_fd: int) -> NodeIdentity:
         identity = _identity(directory, kept, lock_fd)
         identity.generation += 1
         if identity.has_log and not (directory / LOG_FOLDER).exists():
-            # The node has voted and lost its record of the vote. It may vote again only under a new id.
+            # The node has lost its Raft log, and with it the record of its votes. It may vote again only under a new
+            # id.
             identity.node, identity.generation = f"{identity.name}-{random_bytes(8).hex()}", 1
             identity.has_log = False
     identity.keep()

@@ -1,4 +1,8 @@
-"""Dials seeds and lost members, and tracks the attempts to join a cluster that are under way."""
+"""Joining a cluster: dials seeds and lost members, and tracks the join attempts in progress.
+
+The pure `Healer` core decides when to dial an address: a seed until a live member is known there, and a dead member in
+case a network partition has healed. A join is complete once a seed's member list has arrived.
+"""
 
 import asyncio
 import logging
@@ -21,7 +25,7 @@ from fdn.values.backoff import Backoff
 __all__ = ("Joiner",)
 
 _log = logging.getLogger("fdn.runtime.control_plane")
-_SLOW_SEED_S_MAX = 300.0  # longer than a starved seed holds a batch
+_SLOW_SEED_S_MAX = 300.0  # longer than a starved seed delays a batch of joiners
 _BACKOFF_S_MIN = 1.0
 _BACKOFF_S_MAX = 12.0
 
@@ -33,7 +37,7 @@ class Joiner:
         claims: The control plane's live table of the other members.
         dial: Dials an endpoint once.
         record_version: Returns None for a member whose record has not arrived.
-        is_seed_slow: Returns whether this machine has lacked processors recently, or a seed has asked for patience.
+        is_seed_slow: Returns whether this machine has lacked processors recently, or a join storm is in progress.
 
     Attributes:
         driven: The healer with its driver, from `start` on.
@@ -63,10 +67,14 @@ class Joiner:
         self._joinings: list[Joining] = []
         self._told: set[NodeId] = set()  # live members that have sent their member list
         self._found: tuple[str, ...] | None = None if settings.discovery.looks else ()
-        self._answered: dict[str, str] = {}  # the node id behind each seed
+        self._answered: dict[str, str] = {}  # the node id that last replied at each seed, or `VACANT`
 
     def seeds(self) -> dict[str, str] | None:
-        """Return the node that answered last, or `VACANT`, for each listed address; None before the first look."""
+        """Return the node id that last replied at each configured or discovered seed address.
+
+        The value is `VACANT` if nothing listens there, and empty if the outcome is unknown. The result is None until
+        discovery has reported for the first time.
+        """
         if self._found is None:
             return None
         listed = (*map(coordination_endpoint, self._settings.join), *self._found)
@@ -79,7 +87,7 @@ class Joiner:
         self._feed = self.driven.feed
 
     def _on_dial(self, endpoint: str, rng: random.Random) -> None:
-        """Dial a slow seed ever more rarely. A crowd's dials take the processors that the seed needs to answer."""
+        """Dial an endpoint, and back off if the seed is slow. A join storm's dials use the seed's processors."""
         self._dial(endpoint)
         if self.is_newcomer and self._is_seed_slow():
             longest_s = min(_BACKOFF_S_MAX, self._settings.join_timeout_s / 4)
@@ -87,30 +95,31 @@ class Joiner:
             self.driven.waits_until = self._loop.time() + self._backoff_s * rng.uniform(0.5, 1.5)
 
     def close(self) -> None:
-        """Fail the attempts that are under way."""
+        """Fail the join attempts in progress."""
         for joining in self._joinings:
             joining.give_up()
 
     @property
     def is_newcomer(self) -> bool:
-        """Whether this node is joining, and no living member has sent its member list yet."""
+        """Whether this node is joining, and no live member has sent its member list yet."""
         return bool(self._joinings) and not self._told
 
     async def join(self, seeds: Sequence[str], *, found: bool = False) -> None:
         """Find the cluster through any of `seeds`, and get its member list.
 
-        A list that names a known member succeeds at once. So does a list that names this node, if no other seed
-        listens: all nodes share that list, and one has to be first. The other seeds are still dialled.
+        The join succeeds at once if a seed is already a known member. It also succeeds if `seeds` names this node, and
+        no other seed listens. All nodes may share one list, and one of them has to be first. The other seeds are still
+        dialled afterwards.
 
         Args:
             seeds: Base addresses.
-            found: They are to be dialled only until `found` names others.
+            found: Whether the seeds come from discovery, so that its next result replaces them.
 
         Raises:
-            Unreachable: None answered within `join_timeout_s`; says of each why.
+            Unreachable: No seed replied within `join_timeout_s`. The message gives the outcome for each seed.
             ConfigError: A seed belongs to another cluster.
-            VersionMismatch: A seed speaks no common version.
-            Conflict: Our name is taken.
+            VersionMismatch: A seed has no protocol version in common with this node.
+            Conflict: This node's name is taken.
         """
         seeds = tuple(coordination_endpoint(seed) for seed in seeds)
         known = {
@@ -119,7 +128,8 @@ class Joiner:
         if found:
             self._note_found(seeds)
         if known.intersection(seeds):
-            # A seed that leaves and returns has no seeds of its own. A founder also learns who answers at each address.
+            # Keep dialling the seeds: one that leaves and returns has no seeds of its own. Bootstrapping also needs to
+            # know which node is at each address.
             self._feed(SeedsFound(seeds) if found else SeedsAdded(seeds))
             return
         joining = Joining(seeds, self._loop.create_future(), self._loop.time(), has_key=bool(self._settings.key_file))
@@ -135,7 +145,7 @@ class Joiner:
             self._joinings.remove(joining)
 
     async def _wait(self, joining: Joining) -> None:
-        """Wait `join_timeout_s`, and longer for a seed that has answered and is slow."""
+        """Wait `join_timeout_s`, and longer for a seed that has completed the handshake but is slow."""
         began, timeout_s = self._loop.time(), self._settings.join_timeout_s
         try:
             await asyncio.wait([joining.done], timeout=timeout_s)
@@ -150,9 +160,9 @@ class Joiner:
             joining.done.cancel()
 
     def found(self, seeds: Sequence[str]) -> None:
-        """These nodes should be in the cluster, by their base addresses, and no others that were found before.
+        """Replace the discovered seeds with these base addresses.
 
-        Each is dialled until a living member is known there.
+        Each address is dialled until a live member is known there.
         """
         endpoints = tuple(coordination_endpoint(seed) for seed in seeds)
         self._note_found(endpoints)
@@ -163,6 +173,7 @@ class Joiner:
         self._answered = {endpoint: node for endpoint, node in (self.seeds() or {}).items() if node}
 
     def on_seed(self, endpoint: str, outcome: Identity | Refused | ConnectionEvent) -> None:
+        """Pass the outcome of a dial to the healer and to the join attempts."""
         if isinstance(outcome, Identity):
             self._feed(SeedAnswered(endpoint, NodeId(outcome.node)))
         if self._settings.expect and endpoint in (self.seeds() or map(coordination_endpoint, self._settings.join)):
@@ -178,45 +189,49 @@ class Joiner:
                 joining.learned(outcome.node)
 
     def on_member_changed(self, change: swim.MemberChanged) -> None:
-        """Keep dialling a member that died."""
+        """Tell the healer about a member's change, so that it keeps dialling a member that died."""
         self._feed(change)
         if not is_live(change.after):
             self._told.discard(change.subject)
         self._look_for_seed(change.after)
 
     def on_member_list(self, by: NodeId, members: Sequence[NodeId]) -> None:
-        """A member has sent its member list. A list that names a seed is as good as that seed's own."""
+        """Handle a member list from `by`. A list that names a seed completes a join, like that seed's own list."""
         claim = self._claims.get(by)
         if claim is not None and is_live(claim):
             self._told.add(by)
             for joining in self._joinings:
                 joining.learned(by, claim.endpoints.values())
-                for seed in sorted(joining.answered.intersection(members)):  # its own list may have been lost
+                for seed in sorted(joining.answered.intersection(members)):  # the seed's own list may be lost
                     joining.learned(seed)
             for member in members if self._joinings else ():
                 self._look_for_seed(self._claims.get(member))
 
     def _look_for_seed(self, claim: swim.MemberClaim | None) -> None:
-        """End a join whose seed is a living member already, because the healer dials no living member."""
+        """Complete a join whose seed is already a live member, because the healer dials no live member."""
         if claim is None or claim.status is not swim.Status.ALIVE or not self._knows(claim):
             return
         for joining in self._joinings:
-            if claim.subject not in joining.answered:  # otherwise its list follows, and may name another cluster
+            # otherwise the seed's own list follows, and may name another cluster
+            if claim.subject not in joining.answered:
                 joining.learned(claim.subject, claim.endpoints.values())
 
     def _knows(self, claim: swim.MemberClaim | None) -> bool:
-        """Whether this member and we are in one cluster; one that has only shaken hands may know more than we do."""
+        """Whether the member is live, and this node has received a member list.
+
+        A handshake alone is not enough, because the peer may know members that this node does not.
+        """
         return is_live(claim) and bool(self._told)
 
     async def wait_settled(self, timeout_s: float) -> None:
-        """Return when every living member's record is here, or the time is up."""
+        """Wait until the records of all live members have arrived, or the timeout has passed."""
         self._settled = self._loop.create_future()
         self.check_settled()
         try:
             async with asyncio.timeout(timeout_s):
                 await self._settled
         except TimeoutError:
-            pass  # a member that is slow to tell what it serves is no reason not to start
+            pass  # a member whose record is late is no reason not to start
         finally:
             self._settled = None
 

@@ -16,7 +16,8 @@ __all__ = ("VACANT", "Joining", "coordination_endpoint")
 
 VACANT = "-"  # in place of a node id: nothing listens at the address
 
-# The former holder of our name may have died a moment ago, and our key may have been authorised a moment ago.
+# For this long, the refusals in `_PASSING` are retried. The former owner of our name may have just died, or our key may
+# have just been authorised.
 _PATIENCE_S = 2.0
 _PASSING = (RefusedCode.NAME_TAKEN, RefusedCode.DENIED)
 _KEY_HINT = "issue a key with `fdn keys issue NAME`, and name it with key_file (--key-file)"
@@ -26,10 +27,13 @@ class Joining:
     """The state of one attempt to join.
 
     Args:
-        seeds: Endpoints that are dialled.
-        done: Set when a member has sent its member list, or to the reason why none can.
-        now: Seconds.
+        seeds: The endpoints that are dialled.
+        done: Resolved when a seed's member list has arrived, or with the error that prevents the join.
+        now: The loop's time at the start of the attempt.
         has_key: Whether this node has a `key_file`.
+
+    Attributes:
+        names_us: Whether one of the seeds is this node itself.
     """
 
     def __init__(self, seeds: Sequence[str], done: asyncio.Future[None], now: float, has_key: bool = True) -> None:
@@ -39,10 +43,11 @@ class Joining:
         self._heard: dict[str, str] = dict.fromkeys(seeds, "no answer yet")
         self._nobody_else: set[str] = set()  # seeds without a listener, and our own address
         self.names_us = False
-        self.answered: set[str] = set()  # node ids
+        self.answered: set[str] = set()  # the ids of the seeds that completed a handshake
         self._started = now
 
     def heard(self, endpoint: str, outcome: Identity | Refused | ConnectionEvent, me: str, now: float) -> None:
+        """Record the outcome of a dial to a seed. A permanent refusal fails the attempt."""
         if endpoint not in self._heard or self.done.done():
             return
         self._outcomes[endpoint] = outcome
@@ -73,32 +78,34 @@ class Joining:
                     self._nobody_else.discard(endpoint)
 
     def learned(self, by: str, endpoints: Collection[str] = ()) -> None:
-        """A member has sent its member list. It counts if that member is one of the seeds.
+        """Complete the attempt if the member `by`, whose member list has arrived, is one of the seeds.
 
-        It may have found us before our dial found it: then its endpoints tell which seed it is.
+        The member may have dialled us before our dial reached it. Then its `endpoints` identify it as a seed.
         """
         if not self.done.done() and (by in self.answered or not self._heard.keys().isdisjoint(endpoints)):
             self.done.set_result(None)
 
     @property
     def heard_so_far(self) -> str:
-        """What was heard of each seed, for people."""
+        """The latest outcome for each seed, as text for logs and errors."""
         return "; ".join(f"{seed}: {heard}" for seed, heard in self._heard.items())
 
     @property
     def is_duplicate(self) -> bool:
-        """Whether a seed last said that this node's id is in use at another address."""
+        """Whether a seed's latest reply was that this node's id is in use at another address."""
         return any(isinstance(it, Refused) and it.code == RefusedCode.ID_TAKEN for it in self._outcomes.values())
 
     def _look_for_company(self) -> None:
+        """Complete the attempt if this node is one of the seeds, and no other seed listens."""
         if self.names_us and len(self._nobody_else) == len(self._heard) and not self.done.done():
             self.done.set_result(None)
 
     def give_up(self) -> None:
+        """Fail the attempt, because the node is stopping."""
         settle(self.done, Unreachable("this node was stopped while it joined"))
 
     def failure(self, waited_s: float) -> Error:
-        """The error for an attempt that has timed out."""
+        """Return the error for an attempt that has timed out."""
         if self.is_duplicate:
             return Conflict(f"this node cannot join: {self.heard_so_far}", hint=DUPLICATE_HINT)
         hung_up = any(isinstance(it, ConnectionEvent) and it.kind is EventKind.FAILED for it in self._outcomes.values())
@@ -111,6 +118,7 @@ class Joining:
 
 
 def _refusal(endpoint: str, refused: Refused, has_key: bool) -> Error:
+    """Translate a seed's refusal into an error with a hint for the operator."""
     message = f"the node at {endpoint} refused this node: {refused.reason}"
     match refused.code:
         case RefusedCode.WRONG_CLUSTER if refused.cluster_id:
@@ -135,7 +143,10 @@ def _refusal(endpoint: str, refused: Refused, has_key: bool) -> Error:
 
 
 def coordination_endpoint(seed: str) -> str:
-    """A base address as an endpoint to dial: a path or name for the whole node gets that of its channel."""
+    """Return the coordination endpoint for a base address. A TCP address is already that endpoint.
+
+    Any other base address names the whole node, and gets the channel's suffix.
+    """
     base = Endpoint.parse(seed)
     if base.scheme == "tcp" or base.host.endswith(f".{Channel.COORDINATION.value}"):
         return seed

@@ -5,12 +5,15 @@ from typing import Final
 
 __all__ = ("RUNNABLE_PER_CORE", "is_overloaded")
 
-RUNNABLE_PER_CORE: Final = 16  # a busy machine stays below it; a crowd of processes does not
+RUNNABLE_PER_CORE: Final = 16  # a merely busy machine stays below this; many nodes that start at once exceed it
 _CORES: Final = os.cpu_count() or 1
 
 
 def is_overloaded() -> bool:
-    """Read the number of runnable threads. The load average would follow a crowd too late. False outside Linux."""
+    """Return whether far more threads are runnable than there are processors. Always False outside Linux.
+
+    It reads the instantaneous count, because the load average would follow a join storm too late.
+    """
     try:
         with open("/proc/loadavg", "rb", buffering=0) as file:
             runnable = int(file.read(128).split()[3].partition(b"/")[0])

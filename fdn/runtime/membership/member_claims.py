@@ -1,4 +1,7 @@
-"""The control plane's rules on SWIM claims: which claims it broadcasts, and which names conflict."""
+"""The control plane's rules on SWIM claims: which claims it broadcasts, and which names conflict.
+
+A *claim* states one member's status (alive, suspect, dead or left) at one incarnation.
+"""
 
 import logging
 from collections.abc import Callable, Iterable
@@ -32,22 +35,22 @@ def is_live(claim: swim.MemberClaim | None) -> bool:
 
 
 def is_ours_to_tell(change: swim.MemberChanged, me: NodeId) -> bool:
-    """Whether we are the first to say this of a member: then it is for us to broadcast it."""
+    """Whether this node originated the new claim, and so has to broadcast it."""
     before, after = change.before, change.after
     if after is None or after.by != me:
         return False
-    # All members that suspect it declare it dead at about the same time. One broadcast is enough.
+    # All members that suspect a node declare it dead at about the same time. Only the first accuser broadcasts that.
     return after.status is swim.Status.SUSPECT or (before is not None and before.by == me)
 
 
 def is_restarted(change: swim.MemberChanged) -> bool:
-    """Whether the member is another process than before."""
+    """Whether the member's boot generation has changed, so that it is a new process."""
     before, after = change.before, change.after
     return before is not None and after is not None and before.incarnation[0] != after.incarnation[0]
 
 
 def name_objection(hello: Hello, claims: Iterable[swim.MemberClaim]) -> Refused | None:
-    """Return the refusal for a node that dials under the name of another living member."""
+    """Return the refusal for a node that dials under the name of another live member, or None."""
     them = hello.identity
     if hello.role is not Role.NODE or hello.channel != Channel.COORDINATION.value:
         return None

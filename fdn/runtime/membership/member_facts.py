@@ -1,4 +1,7 @@
-"""Reports each change of a member's status as one log line and one fact. The changes of a crowd share lines."""
+"""Reports each change of a member's status as one log line and one fact.
+
+In a large cluster, arrivals share summary lines. On a starved machine, so do other members' accusations.
+"""
 
 import logging
 from collections.abc import Callable, Iterator, Mapping
@@ -11,16 +14,16 @@ from fdn.topologies.swim import MemberChanged, MemberClaim, Status
 __all__ = ("MemberReports",)
 
 _log = logging.getLogger("fdn.runtime.member_facts")
-_LOGGED_MAX: Final = 32  # members, up to which each arrival has a line of its own
+_LOGGED_MAX: Final = 32  # up to this many members, each arrival has its own log line
 _NAMED_MAX: Final = 10
 
 
 class MemberReports:
-    """Turns the changes of members into facts.
+    """Turns the changes of members into facts and log lines.
 
     Args:
         claims: The control plane's live table of the other members.
-        is_swamped: Returns whether a line for each accusation costs too much. The accuser still logs its own.
+        is_swamped: Returns whether a log line for each accusation costs too much. The accuser still logs its own.
     """
 
     def __init__(self, claims: Mapping[NodeId, MemberClaim], is_swamped: Callable[[], bool] = bool) -> None:
@@ -30,7 +33,7 @@ class MemberReports:
         self._unlogged: dict[Status, list[MemberClaim]] = {}
 
     def facts_of(self, change: MemberChanged, me: MemberClaim) -> list[facts.Fact]:
-        """Return the facts in a change that the table already shows. `flush` completes the log."""
+        """Return the facts for a change that `claims` already shows. Its log line may wait for `flush`."""
         before, after = change.before, change.after
         if before is not None and (after is None or after.name != before.name):
             others = tuple(it for it in self._named.pop(before.name) if it != before.subject)
@@ -54,7 +57,7 @@ class MemberReports:
         return [*self._clashes(after, me, change.at), fact] if is_contested and after.status is Status.ALIVE else [fact]
 
     def flush(self) -> None:
-        """Log the changes that wait for their line."""
+        """Write the deferred log lines: one for each member, or one summary for each status in a large cluster."""
         unlogged, self._unlogged = self._unlogged, {}
         for status, claims in unlogged.items():
             if len(self._claims) <= _LOGGED_MAX:
@@ -67,6 +70,7 @@ class MemberReports:
             _log.info("%s members: %s%s", kind, names, more, extra={"status": status.value, "count": len(claims)})
 
     def _clashes(self, claim: MemberClaim, me: MemberClaim, at: float) -> Iterator[facts.Fact]:
+        """Log and yield a `NameClash` for each other live node that has the claim's name."""
         for other in (me, *map(self._claims.__getitem__, self._named[claim.name])):
             if other.name == claim.name and other.subject != claim.subject and other.status is Status.ALIVE:
                 _log.error("two living nodes are named %s: %s and %s", claim.name, claim.subject, other.subject)

@@ -1,4 +1,4 @@
-"""Opens the links of a full mesh one member at a time while a crowd arrives.
+"""Opens the links of a full mesh one member at a time during a join storm.
 
 A full mesh of n members needs 2n(n - 1) handshakes. Dialled at once, they delay every probe and time out themselves.
 """
@@ -12,13 +12,13 @@ from fdn.background import cancel
 
 __all__ = ("MeshPacer",)
 
-_QUIET_S: Final = 3.5  # without a new member, after which dialling begins; longer than a seed holds a batch
-_WAIT_S_MAX: Final = 10.0  # members that keep arriving do not postpone it for longer
+_QUIET_S: Final = 3.5  # dialling begins after this long without a new member; longer than a seed delays a batch
+_WAIT_S_MAX: Final = 10.0  # continued arrivals postpone the dialling by at most this long
 _TURN_S_MAX: Final = 0.5  # for one member's handshakes, after which the next member is dialled anyway
 
 
 class MeshPacer:
-    """The members whose links are wanted, and have not been dialled yet.
+    """The queue of members whose links are wanted, and not dialled yet. They are dialled in random order.
 
     Args:
         dial: Opens the links to a member.
@@ -29,7 +29,7 @@ class MeshPacer:
         self._rng = rng
         self._dial = dial
         self._waiting: dict[str, None] = {}
-        self._untried: set[str] = set()  # also the member whose first handshake is under way
+        self._untried: set[str] = set()  # `_waiting`, and the members whose first dial has no outcome yet
         self._turn = ""
         self._quiet_at = self._latest_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
@@ -38,7 +38,7 @@ class MeshPacer:
         return node in self._untried
 
     def add(self, node: str) -> None:
-        """Dial this member when its turn has come."""
+        """Queue a member for dialling."""
         now = self._loop.time()
         self._waiting[node] = None
         self._untried.add(node)
@@ -48,7 +48,7 @@ class MeshPacer:
             self._timer = self._loop.call_at(self._quiet_at, self._next)
 
     def done(self, node: str) -> None:
-        """The member's links have opened or failed, or are not wanted any more."""
+        """Remove a member whose links have opened, have failed or are not wanted, and continue with the next."""
         self._waiting.pop(node, None)
         self._untried.discard(node)
         if node == self._turn and self._timer is not None:

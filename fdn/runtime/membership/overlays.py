@@ -1,7 +1,8 @@
-"""The overlay's driver: which members we hold links to, and how that is changed while the cluster runs.
+"""The overlay's driver: chooses the members that this node keeps links to, and switches the topology live.
 
-The cores are `fdn.topologies.switching` and the overlays that it runs; their links are those of `ControlLinks`, what
-they say travels on `gossip`.
+The overlay is a full mesh, HyParView, client-server or static. The core `fdn.topologies.switching` runs the current
+overlay, and coordinates a switch to another one. This driver applies the core's effects to `ControlLinks`, and sends
+its messages on the `gossip` channel.
 """
 
 import asyncio
@@ -33,15 +34,15 @@ from fdn.topologies.switching.messages import Settle
 __all__ = ("OVERLAY", "OVERLAY_FEATURE", "Overlays", "OverlaysOwner", "shape_named")
 
 OVERLAY = "fdn.overlay"
-OVERLAY_FEATURE = "overlay"  # in HELLO and WELCOME: speaks of overlays, and passes broadcasts on
+OVERLAY_FEATURE = "overlay"  # in HELLO and WELCOME: the node supports the overlay protocol, and forwards broadcasts
 _SHUFFLE_INTERVAL_S = 120.0  # rarer than in the paper: membership already removes the dead from passive views
-_GROWN_DIRECT_MIN = 100  # a program that chose no topology keeps the full mesh's guarantees at a full mesh's sizes
+_GROWN_DIRECT_MIN = 100  # after an automatic switch, clusters up to this size keep the direct delivery of a full mesh
 _HISTORY_MAX = 32
-_KEY = "fdn/topology"  # of what consensus has decided
+_KEY = "fdn/topology"  # the key under which consensus stores the chosen topology
 _log = logging.getLogger("fdn.runtime.overlays")
 
 
-Decided = Callable[[int, str], None]  # is given the revision, or why it was not decided
+Decided = Callable[[int, str], None]  # called with the revision, or with the reason of a failure
 
 
 class OverlaysOwner(Protocol):
@@ -53,13 +54,13 @@ class OverlaysOwner(Protocol):
     def fact(self, fact: facts.Fact) -> None: ...
 
     def send_core(self, peer: NodeId, protocol: str, body: bytes, endpoints: Mapping[str, str]) -> None:
-        """Send a message of a core; the endpoints are for one that membership does not know."""
+        """Send a core's message. `endpoints` is used if membership does not know the peer."""
 
     def name_of(self, node: str) -> str:
-        """A member's name."""
+        """Return a member's name."""
 
     def is_crowded(self) -> bool:
-        """Whether many members have arrived recently."""
+        """Whether a join storm is in progress."""
 
     def decide(self, key: str, value: str, timeout_s: float, done: Decided) -> None:
         """Have a majority agree on a value; see `fdn.runtime.control.control_interface.TopologyDecider`."""
@@ -69,10 +70,10 @@ class Overlays:
     """Drives one node's overlay and its switches. All methods belong to the control plane's loop.
 
     Args:
-        me: What we say of ourselves.
+        me: This node's claim about itself.
 
     Attributes:
-        members: The others that live.
+        members: The other members that are alive or suspect.
     """
 
     def __init__(
@@ -103,17 +104,17 @@ class Overlays:
         )
         self._driven = pump.drive(self._core, self._carry_out, self._look_around)
         self._loop = pump.loop
-        self._has_known_all = False  # whether every member's record was here at one time
+        self._has_known_all = False  # whether this node has at some time held the records of all members
         self._held_back: list[MemberChanged] = []
         self._known: tuple[Any, ...] = ()
         self._waiting: list[asyncio.Future[switching.SwitchEnded]] = []
         self._history: collections.deque[tuple[float, int, str, str]] = collections.deque(maxlen=_HISTORY_MAX)
 
-    # -- what others ask
+    # -- queries and commands
 
     @property
     def shape(self) -> Shape:
-        """The overlay that runs."""
+        """The active overlay."""
         return self._core.shape
 
     @property
@@ -140,7 +141,7 @@ class Overlays:
 
     @property
     def leads(self) -> bool:
-        """Whether that is this node."""
+        """Whether this node is the `coordinator`."""
         return self._core.coordinator == self._me.subject
 
     @property
@@ -149,8 +150,9 @@ class Overlays:
         return self._is_server(self._me)
 
     def pin(self, nodes: Collection[str]) -> None:
-        """Keep direct links to exactly these beside what the overlay chooses, whatever it is. All that are pinned are
-        given the same; that we are among them means nothing.
+        """Keep direct links to these members, in addition to the overlay's neighbours. This replaces earlier pins.
+
+        Every pinned node is given the same set. This node's own id in the set is ignored.
         """
         pinned = frozenset(map(NodeId, nodes))
         if pinned != self._pinned:
@@ -163,14 +165,14 @@ class Overlays:
                     self._links.connect(node, living[node].endpoints)
 
     async def switch(self, name: str) -> dict[str, Any]:
-        """Change the cluster's overlay; only where `coordinator` is this node. Returns when all have followed.
+        """Switch the cluster's overlay, and wait until the switch has ended. Call it only on the `coordinator`.
 
         Returns:
-            A map of `topology`, `epoch`, `why_not`, `late` and `took_s`, as the fact `TopologySwitchEnded`.
+            A map of `topology`, `epoch`, `why_not`, `late` and `took_s`, as in the fact `TopologySwitchEnded`.
 
         Raises:
             BadRequest: There is no such overlay.
-            Conflict: It runs already, or another switch is under way.
+            Conflict: The overlay is already active, or another switch is in progress.
         """
         shape = shape_named(name)
         ended: asyncio.Future[switching.SwitchEnded] = self._loop.create_future()
@@ -196,11 +198,12 @@ class Overlays:
             ) from error
 
     def grow(self, adapts: Callable[[NodeId], bool | None]) -> None:
-        """Replace a full mesh that has outgrown `overlay.mesh_members_max`, if no member and no operator chose it.
+        """Switch a full mesh above `overlay.mesh_members_max` to HyParView, unless a member or operator chose the mesh.
 
         Args:
-            adapts: Returns None for a member whose record has not arrived. In a crowd there always is one, so such a
-                member does not count once this node has known its whole cluster.
+            adapts: Returns whether a member allows an automatic topology, or None if its record has not arrived. In a
+                join storm some record is always missing. So such a member is ignored, once this node has held all
+                records at some time.
         """
         layer = self._core.settled.layer
         if not self._settings.adapts_topology or layer.epoch or layer.shape != Shape.FULL_MESH:
@@ -213,7 +216,7 @@ class Overlays:
             self._driven.feed_now(switching.Grow(Shape.HYPARVIEW, why))
 
     def describe(self) -> dict[str, Any]:
-        """For people: what runs, what is being built, and each link with why it is there."""
+        """Describe the active overlay, any switch in preparation, and each link with its reason, for operators."""
         settled, planned = self._core.settled, self._core.planned
         return {
             "topology": self._core.shape.value,
@@ -226,7 +229,7 @@ class Overlays:
         }
 
     def history(self) -> list[dict[str, Any]]:
-        """What has become of this node's overlay, oldest first: maps of `age_s`, `epoch`, `topology` and `said`."""
+        """Return this node's past switches, oldest first, as maps of `age_s`, `epoch`, `topology` and `said`."""
         now = self._loop.time()
         return [
             {"age_s": round(now - at, 3), "epoch": epoch, "topology": shape, "said": said}
@@ -239,11 +242,11 @@ class Overlays:
     # -- inputs
 
     def on_member_changed(self, change: MemberChanged, *, waits: bool = False) -> None:
-        """In the midst of the effects of SWIM: a link must be wanted before messages for it are sent.
+        """Apply a member's change at once, so that its link is wanted before SWIM's next effects send to it.
 
         Args:
-            waits: The overlay hears of it with `on_joined` or `on_admitted`. Otherwise every joiner of a crowd would
-                ask the same seed, and the seed would dial a batch that ends its full mesh.
+            waits: Defer the change until `on_joined` or `on_admitted`. Otherwise every joiner of a join storm would ask
+                the same seed to be its neighbour. The seed would also dial a whole batch that ends its full mesh.
         """
         peer, before, after = change.subject, change.before, change.after
         if after is not None and after.status in (Status.ALIVE, Status.SUSPECT):
@@ -258,13 +261,16 @@ class Overlays:
             self._driven.feed_now(change)
 
     def on_joined(self) -> None:
-        """The first member list has arrived, or the attempt to join has ended."""
+        """Apply the deferred member changes. Call it when the first member list arrives, or the join has ended."""
         changes, self._held_back = self._held_back, []
         if changes:
             self._driven.feed_all_now(changes)
 
     def on_admitted(self, joiners: Collection[NodeId], adapts: Callable[[NodeId], bool | None]) -> None:
-        """Say that the full mesh is over, if it is, before the news of a batch makes any member extend it."""
+        """Apply an admitted batch. If the full mesh has been outgrown, announce the new topology first.
+
+        Otherwise the members would extend the full mesh to the batch when they learn of it.
+        """
         told = joiners if self._core.has_grown else tuple(self.members)
         self.grow(adapts)
         self.on_joined()
@@ -274,7 +280,7 @@ class Overlays:
                 self._owner.send_core(node, OVERLAY, body, {})
 
     def on_link(self, node: str, is_up: bool, why: str = "") -> None:
-        """The links to a neighbour are open, or one of them was lost."""
+        """Tell the overlay that the links to a neighbour are open, or that one of them was lost."""
         peer = NodeId(node)
         took_s = self._links.handshake_s(node)
         self._driven.feed(overlay.LinkUp(peer, took_s) if is_up else overlay.LinkDown(peer, why))
@@ -282,9 +288,10 @@ class Overlays:
     def on_message(self, sender: NodeId, message: switching.Message) -> None:
         self._driven.feed(overlay.OverlayReceived(sender, message))
 
-    # -- what follows
+    # -- the core's callbacks and effects
 
     def _make(self, shape: Shape) -> overlay.Overlay:
+        """Create the core of an overlay. Raise `ValueError` if the settings or the members do not allow it."""
         me, chosen = self._me, self._settings.overlay
         match shape:
             case Shape.FULL_MESH:
@@ -319,13 +326,13 @@ class Overlays:
         match effect:
             case overlay.Connect(peer, endpoints):
                 self._connect(peer, endpoints)
-                if self._links.are_open(peer):  # they were opened for messages, and are kept from now on
+                if self._links.are_open(peer):  # transient links were open already, so no event will follow
                     self._driven.feed(overlay.LinkUp(peer, self._links.handshake_s(peer)))
             case overlay.DropLink(peer):
                 self._links.release(peer, "no neighbour any more")
             case overlay.OverlaySend(peer, message, endpoints):
                 if self._links.lacks(peer, OVERLAY_FEATURE):
-                    return  # an older version: it holds links to all, and is asked for nothing
+                    return  # an older version, which keeps links to all members and needs no overlay messages
                 self._owner.send_core(peer, OVERLAY, switching.encode(message), endpoints)
             case switching.Decide(layer):
                 self._owner.decide(
@@ -340,13 +347,15 @@ class Overlays:
                 self._on_ended(effect)
 
     def _connect(self, peer: NodeId, endpoints: Mapping[str, str]) -> None:
+        """Keep links to a peer: paced in a full mesh's join storm, and gossip only in a large HyParView cluster."""
         shape = self._core.settled.layer.shape if self._core.planned is None else ""
         is_lean = shape == Shape.HYPARVIEW and len(self.members) >= LARGE_MEMBERS and peer not in self._pinned
         paced = shape == Shape.FULL_MESH and self._owner.is_crowded()
         self._links.connect(peer, endpoints, paced=paced, gossip_only=is_lean)
 
     def _look_around(self) -> None:
-        # A full mesh has no set of neighbours to follow, and comparing one would cost each change a step per member.
+        """Notify the owner if the overlay, the neighbours or the broadcast peers have changed."""
+        # In a full mesh `neighbours` is None, which saves comparing all members at each change.
         known = (self._core.shape, self.neighbours, self._core.broadcast_peers())
         if known != self._known:
             self._known = known
@@ -374,6 +383,7 @@ class Overlays:
             settle(waiter, effect)
 
     def _told(self, effect: switching.SwitchEnded) -> dict[str, Any]:
+        """Describe the outcome of a switch as a map."""
         return {
             "topology": effect.settled.layer.shape,
             "epoch": effect.settled.epoch,
@@ -402,10 +412,10 @@ class Overlays:
 
 
 def shape_named(name: str) -> Shape:
-    """The overlay that a user means.
+    """Return the overlay with the name that a user has given.
 
     Raises:
-        BadRequest: There is none of that name.
+        BadRequest: There is no overlay of that name.
     """
     try:
         return Shape({"mesh": "full-mesh"}.get(name, name))

@@ -1,4 +1,11 @@
-"""The record that this node gossips: its services, its role in consensus, and whether its user loop is blocked."""
+"""The record that this node gossips about itself, and the watchdog that supplies its health.
+
+The record holds the node's services and subscriptions (its *offers*), its Raft status, the bytes of its parts, and the
+state of the user's loop. Each change publishes the whole record, which anti-entropy then replicates to all members.
+
+This module also drives `StallWatch`: it sends heartbeats (*beats*) to the user's loop, and republishes the record when
+that loop stalls or recovers. In a large or loaded cluster, the beats to an idle loop share wake-ups with other timers.
+"""
 
 import asyncio
 import logging
@@ -21,9 +28,11 @@ __all__ = ("OwnRecord",)
 
 _log = logging.getLogger("fdn.runtime.own_record")
 _PAUSE_MIN_S = 0.001
-_IDLE_AFTER = 8  # beats in a row that found the user's loop asleep
-_IDLE_INTERVALS = 4  # beat intervals by which the next beat of an idle member may wait for another timer
-_PATIENCE = 10.0  # among many members on a starved machine, where each report costs every member a view
+_IDLE_AFTER = 8  # consecutive beats that found the user's loop asleep, after which the loop counts as idle
+_IDLE_INTERVALS = 4  # the next beat to an idle loop may wait this many beat intervals for another timer
+# A factor on the stall limits, in a join storm on a starved machine. There, each report of a stall costs every member a
+# new view.
+_PATIENCE = 10.0
 _TICK = Tick()
 
 
@@ -31,15 +40,15 @@ class OwnRecord:
     """Composes and publishes this node's record. All methods belong to the control plane's loop.
 
     Args:
-        settings: How long the user's loop may stand still.
-        loop: The control plane's.
-        data_side: Beats its loop, and is told when that stands still.
-        publish: Is handed the record whenever it may have changed.
+        settings: The beat interval, and the limits for a blocked user loop.
+        loop: The control plane's loop.
+        data_side: Carries beats and facts to the user's loop.
+        publish: Called with the record whenever it may have changed.
         adapts: Whether this node's `topology` is unset or "auto".
 
     Attributes:
-        watch: Times the user's loop. It has its own timer, because a beat concerns no other core.
-        on_stall: Called when the user's loop has become stalled or wedged, also on a machine that lacks processors.
+        watch: Measures the lag of the user's loop. It has its own timer, because a beat concerns no other core.
+        on_stall: Callbacks for when the user's loop has become stalled or wedged, even on a starved machine.
     """
 
     def __init__(
@@ -78,10 +87,11 @@ class OwnRecord:
         """Begin to watch the user's loop.
 
         Args:
-            on_timer: Gets the due time of each beat, which shows this loop's lag.
-            may_rest: Returns whether a sleeping loop may get its beats with `on_wake` only.
-            is_starved: Returns whether the machine lacks processors. All its loops then stall, which is no news.
-            is_crowded: Returns whether the members of a large cluster are slow.
+            on_timer: Called with the due time whenever the beat timer fires, which reveals the control plane's own lag.
+            may_rest: Returns whether the beats to an idle loop may wait for `on_wake`.
+            is_starved: Returns whether the machine lacks processors. All its loops then stall, so the state `STALLED`
+                is not gossiped.
+            is_crowded: Returns whether a join storm is in progress.
         """
         self._is_crowded = is_crowded
         self._is_starved = is_starved
@@ -97,22 +107,22 @@ class OwnRecord:
 
     @property
     def is_well(self) -> bool:
-        """Whether the user's loop turns, or has not stood for long."""
+        """Whether the user's loop is not wedged, which means blocked for `data.stall_max_s`."""
         return self.watch.state is not NodeState.WEDGED
 
     @property
     def lag_s(self) -> float:
-        """Of the last beat that was answered, or of the one that waits."""
+        """The lag of the user's loop: that of the last beat, or the age of the beat in flight if that is higher."""
         return max(self.watch.last_lag_s, self.watch.lag_s(self._loop.time()))
 
     def offer(self, offers: bytes, draining: bool) -> None:
-        """Serve this from now on; encoded."""
+        """Publish this node's encoded services and subscriptions, and whether it is draining."""
         self._offers = msgspec.Raw(offers)
         self._draining = draining
         self.publish()
 
     def stand(self, standing: Standing) -> None:
-        """Have this part in consensus from now on."""
+        """Publish this node's Raft status."""
         self._standing = standing
         self.publish()
 
@@ -123,7 +133,7 @@ class OwnRecord:
             self.publish()
 
     def publish(self) -> None:
-        """Publish the record again."""
+        """Compose the record from the current state, and publish it."""
         state = NodeState.DRAINING if self._draining else self.watch.state
         if state is NodeState.STALLED and self._is_starved():
             state = NodeState.SERVING
@@ -132,7 +142,8 @@ class OwnRecord:
             state, lag_ms, self._offers, self._standing, self._parts, os.getpid(), __version__, self._adapts
         )
         if self._standing is not None and self._standing.problems:
-            # Offers may fill the record: then the texts of problems give way, and last of all their kinds.
+            # Offers may fill the record. To fit, drop first the texts of the problems, and then the problems
+            # themselves.
             for problems in (dict.fromkeys(self._standing.problems, "see its log"), {}):
                 if len(msgspec.msgpack.encode(record)) > RecordsSettings().record_bytes_max:
                     standing = msgspec.structs.replace(self._standing, problems=problems)
@@ -140,12 +151,12 @@ class OwnRecord:
         self._publish(record)
 
     def on_wake(self) -> None:
-        """Another timer has woken this loop: send a beat that has waited for that."""
+        """Send a deferred beat to an idle loop, because another timer has woken this loop anyway."""
         if self._timer is not None and self._asleep_count >= _IDLE_AFTER:
             self._tick()
 
     def on_beat(self) -> None:
-        """The user's loop has answered."""
+        """Record the reply of the user's loop to a beat, and publish a recovery from a stall."""
         now = self._loop.time()
         if self.watch.answered(now):
             self._data_side.fact(facts.DataPlaneRecovered(now, self.watch.last_lag_s))
@@ -153,7 +164,7 @@ class OwnRecord:
         self._set_timer()
 
     def carry_out(self, effect: StallAction) -> None:
-        """Carry out an action of the stall watch."""
+        """Send a beat, or report a stall in the log, as a fact and in the record."""
         if effect is StallAction.BEAT:
             if self._data_side.beat():
                 self.watch.answered(self._loop.time())

@@ -1,4 +1,8 @@
-"""This node's side of a network partition, as its clients learn it. Wire format: section 5, "Partitions"."""
+"""Detects that a network partition has cut this node off, so that the node can notify its clients.
+
+A node is *cut off* if it has lost at least as many members as it reaches. It is also cut off if it has lost members,
+and reaches members of the Raft group but no leader. Wire format: section 5, "Partitions".
+"""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -11,7 +15,7 @@ _VOTING: Final = ("leader", "voter", "witness")
 
 
 class CutOffNotices:
-    """Calls `notify` when a node is cut off, at each change of its side meanwhile, and when the cut ends."""
+    """Calls `notify` when the node becomes cut off, whenever its side changes meanwhile, and when the cut ends."""
 
     def __init__(self, notify: Callable[[], object]) -> None:
         self._notify = notify

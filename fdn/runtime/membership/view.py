@@ -1,6 +1,6 @@
 """The cluster view: one node's knowledge of all members, as immutable snapshots that are swapped by reference.
 
-The control plane makes them; the data plane, the user and the command line read them without a lock.
+The control plane builds the views. The data plane, user code and the command line read them without a lock.
 """
 
 import enum
@@ -16,7 +16,7 @@ import msgspec
 
 __all__ = ("EMPTY_VIEW", "FIRST_VERSION", "Member", "NodeRecord", "NodeState", "Standing", "View", "rank")
 
-FIRST_VERSION: Final = "0.1.0"  # its records name no version
+FIRST_VERSION: Final = "0.1.0"  # this version's records have no version field
 _LIVING: Final = ("alive", "suspect")
 
 
@@ -44,20 +44,20 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
         role: `leader`, `voter`, `witness` or `learner`; empty if it holds no log.
         term: The Raft term in which the node leads.
         voters: The node ids of the voters. Only the leader reports them.
-        founds: The node may found consensus alone, because it joins no other node.
+        founds: Whether the node may bootstrap consensus alone, because it joins no other node.
         expect: The number of nodes that bootstrapping waits for.
         storage: `disk` or `memory`. A node with memory storage restarts as a new member.
         aside: Whether the node is configured to hold no log.
         witness: Whether the node votes without storing data.
-        copies: Whether the node follows commits to keep a local copy of the keys.
+        copies: Whether the node follows commits to keep a local replica of the keys.
         confirmed: The oldest version that must be able to read the node's stores; empty while unknown.
-        backs: The candidacy that the node backs, while nodes with `expect` choose their founder.
-        first_voters: The node ids with which the group was founded, until it has a leader.
+        backs: The candidacy that the node votes for, while nodes with `expect` choose their bootstrapper.
+        first_voters: The node ids with which the group was bootstrapped, until it has a leader.
         restored_at: When another cluster's backup was restored into the cluster, in seconds since 1970; 0 if never.
-        retiring: Whether the node hands its votes and copies over, or has done so.
-        stateless: Whether the node takes no vote and no copy, because of its setting `stateless`.
+        retiring: Whether the node hands its votes and replicas over, or has done so.
+        stateless: Whether the node takes no vote and no replica, because of its setting `stateless`.
         has_app: Whether a node without `data_dir` runs an app.
-        visits: Whether the node is a script or notebook, which takes no vote and no copy beside a server.
+        visits: Whether the node is a script or notebook, which takes no vote and no replica beside a server.
         problems: Faults that need an operator's attention, by kind. Each text states the cause and the remedy.
     """
 
@@ -83,15 +83,15 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """The gossiped record of one node: versioned, newest wins.
+    """The record that one node gossips about itself. It is versioned, and the newest version wins.
 
     Attributes:
-        state: How it is.
-        lag_ms: How far its user loop is behind, when it is.
-        offers: What it serves, encoded; messaging knows what is in there.
-        standing: Its part in consensus; None from a version that knows none.
-        parts: The bytes that its parts gossip, by part name.
-        pid: Process id of the node on its host.
+        state: Whether the node is serving, stalled, wedged or draining.
+        lag_ms: The lag of the node's user loop; 0 while the node is serving.
+        offers: The node's encoded services and subscriptions. Only the messaging layer decodes them.
+        standing: The node's Raft status; None from a version without consensus.
+        parts: The bytes that the node's parts gossip, by part name.
+        pid: The process id of the node on its host.
         version: The version of fdn; empty for 0.1.0.
         adapts: Whether the node's `topology` is unset or "auto".
     """
@@ -172,16 +172,17 @@ class Member(msgspec.Struct, frozen=True, gc=False):
 
 
 class View(msgspec.Struct, frozen=True):
-    """All members, dead and left ones included while they are remembered, and their offers.
+    """A snapshot of all members and their offers. Dead and departed members stay while they are remembered.
 
     Attributes:
-        members: By node id.
-        offers: Encoded offers of the members that are alive or suspect, by node id.
-        few_links: Whether this node holds links to some of them only.
-        broadcast_peers: Node ids of those that pass broadcasts on to us, and ours on to others.
-        parts: The bytes that parts gossip on living members, by node id and part name.
+        members: The members by node id, including this node.
+        offers: The encoded services and subscriptions of the members that are alive or suspect, by node id.
+        few_links: Whether the overlay is partial, so that this node has links to only some members.
+        broadcast_peers: The ids of the members with which this node exchanges broadcasts.
+        parts: The bytes that parts gossip on live members, by node id and part name.
         direct_max: The largest number of nodes that a publisher or a new subscriber contacts directly.
-        compared: The members and offers of a former view, and the ids that have changed since. See `after`.
+        compared: A cached comparison: the members and offers of a former view, and the ids that have changed since. See
+            `after`.
         dead_workers: The ids of the dead members that this node has known as stateless.
         dead_visitors: The ids of the dead members that this node has known as visitors without a vote.
     """
@@ -198,7 +199,7 @@ class View(msgspec.Struct, frozen=True):
 
     @property
     def is_founded(self) -> bool:
-        """Whether a living member, this node included, belongs to a cluster that has consensus."""
+        """Whether a live member, this node included, belongs to a cluster that has bootstrapped consensus."""
         return any(it.standing.cluster_id and it.status in _LIVING for it in self.members.values() if it.standing)
 
     @property
@@ -215,7 +216,7 @@ class View(msgspec.Struct, frozen=True):
         return ids if members is former.members and offers is former.offers else self._compare(former)
 
     def after(self, former: "View") -> "View":
-        """Return this view with its comparison to `former`, which all its readers then share."""
+        """Return this view with a cached comparison to `former`, so that all readers share one `changed_since`."""
         return msgspec.structs.replace(self, compared=(former.members, former.offers, self._compare(former)))
 
     def _compare(self, former: "View") -> list[str]:
@@ -226,11 +227,11 @@ class View(msgspec.Struct, frozen=True):
         return list(changed)
 
     def standings(self) -> list[Standing]:
-        """Return the standing of each member that is alive or suspect, and has told it."""
+        """Return the Raft status of each member that is alive or suspect, and has published one."""
         return [it.standing for it in self.members.values() if it.standing and it.status in _LIVING]
 
     def named(self, name: str) -> Member | None:
-        """The member with this node id or, failing that, this name; the living before the dead."""
+        """Return the member with this node id or else this name, or None. A live member wins over a dead one."""
         found = self.members.get(name)
         if found is not None:
             return found
@@ -245,7 +246,7 @@ def _replaced(new: Mapping[str, object], old: Mapping[str, object]) -> Iterator[
     return itertools.compress(new, map(operator.is_not, new.values(), map(old.get, new)))
 
 
-@functools.lru_cache(maxsize=64)  # each stored task asks whether the upgrade is confirmed
+@functools.lru_cache(maxsize=64)  # each stored task checks whether the upgrade is confirmed
 def rank(version: str) -> tuple[int, ...]:
     """Return a key that sorts versions. An empty version sorts first."""
     return tuple(int(number) for number in version.split(".") if number.isdecimal() and len(number) < 9)

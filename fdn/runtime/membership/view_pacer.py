@@ -1,4 +1,11 @@
-"""Limits how often the control plane publishes a view: once a loop pass, and less often in a large cluster."""
+"""Rate-limits the control plane's views: at most one per loop iteration, and fewer in a large cluster.
+
+Building a view costs time in proportion to the number of members. So a cooldown follows each view, and the changes
+during the cooldown share the next view.
+
+Invariant: a fact reaches the user's loop after the view that shows its change, so that a reader of the fact finds a
+matching view. The exceptions are an overflow of `_HELD_MAX` facts, and the node's stop.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -9,19 +16,24 @@ from fdn.runtime.loops.pump import CorePump
 
 __all__ = ("ViewPacer",)
 
-_MANY = 16  # members, from which on not each change is worth a view of its own
-_VIEW_PAUSE_S = 0.0001  # for each member: a view costs about a tenth of that
+_MANY = 16  # from this many members on, the cooldown is timed, and not just one loop iteration
+_VIEW_PAUSE_S = 0.0001  # the cooldown per member; building a view costs about a tenth of that
 _STARVED_FACTOR = 100  # on a machine that lacks processors: one view a second among 100 members
 _STARVED_S_MAX = 10.0
-_VIEW_LAG_FACTOR = 3.0  # by how much longer than the loop is late
+_VIEW_LAG_FACTOR = 3.0  # a late loop extends the next cooldown by this multiple of its lag
 _VIEW_LAG_S_MAX = 0.5
-_HELD_MAX = 8192  # facts; a newcomer to a huge cluster may go without a view for long
+_HELD_MAX = 8192  # facts that wait for a view; a newcomer to a huge cluster may have no view for long
 
 
 class ViewPacer:
-    """Decides when `publish` is called. A fact follows the view that shows it.
+    """Decides when `publish` is called, and holds facts back until their view is published.
 
-    In a large cluster, the facts of a pause share one wake-up.
+    In a large cluster, the facts of one cooldown share one wake-up of the user's loop.
+
+    Args:
+        publish: Builds and publishes a view.
+        tell: Passes a fact to the user's loop.
+        is_starved: Returns whether the machine lacks processors, which lengthens the cooldown.
 
     Attributes:
         is_stale: Set it inside a step of the pump to request a view. Call `request` elsewhere.
@@ -38,26 +50,27 @@ class ViewPacer:
         self._loop = pump.loop
         self._publish = publish
         self.is_stale = False
-        self._is_pausing = False  # made in this pass of the loop
-        self._long_pause: asyncio.TimerHandle | None = None  # ends early once the machine has processors again
-        self._lag_s = 0.0  # a loop that is late makes fewer: it has more urgent things to do
+        self._is_pausing = False  # whether the cooldown after the last view still lasts
+        # the cooldown of a starved machine; it ends early once the starvation ends
+        self._long_pause: asyncio.TimerHandle | None = None
+        self._lag_s = 0.0  # extends the cooldown, because a late loop has more urgent work
         self._waiters: set[asyncio.Future[None]] = set()
 
     def next_view(self) -> asyncio.Future[None]:
-        """Done when the data plane has been handed the next view."""
+        """Return a future that is resolved when the next view has been passed to the data plane."""
         waiter = self._loop.create_future()
         self._waiters.add(waiter)
         waiter.add_done_callback(self._waiters.discard)
         return waiter
 
     def tell(self, fact: Fact) -> None:
-        """Hand a fact to the user's loop, after the requested view and at the end of a pause."""
+        """Pass a fact to the user's loop, after any requested view and at the end of the cooldown."""
         self._held.append(fact)
         if self._is_closed or not (self.is_stale or self._is_gathering) or len(self._held) >= _HELD_MAX:
             self._release_facts()
 
     def close(self) -> None:
-        """Hand over the facts that wait, and hold no further ones."""
+        """Deliver the facts that are held back, and hold no further ones."""
         self._is_closed = True
         self._release_facts()
 
@@ -67,13 +80,13 @@ class ViewPacer:
         self._pump.run(lambda: None)
 
     def publish_if_due(self, members: int) -> None:
-        """Publish a requested view, unless the pause after the previous one still lasts."""
+        """Publish a requested view, unless the cooldown after the previous one still lasts."""
         if self.is_stale and self._long_pause is not None and not self._is_starved():
             self._long_pause.cancel()
             self._long_pause, self._is_pausing, self._lag_s = None, False, 0.0
         if self.is_stale and not self._is_pausing:
             self.is_stale = False
-            self._is_pausing = True  # what else changes in this pass is in one view, after it
+            self._is_pausing = True  # further changes share one view after the cooldown
             if members < _MANY:
                 self._loop.call_soon(self._on_next_pass)
             else:

@@ -1,10 +1,11 @@
-"""Which members only visit the cluster, and so get no vote and no replica. Pure.
+"""The rules for visitors: short-lived members that get no vote and no replica. Pure.
 
-A visitor is a `Node` that a program starts without an app and without `data_dir`, and that joins a server. A server is
-a state node that has either. A script or notebook ends without notice, and its vote would end the server's majority.
+A *visitor* is a `Node` that a program starts without an app and without `data_dir`, and that joins a server. A *server*
+is a node that may store state, and has an app or a `data_dir`. A script or notebook ends without notice. If it had a
+vote, its end could cost the server its majority.
 
-Each node decides once whether it visits, by the members that it meets. So the nodes of a cluster that began without a
-server keep their votes when a server joins. The autopilot lets one visitor break the tie between two servers.
+Each node decides once whether it is a visitor, from the members that it finds. So the nodes of a cluster that began
+without a server keep their votes when a server joins. The autopilot lets one visitor break the tie between two servers.
 """
 
 from collections.abc import Mapping
@@ -32,13 +33,13 @@ def is_visit(members: Mapping[str, Member], expect: int) -> bool | None:
 
 
 def visitors(members: Mapping[str, Member]) -> frozenset[str]:
-    """Return the ids of the living visitors. Without a server, they take votes and replicas like any member."""
+    """Return the ids of the live visitors. Without a server there are none: they take votes and replicas too."""
     found = frozenset(node for node, it in members.items() if it.standing and it.standing.visits)
     return found if found and any(map(_is_server, members.values())) else frozenset()
 
 
 def is_dutiless_visitor(member: Member, members: Mapping[str, Member]) -> bool:
-    """Return whether a member visits a server and has no vote, so that the cluster loses nothing by its death."""
+    """Return whether a member is a server's visitor without a vote, so that its death costs the cluster nothing."""
     standing = member.standing
     return standing is not None and standing.visits and not standing.role and any(map(_is_server, members.values()))
 
@@ -47,5 +48,5 @@ def _is_server(member: Member) -> bool:
     standing = member.standing
     if standing is None or member.status not in _LIVING or standing.aside or standing.witness:
         return False
-    # A server without a disk never returns from a stop, so the visitors inherit its state.
+    # A server without a disk loses its state when it stops. So while it drains, the visitors may inherit that state.
     return standing.storage == "disk" or (standing.has_app and member.state is not NodeState.DRAINING)

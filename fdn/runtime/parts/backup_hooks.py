@@ -1,6 +1,8 @@
-"""The hooks with which a part takes part in `fdn backup` and `fdn restore`. All hooks run on the user's loop.
+"""The hooks that a part implements for `fdn backup` and `fdn restore`. All hooks run on the user's loop.
 
-A backup calls `copy` on each part. It then makes the cut with `hold`, `mark` and `release`, and ends with `export`.
+A backup first calls `copy` on each part, while writes continue. It then makes the *cut*, a consistent point across all
+parts, with `hold`, `mark` and `release`. Finally, `export` yields the changes between the copy and the cut.
+
 A restore calls `conflicts` and `prepare`, passes each record to `restore`, and ends with `verify` and `commit`.
 """
 
@@ -31,7 +33,7 @@ __all__ = (
     "row_bytes",
 )
 
-KEYS: Final = "kv"  # the item whose keys are names too: `kv/KEY`
+KEYS: Final = "kv"  # the item whose single keys can be selected too, as `kv/KEY`
 VOID: Final = "void"  # the kind of a record that withdraws the earlier records of its item
 SHARED: Final = "outbox"  # the item that a restore selects together with any other item of its part
 PAGE_BYTES: Final = 256 * 1024
@@ -42,12 +44,13 @@ BackupRow: TypeAlias = tuple[str, bytes | None]
 
 
 class BackupRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One piece of a backup.
+    """One record of a backup: a page of rows that belong to one item of one part.
 
     Attributes:
         part: The part whose hook restores the record.
         name: The item, as `fdn restore --only` selects it, such as `streams/orders`.
-        kind: Tells the part's records apart.
+        kind: The record's type, which only its part interprets.
+        rows: The data, as (key, value) pairs.
         count: The number of keys, events or other entries that the record adds to its item.
     """
 
@@ -94,12 +97,12 @@ class BackupRun:
     """One backup or restore on one node.
 
     Attributes:
-        cut: Names the present attempt at the cut.
+        cut: The id of the current attempt at the cut.
         notes: Sentences for the operator about what the run has left out.
         only: The patterns that select what a restore writes; empty for everything.
-        floor: A number above every token and sequence number that the backed-up cluster has given out until now.
-        is_same_cluster: Whether the backup that a restore writes was made of this cluster.
-        requester: The public key that has asked for the run; None without keys.
+        floor: A number above every token and sequence number that the backed-up cluster has issued until now.
+        is_same_cluster: Whether a restore writes a backup of this same cluster.
+        requester: The public key that has requested the run; None without keys.
     """
 
     def __init__(self, kernel: "Kernel", id: str) -> None:
@@ -126,7 +129,7 @@ class BackupRun:
         return self._hooks[part]
 
     def hooks(self) -> "list[PartBackup]":
-        """Return the hooks of all parts, in the order of the list."""
+        """Return the hooks of all parts, in the order of `fdn.parts`."""
         return [self.hook(name) for name, each in self.kernel.parts.declared.items() if each.backup]
 
     def note_unread(self, what: str) -> None:
@@ -140,7 +143,7 @@ class BackupRun:
 
 
 class PartBackup:
-    """One part's share of one run. Every hook has a default."""
+    """One part's hooks for one backup or restore. Every hook has a default."""
 
     def __init__(self, run: BackupRun, part: str) -> None:
         self.run, self.kernel, self.part = run, run.kernel, part
@@ -157,16 +160,19 @@ class PartBackup:
         return record.count > 0
 
     async def keep_alive(self) -> None:
-        """Renew what other members keep for this backup. It runs every few seconds, even if the reader stalls."""
+        """Renew the state that other members keep for this backup.
+
+        It runs every few seconds, even if the reader of the backup stalls.
+        """
 
     async def hold(self) -> None:
-        """Stop commits, and note where they stand. The pause must end by itself if `release` never comes."""
+        """Pause commits, and record their position. The pause must end by itself if `release` is never called."""
 
     async def mark(self) -> None:
-        """Note the state of data that cannot be held. Every part holds at this moment."""
+        """Record the state of data that cannot be paused. All parts are paused at this moment."""
 
     async def release(self) -> bool:
-        """Let commits go on. Return whether the hold has lasted; otherwise the cut is repeated."""
+        """Resume commits. Return whether the pause has lasted until now; otherwise the cut is retried."""
         return True
 
     async def export(self) -> AsyncIterator[BackupRecord]:
@@ -188,7 +194,7 @@ class PartBackup:
         raise NotFound(f"part {self.part} cannot restore {record.name[:100]!r}", hint="upgrade fdn")
 
     async def verify(self) -> AsyncGenerator[None, None]:
-        """Read the restored data back, and yield after each piece. Raise `lost_in_restore` if some is missing."""
+        """Read the restored data back, and yield after each chunk. Raise `lost_in_restore` if some is missing."""
         for _ in ():
             yield
 
@@ -198,16 +204,19 @@ class PartBackup:
     # -- between members
 
     async def ask(self, node: str, verb: str, payload: Any = None, timeout_s: float = _ASK_S) -> Any:
-        """Return the result of `answer` on a member, which may be this node. Both values stay below 2 MiB."""
+        """Call `answer` on a member, which may be this node, and return its result.
+
+        The payload and the result must each stay below 2 MiB.
+        """
         fields = {"id": self.run.id, "part": self.part, "verb": verb, "payload": payload}
         return await self.kernel.host.run(self.kernel.control.ask(node, "fdn.backup.member", fields, timeout_s))
 
     async def ask_all(self, verb: str, payload: Any = None) -> list[Any]:
-        """Return the result of `answer` on each member that answers."""
+        """Call `answer` on every member, and return the results of those that reply."""
         fields = {"id": self.run.id, "part": self.part, "verb": verb, "payload": payload}
         asked = await (await self.kernel.load("backup")).ask_all("fdn.backup.member", fields, timeout_s=_ASK_S)
         return list(asked.answers.values())
 
     async def answer(self, verb: str, payload: Any) -> Any:
-        """Answer the member that leads the run. The node keeps this object while that member goes on asking."""
+        """Handle a request of the member that leads the run. This object is kept while its requests continue."""
         raise NotFound(f"part {self.part} has no backup request {verb[:100]!r}", hint="upgrade fdn")

@@ -1,4 +1,4 @@
-"""The values of a hand-over: what a retiring node still holds, what a stop would cost, and which members inherit."""
+"""The types and rules for retiring a node: its pending moves, the risks of a stop, and its possible successors."""
 
 from collections.abc import Mapping
 
@@ -11,11 +11,11 @@ __all__ = ("PendingMove", "RetireReport", "StopSafety", "heirs", "is_retiring", 
 
 
 class PendingMove(msgspec.Struct, frozen=True):
-    """A vote, a copy or a leadership that a retiring node still holds.
+    """A vote, a replica or a leadership that a retiring node still holds.
 
     Attributes:
         what: The thing that moves, such as `the copy of stream orders`.
-        obstacle: Why the move cannot go on; empty while it does.
+        obstacle: Why the move is blocked; empty while it makes progress.
         progress: How far the move has come, for people.
     """
 
@@ -32,7 +32,7 @@ class RetireReport(msgspec.Struct, frozen=True):
 
     Attributes:
         name: The node's name.
-        moved: The votes, copies and leaderships that other members have taken over.
+        moved: The votes, replicas and leaderships that other members have taken over.
         seconds: The duration of the retirement.
     """
 
@@ -42,7 +42,7 @@ class RetireReport(msgspec.Struct, frozen=True):
 
 
 class StopSafety(msgspec.Struct, frozen=True):
-    """The cluster's losses if a node stops now, one sentence for each. It is true if there is none."""
+    """The cluster's losses if a node stops now, one sentence for each. The value is truthy if there are none."""
 
     risks: tuple[str, ...] = ()
 
@@ -51,7 +51,7 @@ class StopSafety(msgspec.Struct, frozen=True):
 
 
 def is_retiring(member: Member) -> bool:
-    """Return whether a member hands its votes and copies over."""
+    """Return whether a member is handing its votes and replicas over."""
     return member.standing is not None and member.standing.retiring
 
 

@@ -1,4 +1,8 @@
-"""The base class of a node's parts. `fdn.parts` declares them, and `fdn.runtime.parts.part_host` runs them."""
+"""The base class of a node's parts. `fdn.parts` declares them, and `fdn.runtime.parts.part_host` runs them.
+
+A *part* is a feature that plugs into the node's kernel, such as consensus or timers. It runs on one *plane*: on the
+control plane's loop, or on the user's loop.
+"""
 
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -39,7 +43,7 @@ class Part:
         """Acquire resources. A part that is `needed` starts before the node joins a cluster."""
 
     async def declare(self, declarations: Sequence[Any]) -> Iterable["Declared"]:
-        """Take new values of `PartOf.declared`, before the node is ready. Returns the services that stand for them."""
+        """Accept new values of `PartOf.declared`, before the node is ready. Return the services that implement them."""
         return ()
 
     async def on_declared(self) -> None:
@@ -56,10 +60,10 @@ class Part:
         """Move planned work `seconds` closer after a jump of the wall clock. Only a test passes more than 0."""
 
     def on_view(self, view: "View") -> None:
-        """Take the current members and their records: once after `start`, then after each change."""
+        """Handle a view of the members and their records. Called once after `start`, and then after each change."""
 
     async def drain(self) -> None:
-        """Begin no new work, and return when the work under way has ended."""
+        """Begin no new work, and return when the work in progress has ended."""
 
     async def hand_over(self) -> Sequence[PendingMove]:
         """Move what the part stores to other members, and return the moves that have not ended.
@@ -79,9 +83,9 @@ class Part:
         """Release all resources. The host also calls this after a `start` that failed."""
 
     async def respond(self, request: "Request[_A]", timeout_s: float | None) -> _A:
-        """Answer a typed request with the method that `@answers` marks. The permission has been checked.
+        """Handle a typed request with the method that `@answers` marks. The permission has been checked.
 
-        `timeout_s` is the time that the node's own handle waits, and None for another requester.
+        `timeout_s` is how long the node's own handle waits, and None for any other requester.
         """
         from fdn.runtime.control.responding import dispatch
 
@@ -97,11 +101,11 @@ class Part:
     # -- called on the control plane's loop, so also while user code blocks the user's loop
 
     async def answer(self, name: str, payload: Any) -> Any:
-        """Answer one of the declared untyped requests. The caller's permission has been checked."""
+        """Handle one of the declared untyped requests. The caller's permission has been checked."""
         raise NotFound(f"part {self.declared.name} does not implement the request {name}")
 
     def on_message(self, sender: str, protocol: str, body: "msgspec.Raw | bytearray") -> None:
-        """Take a member's message in one of the declared protocols."""
+        """Handle a member's message in one of the declared protocols."""
 
     def on_lost(self, node: str, detail: str) -> None:
         """Note that a connection to a member has ended, or that the member is dead."""
@@ -109,7 +113,7 @@ class Part:
     # -- called on the user's loop
 
     async def answer_http(self, route: str, request: Any) -> Any:
-        """Answer an aiohttp request to a declared route, with an aiohttp response or a value to send as JSON."""
+        """Handle an aiohttp request to a declared route. Return an aiohttp response, or a value to send as JSON."""
         raise NotFound(f"part {self.declared.name} does not implement the route {route}")
 
     def unfinished(self) -> int:
@@ -128,16 +132,19 @@ class Part:
         return await AskAll(kernel.control, kernel.host, kernel.settings.calls, request, payload, **options).run()
 
     def may_use(self, version: str) -> bool:
-        """Whether no leader can be older than `version`. A new cluster or node knows no confirmed version yet."""
+        """Whether a feature of `version` may be used, because no leader can run an older version.
+
+        A new cluster or node has no confirmed version yet. Then the versions of the known members decide.
+        """
         if self.kernel.identity.confirmed:
             return self.kernel.identity.may_write(version)
         members = self.kernel.view().members.values()
         return all(it.me or rank(it.version) >= rank(version) for it in members if it.version)
 
     def signed(self, claimed: str, *, is_forwarded: bool = False) -> str:
-        """While answering, put the name of the requester's key before the name that the requester claims.
+        """In a request handler, return the requester's name for attribution, as `KEY NAME (CLAIMED NAME)`.
 
-        The claim stays as it is without a key, and in a request that a member has signed and forwarded.
+        `claimed` is returned unchanged without a key, and for a request that a member has attributed and forwarded.
         """
         from fdn.runtime.control.control_requests import asking
 

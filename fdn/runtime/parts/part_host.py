@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 __all__ = ("PartHost",)
 
 _log = logging.getLogger("fdn.runtime.part_host")
-_EARLY_MAX: Final = 256  # messages kept for a part while it loads; protocols on this plane repeat lost messages
+# messages buffered for a part while it loads; the protocols on this plane retransmit lost messages
+_EARLY_MAX: Final = 256
 _DESCRIPTORS_S: Final = 0.5
 _T = TypeVar("_T")
 
@@ -44,7 +45,7 @@ class PartHost:
     """The parts of one node, and their `ControlLayer` on the control plane.
 
     Attributes:
-        declared: Every declaration by name, in the order of the list.
+        declared: Every declaration by name, in the order of `fdn.parts`.
     """
 
     _kernel: "Kernel"
@@ -60,11 +61,12 @@ class PartHost:
         self._closed: set[str] = set()
         self._importing = asyncio.Lock()
         self._paths: PathWatch | None = None
-        self._told_ready: set[str] | None = None  # None until the node is ready; belongs to the user's loop
+        # the parts whose `on_ready` was called; None until the node is ready. Belongs to the user's loop.
+        self._told_ready: set[str] | None = None
         self._problems_since: dict[str, dict[str, float]] = {"data": {}, "control": {}}
 
     def attach(self, kernel: "Kernel") -> None:
-        """Take the kernel, before any part is used."""
+        """Set the kernel. Call it before any part is used."""
         self._kernel = kernel
 
     def answers(self) -> dict[str, Answer]:
@@ -77,7 +79,7 @@ class PartHost:
         }
 
     def find_answer(self, request: str, is_client: bool) -> Answer | None:
-        """Return the handler of a typed request."""
+        """Return the handler of a typed request, or None if no part declares the request."""
         if (found := typed_request(request)) is None:
             return None
         part, kind = found
@@ -111,7 +113,7 @@ class PartHost:
         return await self._run("control", self._load(name, resolve(declared.module) if is_here else None))
 
     async def respond(self, name: str, request: "Request[_T]", timeout_s: float | None = None) -> _T:
-        """Let a part answer a typed request, on the loop of its plane."""
+        """Let a part handle a typed request, on the loop of its plane."""
         part: Part = self._started.get(name) or await self.load(name)
         return await self._run(part.declared.plane, part.respond(request, timeout_s))
 
@@ -199,7 +201,7 @@ class PartHost:
         return risks
 
     async def leave(self) -> None:
-        """Let each part hand its responsibilities over, the last in the list first. Warn of what stays behind."""
+        """Let each part hand its responsibilities over, in reverse order. Log what the cluster loses by the stop."""
         for name in reversed(self.declared):
             if (part := self._started.get(name)) is not None:
                 await self._finish(part, part.leave())
@@ -229,6 +231,7 @@ class PartHost:
             await self._finish(part, part.close())
 
     def _catch_up(self, part: Part) -> None:
+        """On the user's loop, give a part that has just started the current view, and `on_ready` if that is due."""
         if part.declared.plane == "data":
             self._notify(part, part.on_view, self._kernel.view())
         self._tell_ready(part)
@@ -291,7 +294,10 @@ class PartHost:
         return await self.respond(name, request)
 
     async def _load_for_request(self, name: str) -> Any:
-        """Load a part. The error that ends this node's start is no fault of a requester, who can ask another node."""
+        """Load a part for a request. If the failure aborts this node's start, raise `Unreachable` instead.
+
+        The requester is not at fault then, and can retry at another node.
+        """
         try:
             return await self.load(name)
         except Error as error:
@@ -317,6 +323,7 @@ class PartHost:
         return self._loading[name]
 
     async def _make(self, name: str, kind: type[Part] | None) -> Part:
+        """Import, construct and start a part. Then deliver the current view and the buffered messages."""
         kernel, declared = self._kernel, self.declared[name]
         if kind is None:
             # A thread imports, so that heartbeats go on. Two threads at once could get half-initialised modules.
@@ -352,6 +359,7 @@ class PartHost:
                 self._notify(part, part.on_view, view)
 
     def _notify(self, part: Part, method: Callable[..., None], *arguments: Any) -> None:
+        """Call a hook of a part that is not closed. An exception is reported, and does not reach the caller."""
         if part.declared.name in self._closed:
             return
         try:
@@ -362,6 +370,7 @@ class PartHost:
             _report(part, error)
 
     async def _finish(self, part: Part, step: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine on the part's loop. An exception is reported, and does not reach the caller."""
         try:
             await self._run(part.declared.plane, step)
         except Exception as error:

@@ -10,7 +10,7 @@ class TimersStats:
     """Counters of the node's timers since the start."""
 
     timers: int = 0
-    running: int = 0  # runs under way
+    running: int = 0  # runs in progress
     runs: int = 0  # runs begun
     failed: int = 0  # runs that raised
     skipped: int = 0  # runs that fell due during the previous run, or while the machine slept

@@ -13,12 +13,15 @@ from fdn.transports.offload import offload
 __all__ = ("PathWatch",)
 
 _log = logging.getLogger(__name__)
-_FRESH_S: Final = 30.0  # for which a result without faults stands
-_WAIT_S: Final = 0.3  # a folder on a network disk may hang
+_FRESH_S: Final = 30.0  # a result without faults is cached for this long
+_WAIT_S: Final = 0.3  # the longest wait for a check, because a folder on a network disk may hang
 
 
 class PathWatch:
-    """Belongs to the user's loop. It has no timer: a reader of the problems causes the next check."""
+    """Checks the paths in a node's settings. It belongs to the user's loop.
+
+    It has no timer: a call of `problems` starts the next check.
+    """
 
     def __init__(self, node_name: str) -> None:
         self._name = node_name

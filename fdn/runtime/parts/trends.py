@@ -1,4 +1,4 @@
-"""Tools that judge a part's recent past: samples over time, growth, repeated events, and their wording. Pure."""
+"""Trend detection for a part's problems: time series, growing backlogs, recurring events, and wording. Pure."""
 
 import bisect
 import itertools
@@ -15,14 +15,14 @@ __all__ = ("Backlog", "Growth", "Samples", "counted", "is_recurring", "rough_dur
 _RESOLUTION: Final = 16  # samples of age `a` are kept about `a / 16` apart
 _THIN_EVERY: Final = 64
 _GROWTH_SPANS_S: Final = (1800, 300, 30)
-_GROWTH_MIN: Final = 10  # items in one span
-_STEADY: Final = 0.25  # of the mean rise, in the slowest third of a span
+_GROWTH_MIN: Final = 10  # the least rise, in items per span, that counts as growth
+_STEADY: Final = 0.25  # steady growth reaches this share of the mean rate even in the slowest third of a span
 _NEAR_PEAK: Final = 0.9  # a backlog below this share of its peak is shrinking
 _GAPS_OF_QUIET: Final = 3
 
 
 class Samples:
-    """Values over time. Older samples are kept further apart, so that a day takes about 200 of them."""
+    """A time series. Older samples are thinned out, so that a day takes about 200 of them."""
 
     def __init__(self, span_s: float) -> None:
         self._span_s = span_s
@@ -87,7 +87,7 @@ class Backlog(Samples):
         self.is_unrelieved = False
 
     def growth(self) -> Growth | None:
-        """Judge the newest sample, and return the steady growth that lasts until now. A burst is none."""
+        """Return the steady growth that lasts until the newest sample, or None. A single burst is not growth."""
         size = self.values[-1]
         self._peak = max(self._peak, size)
         self.is_unrelieved &= size >= _NEAR_PEAK * self._peak
@@ -103,7 +103,10 @@ class Backlog(Samples):
 
 
 def is_recurring(times: Sequence[float], now: float, count_min: int, quiet_min_s: float) -> bool:
-    """Whether events, oldest first, still recur. A series ends after three of its usual gaps, or `quiet_min_s`."""
+    """Whether a series of at least `count_min` events, given oldest first, is still going on.
+
+    The series ends after three median gaps without an event, but not before `quiet_min_s`.
+    """
     if len(times) < count_min:
         return False
     gaps = sorted(after - before for before, after in itertools.pairwise(times))

@@ -1,6 +1,7 @@
-"""The confirmation of an upgrade. Until it, a node writes only formats that the former version reads. Pure.
+"""The rules for confirming an upgrade. Pure.
 
-Each node stores and gossips the newest confirmed version that it has heard of. The value never falls.
+Until an upgrade is confirmed, a node writes only formats that the former version reads, so a rollback is possible. Each
+node stores and gossips the newest confirmed version that it knows. That value never falls.
 """
 
 from collections.abc import Iterable
@@ -12,18 +13,18 @@ __all__ = ("adopted", "founding_version", "obstacle_to_confirming", "rank")
 
 
 def adopted(confirmed: str, members: Iterable[Member]) -> str:
-    """Return this node's confirmed version, after it has seen trusted members of its cluster."""
+    """Return this node's new confirmed version: the highest among it and trusted `members`, up to its own version."""
     heard = {FIRST_VERSION if it.is_outdated else it.standing.confirmed for it in members if it.standing is not None}
     return min(max((confirmed, *heard), key=rank), __version__, key=rank)
 
 
 def founding_version(members: Iterable[Member]) -> str:
-    """Return the version that a new cluster confirms: the oldest that one of its living members runs."""
+    """Return the version that a new cluster confirms: the oldest that one of its reachable members runs."""
     return min((__version__, *(it.version for it in members if it.version and it.reachable)), key=rank)
 
 
 def obstacle_to_confirming(members: Iterable[Member], *, force: bool) -> str:
-    """Return why this version cannot be confirmed; empty if it can. `force` overlooks members that do not run."""
+    """Return why this version cannot be confirmed, or "". `force` ignores members whose version is unknown."""
     members = list(members)
     living = {it.name: it.version for it in members if it.status in ("alive", "suspect")}
     if older := sorted(f"{name} runs {it}" for name, it in living.items() if it and rank(it) < rank(__version__)):
