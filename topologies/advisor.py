@@ -1,20 +1,23 @@
 """The overlay advisor: it estimates each overlay's cost from measurements, and recommends one with hysteresis.
 
-The cost of an overlay is what it asks of its busiest member, and how late news arrives, in one unit: microseconds of
-work a second.
+The cost of an overlay combines the load on its busiest member with the latency of a broadcast. Its unit is microseconds
+of work per second:
 
-    cost = peers * peer_us  +  news * copies * message_us  +  hops * round trip / 2 * delay_us_per_s  (+ detour_us)
+    cost = peers * peer_us  +  updates * copies * message_us  +  hops * round trip / 2 * delay_us_per_s  (+ detour_us)
 
-*News* is whatever all members must hear: a member that joined or left, a service or subscription that is new. *Copies*
-are the messages that the busiest member sends for each, *hops* the steps to the last member. `detour_us` is the price
-of lacking a full mesh: a request to a member dials it first, and its death is seen by its neighbours alone. Calls,
-casts and events do not enter, as they take connections of their own under every overlay. The prices of work are
-processor times of real nodes on loopback; size, news and round trips are measured in the running cluster.
+*Updates* is the rate of changes that every member must receive: joins, departures, new services and new subscriptions.
+*Copies* is the number of messages that the busiest member sends per update. *Hops* is the path length to the farthest
+member. `detour_us` is the penalty for lacking a full mesh: a request must dial its target first, and only neighbours
+see a member die.
+
+Calls, casts and events are not counted, because they use their own connections under every overlay. The work weights
+are processor times of real nodes on loopback. Cluster size, update rate and round trips are measured in the running
+cluster.
 
 The driver's duties, in order:
 
-1. `BroadcastHeard` for each piece of news, `Looked` in answer to the effect `Survey`.
-2. On `Recommend`, switch if that is wanted. Report every change of the overlay with `TopologyInstalled`.
+1. Feed `BroadcastHeard` for each update, and `Looked` in response to each `Survey` effect.
+2. On `Recommend`, switch the overlay if that is wanted. Report every change of the overlay with `TopologyInstalled`.
 3. Call `handle(Tick(), now)` when `next_deadline()` has come.
 """
 
@@ -48,15 +51,15 @@ class AdvisorSettings:
     Attributes:
         peer_us: Cost per second of one linked member: the heartbeats of four connections.
         message_us: Cost of sending and receiving one message.
-        delay_us_per_s: Cost of news that takes one second to reach the last member. This weight is a choice.
+        delay_us_per_s: Cost of one second of broadcast latency to the farthest member. Chosen, not measured.
         detour_us: Cost per second of lacking a full mesh: two connections on demand, at 2.5 ms each.
         active_max: Neighbours under HyParView.
-        homes: Servers that each client attaches to.
-        factor: Least ratio of the current overlay's cost to another's for a recommendation.
+        homes: Number of servers that each client attaches to.
+        factor: Another overlay is recommended only if the current one costs more than this multiple of it.
         hold_s: Time for which that ratio must hold.
-        cooldown_s: Time without recommendations after a change.
-        interval_s: The cluster is looked at this often.
-        news_s: Approximate window over which the rate of news is measured.
+        cooldown_s: Time without recommendations after the start, a change of overlay or a recommendation.
+        interval_s: Time between two measurements of the cluster.
+        news_s: Approximate window over which the update rate is measured.
     """
 
     peer_us: float = 200.0
@@ -79,7 +82,7 @@ class Seen(msgspec.Struct, frozen=True):
         members: Live members, including this node.
         servers: Live members that carry the server tag.
         rtt_s: The median of the shortest round trip to each member; 0 if there is none.
-        news_per_s: Rate of changes that every member must hear, such as joins and new services.
+        news_per_s: Rate of updates that every member must receive, such as joins and new services.
     """
 
     members: int
@@ -134,46 +137,44 @@ def _cost(shape: Shape, peers: float, copies: float, hops: float, seen: Seen, se
 
 
 class BroadcastHeard(msgspec.Struct, frozen=True):
-    """An input: something that all members hear."""
+    """An input: one update was broadcast to all members."""
 
 
 class TopologyInstalled(msgspec.Struct, frozen=True):
-    """An input: the overlay is another."""
+    """An input: the cluster has switched to another overlay."""
 
 
 class Looked(msgspec.Struct, frozen=True):
-    """An input: the overlay that runs, and the cluster; `news_per_s` is filled in here."""
+    """An input: the current overlay and the cluster's measurements. The advisor fills in `seen.news_per_s` itself."""
 
     shape: Shape
     seen: Seen
 
 
 class Survey(msgspec.Struct, frozen=True):
-    """An effect: look at the cluster, and say what is seen."""
+    """An effect: measure the cluster, and report the result with `Looked`."""
 
 
 class Recommend(msgspec.Struct, frozen=True):
-    """An effect: another overlay has been much cheaper for a while."""
+    """An effect: switching to `shape` is advisable, because it has been clearly cheaper for `hold_s`."""
 
     shape: Shape
     why: str
 
 
 class Advisor:
-    """Measures the cluster periodically, and recommends an overlay that has stayed clearly cheaper than the current
-    one.
-    """
+    """Measures the cluster periodically, and recommends an overlay that stays clearly cheaper than the current one."""
 
     def __init__(self, settings: AdvisorSettings, now: float) -> None:
         self._settings = settings
-        self._news = 0.0  # counted, the old ones less
+        self._news = 0.0  # count of updates, with exponential decay
         self._news_at = now
         self._look_at = now + settings.interval_s
-        self._quiet_until = now + settings.cooldown_s  # a cluster that forms is not judged
-        self._better: tuple[Shape, float] | None = None  # which one is, and since when
+        self._quiet_until = now + settings.cooldown_s  # no advice while the cluster forms
+        self._better: tuple[Shape, float] | None = None  # the clearly cheaper overlay, and since when
 
     def handle(self, input: BroadcastHeard | TopologyInstalled | Looked | Tick, now: float) -> list[Survey | Recommend]:
-        """Take in one input."""
+        """Process one input, and return the effects."""
         match input:
             case BroadcastHeard():
                 self._news = self._decayed(now) + 1
@@ -195,7 +196,7 @@ class Advisor:
         return self._look_at
 
     def news_per_s(self, now: float) -> float:
-        """Return the recent rate of changes that all members hear."""
+        """Return the recent rate of updates that every member must receive."""
         return self._decayed(now) / self._settings.news_s
 
     def _decayed(self, now: float) -> float:
@@ -205,7 +206,8 @@ class Advisor:
         ranked = costs(seen, self._settings)
         best = ranked[0]
         runs = next((cost for cost in ranked if cost.shape is shape), None)
-        # A static overlay is the operator's choice. An overlay that has lost all its servers serves no member.
+        # A static overlay is the operator's choice. A client-server overlay without servers has no cost entry, and must
+        # be replaced.
         much_better = shape is not Shape.STATIC and (
             runs is None or runs.total_us > self._settings.factor * best.total_us > 0
         )

@@ -4,4 +4,4 @@ __all__ = ("RemoteProtocolError",)
 
 
 class RemoteProtocolError(Exception):
-    """A peer sent bytes that are no message of the protocol. Count it, report it, drop it."""
+    """A peer sent bytes that are not a message of the protocol. The driver counts, reports and drops them."""

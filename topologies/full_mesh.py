@@ -1,8 +1,8 @@
 """The full mesh: every member is a neighbour, as long as it is alive or suspect.
 
-n - 1 links a node, and no routing: right for clusters up to some tens of nodes. A suspect keeps its link, since the
-probes that may clear it go over that link; the dead lose theirs, with what was queued, and it is
-`fdn.topologies.healer` that looks for them.
+Each node has n - 1 links, and needs no routing. That suits clusters of up to some tens of nodes. A suspect keeps its
+link, because the probes that may clear it use that link. A dead member loses its link and the messages queued on it;
+`fdn.topologies.healer` dials it again.
 """
 
 from collections.abc import Mapping

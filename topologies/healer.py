@@ -1,18 +1,20 @@
-"""Partition healing: it periodically dials the seeds and the members that are believed dead.
+"""Healing of network partitions: a schedule for dialling the seeds and the members that are believed dead.
 
-SWIM alone never heals a partition that outlasts the suspicions: each side holds the other dead, and the dead are
-neither probed nor gossiped to. memberlist has this hole (its issue 222); Serf dials failed nodes every 30 s, with a
-probability. Here every 1 to 2 s a few remembered endpoints are dialled, round robin; a handshake that succeeds is a
-`Met` for SWIM, and what follows (refutation, push-pull) brings the sides together. One answer from the other side is
-enough, so the fan may be small however many are gone; and in a large cluster each member dials less, because all dial
-the same endpoints: a connection costs both ends milliseconds.
+SWIM alone never heals a partition that outlasts the suspicion timeout. Each side believes the other dead, and dead
+members get neither probes nor gossip. memberlist has this gap (its issue 222); Serf dials failed nodes every 30 s, with
+a probability.
+
+Here a few remembered endpoints are dialled every 1 to 2 s, round robin. A successful handshake is a `Met` for SWIM,
+whose refutation and push-pull then merge the sides. One reply from the other side is enough, so the fan-out may be
+small however many members are lost. In a large cluster each member dials less, because all members dial the same
+endpoints, and a connection costs both ends milliseconds.
 
 The driver's duties, in order:
 
-1. Hand over each `MemberChanged` of SWIM.
-2. On `Dial` try the endpoint once, on the channel named at construction, and give SWIM the `Met` that a handshake
-   yields. The connection need not be kept: SWIM and the overlay open what they need.
-3. When a seed answered, report its node id with `SeedAnswered`, also if it was this node itself.
+1. Feed each `MemberChanged` of SWIM.
+2. On `Dial`, try the endpoint once, on the channel named at construction. If the handshake succeeds, give SWIM a `Met`.
+   The connection need not be kept: SWIM and the overlay open their own.
+3. When a seed replies, report its node id with `SeedAnswered`, even if the seed is this node.
 4. Call `handle(Tick(), now)` when `next_deadline()` has come.
 """
 
@@ -37,15 +39,16 @@ _LIVE: Final = (Status.ALIVE, Status.SUSPECT)
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class HealerSettings:
-    """How eagerly to dial.
+    """The intervals and the fan-out of the dialling rounds.
 
     Attributes:
-        interval_min_s: Least time between rounds; each round waits a random time up to `interval_max_s`, so that the
-            sides of a partition do not dial in step. Longer saves connection attempts and delays healing.
+        interval_min_s: Least time between rounds. Each round waits a random time up to `interval_max_s`, so that the
+            sides of a partition do not dial in step. A longer time saves connection attempts, and delays healing.
         interval_max_s: Most time between rounds.
         join_interval_s: Time between rounds while this node knows no other live member. Jittered by half.
-        fan_max: Dials a round.
-        diallers_max: Live members up to which each dials `fan_max`. A larger cluster makes no more dials in total.
+        fan_max: Most dials per round.
+        diallers_max: Cluster size up to which each member makes `fan_max` dials. A larger cluster shares the same
+            total.
     """
 
     interval_min_s: float = 1.0
@@ -64,14 +67,14 @@ class HealerSettings:
 
 
 class SeedAnswered(msgspec.Struct, frozen=True):
-    """Behind this seed is that node."""
+    """An input: the node `node` replied at the seed `endpoint`."""
 
     endpoint: str
     node: NodeId
 
 
 class SeedsAdded(msgspec.Struct, frozen=True):
-    """Join through these as well."""
+    """An input: further seeds to join through. They stay seeds, whatever discovery finds later."""
 
     endpoints: tuple[str, ...]
 
@@ -86,8 +89,9 @@ HealerInput = MemberChanged | SeedAnswered | SeedsAdded | SeedsFound | Tick
 
 
 class Dial(msgspec.Struct, frozen=True):
-    """Dial once. `peer` is the endpoint's last known node, or None for a seed. Any node that answers is a `Met` for
-    SWIM.
+    """An effect: dial an endpoint once. Any node that replies is a `Met` for SWIM.
+
+    `peer` is the endpoint's last known node, or None for a seed.
     """
 
     endpoint: str
@@ -99,9 +103,9 @@ class Healer:
     """One node's schedule for dialling lost members and seeds.
 
     Args:
-        me: Our node id: a seed may turn out to be ourselves, and is then never dialled again.
+        me: This node's id. A seed that turns out to be this node is never dialled again.
         seeds: Endpoints to join through.
-        channel: Which of a member's endpoints is dialled; seeds are endpoints of this channel.
+        channel: The channel on which members are dialled. Seeds are endpoints of this channel.
         settings: Intervals and limits.
         rng: For the jitter.
     """
@@ -113,15 +117,15 @@ class Healer:
         self._channel = channel
         self._settings = settings
         self._rng = rng
-        self._seeds: dict[str, NodeId | None] = dict.fromkeys(seeds)  # seed -> the node that last answered there
-        self._found: frozenset[str] = frozenset()  # those seeds that are such only while they are found
+        self._seeds: dict[str, NodeId | None] = dict.fromkeys(seeds)  # seed -> the node that last replied there
+        self._found: frozenset[str] = frozenset()  # seeds from discovery, kept only while it finds them
         self._live: dict[NodeId, str] = {}
         self._dead: dict[NodeId, str] = {}
-        self._dialled: dict[str, int] = {}  # which dial of all was an endpoint's last
+        self._dialled: dict[str, int] = {}  # endpoint -> sequence number of its last dial
         self._dial_count = 0
         self._next_at = -math.inf  # the first round is due at once
-        self._listeners: Counter[str] = Counter()  # live members by endpoint
-        self._is_looking_now: bool | None = None  # until something changes: it is asked for after every input
+        self._listeners: Counter[str] = Counter()  # number of live members at each endpoint
+        self._is_looking_now: bool | None = None  # cached, because `next_deadline` runs after every input
 
     def handle(self, input: HealerInput, now: float) -> list[Dial]:
         match input:
@@ -159,7 +163,7 @@ class Healer:
             del self._seeds[endpoint]
         self._is_looking_now = None
         new = found - self._seeds.keys()
-        self._found = (self._found & found) | new  # a seed that was added for good stays one
+        self._found = (self._found & found) | new  # an explicitly added seed stays permanent
         if new:
             self._add_seeds(sorted(new), now)
 
@@ -170,7 +174,7 @@ class Healer:
             and after.status in _LIVE
             and after.endpoints.get(self._channel) == self._live.get(peer, "")
         ):
-            return  # most changes: it lives where it lived
+            return  # the common case: still alive at the same endpoint
         idle = not self._is_looking()
         self._is_looking_now = None
         self._dead.pop(peer, None)
@@ -196,7 +200,7 @@ class Healer:
         if not wanted:
             return []
         self._next_at = now + self._pause_s()
-        order = self._rng.sample(list(wanted), len(wanted))  # not all members the same first
+        order = self._rng.sample(list(wanted), len(wanted))  # members break ties differently
         chosen = sorted(order, key=lambda endpoint: self._dialled.get(endpoint, 0))[: self._fan()]
         self._dialled = {endpoint: at for endpoint, at in self._dialled.items() if endpoint in wanted}
         for endpoint in chosen:
@@ -205,6 +209,7 @@ class Healer:
         return [wanted[endpoint] for endpoint in chosen]
 
     def _is_looking(self) -> bool:
+        """Return whether any endpoint needs dialling."""
         if self._is_looking_now is None:
             self._is_looking_now = next(self._wanted(), None) is not None
         return self._is_looking_now
@@ -219,6 +224,7 @@ class Healer:
                 yield Dial(endpoint, None, "it is a seed")
 
     def _fan(self) -> int:
+        """Return the number of dials for this round: this node's share of the cluster's total, rounded at random."""
         settings = self._settings
         share = settings.fan_max * min(1.0, settings.diallers_max / (len(self._live) + 1))
         return int(share + self._rng.random())

@@ -1,4 +1,4 @@
-"""The links that an overlay holds: each is asked for once, however many reasons there are for it."""
+"""The set of links that an overlay holds. It emits one `Connect` per link, however many reasons the link has."""
 
 from collections.abc import Mapping
 
@@ -34,18 +34,18 @@ class HeldLinks:
         return link is not None and link.is_up
 
     def mark(self, node: NodeId, is_up: bool) -> None:
-        """A link has opened, or was lost; news of one that is no longer held means nothing."""
+        """Record that a link has opened or was lost. A link that is not held is ignored."""
         link = self._links.get(node)
         if link is not None:
             link.is_up = is_up
 
     def endpoints(self, node: NodeId) -> Mapping[str, str]:
-        """Where a peer with a link listens; empty for all others."""
+        """Return the endpoints of a linked peer; an empty map for any other node."""
         link = self._links.get(node)
         return {} if link is None else link.endpoints
 
     def hold(self, node: NodeId, endpoints: Mapping[str, str]) -> list[OverlayEffect]:
-        """Want a link; returns what has to be done for it."""
+        """Hold a link, and return the effects that open it, or that reopen it if the endpoints have changed."""
         link = self._links.get(node)
         if link is not None and link.endpoints == endpoints:
             return []
@@ -54,9 +54,9 @@ class HeldLinks:
         return [connect] if link is None else [DropLink(node, "it moved"), connect]
 
     def shrink(self) -> None:
-        """Give back the memory of links that are held no more."""
+        """Rebuild the map, to free the memory of released links."""
         self._links = {node: self._links[node] for node in self._links}
 
     def release(self, node: NodeId, why: str) -> list[OverlayEffect]:
-        """Want it no more."""
+        """Release a link, and return the effect that drops it, if it was held."""
         return [] if self._links.pop(node, None) is None else [DropLink(node, why)]

@@ -2,16 +2,16 @@
 
 The driver's duties, in order:
 
-1. Hand each `MemberChanged` of SWIM to the overlay, and carry out the effects in their order. `Connect` means: keep a
-   link there, dialling again when it is lost, until `DropLink`.
-2. Tell it what becomes of those links: `LinkUp` each time one opens, `LinkDown` each time one is lost or a dial fails.
-3. Carry `OverlaySend` over the link to that peer, behind what went before it; while the link is still being dialled the
-   message waits for it. Without a link it goes over a connection made for it. It may be lost.
-4. Hand in what the peers' overlays say as `OverlayReceived`; `sender` is the node id from the connection's handshake.
-5. `Pinned` names all the peers to which direct links are kept whatever the overlay chooses, each time anew.
-6. Call `handle(Tick(), now)` when `next_deadline()` has come; ask for it again after every input.
-7. `neighbours()` is where broadcasts and probes go. A peer that leaves it may keep its link for a moment: what was sent
-   to it before still arrives, what comes afterwards goes elsewhere.
+1. Feed each `MemberChanged` of SWIM to the overlay, and carry out the effects in their order. After `Connect`, keep a
+   link to the peer until `DropLink`, and dial again when it is lost.
+2. Report the state of those links: `LinkUp` each time one opens, `LinkDown` each time one is lost or a dial fails.
+3. Send each `OverlaySend` over the link to its peer, in order. Queue it while the link is being dialled. Without a
+   link, open a connection for it. The message may be lost.
+4. Feed the peers' overlay messages as `OverlayReceived`; `sender` is the node id from the connection's handshake.
+5. Feed `Pinned` with the complete set of peers that keep a direct link, whatever the overlay chooses.
+6. Call `handle(Tick(), now)` when `next_deadline()` has come; query the deadline again after every input.
+7. Send broadcasts and probes to `neighbours()`. A former neighbour may keep its link briefly, so that earlier messages
+   still arrive. Later messages go elsewhere.
 """
 
 from collections.abc import Mapping, Sequence
@@ -45,10 +45,10 @@ class OverlayMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class LinkUp(msgspec.Struct, frozen=True):
-    """The link to this peer has opened: what is sent now arrives, or the link is lost."""
+    """The link to this peer has opened. From now on, a sent message arrives unless the link is lost."""
 
     peer: NodeId
-    took_s: float = 0.0  # from the dial to the answer, a few round trips; 0: not known
+    took_s: float = 0.0  # time from the dial to the peer's reply, a few round trips; 0 if unknown
 
 
 class LinkDown(msgspec.Struct, frozen=True):
@@ -59,17 +59,17 @@ class LinkDown(msgspec.Struct, frozen=True):
 
 
 class OverlayReceived(msgspec.Struct, frozen=True):
-    """A message came in."""
+    """An overlay message arrived from a peer."""
 
     sender: NodeId
     message: OverlayMessage
 
 
 class Pinned(msgspec.Struct, frozen=True):
-    """Direct links are kept to these, and to no others for this reason.
+    """Replace the set of pinned peers, which keep a direct link whatever the overlay chooses.
 
-    All pinned nodes are given the same peers: that we ourselves are among them means nothing. To each belong its
-    endpoints, or None while it does not live: its link is held when membership tells that it does.
+    All pinned nodes get the same set, so an overlay ignores its own node in it. Each peer maps to its endpoints, or to
+    None while it is not alive. Its link then opens when membership reports it alive.
     """
 
     peers: Mapping[NodeId, Mapping[str, str] | None]
@@ -88,21 +88,21 @@ class Connect(msgspec.Struct, frozen=True):
 
 
 class DropLink(msgspec.Struct, frozen=True):
-    """Give up the link to this peer, and what is queued on it."""
+    """Close the link to this peer, and discard the messages queued on it."""
 
     peer: NodeId
     reason: str
 
 
 class OverlaySend(msgspec.Struct, frozen=True):
-    """Say this to a peer. The endpoints are for when there is no link; empty where only membership knows them."""
+    """Send a message to a peer. `endpoints` serve if there is no link; they are empty if only membership knows them."""
 
     peer: NodeId
     message: OverlayMessage
     endpoints: Mapping[str, str]
 
 
-OverlayEffect = Connect | DropLink  # what every overlay asks of the links; those that talk ask for `OverlaySend` too
+OverlayEffect = Connect | DropLink  # the effects of every overlay; overlays with messages also emit `OverlaySend`
 
 
 class Overlay(Protocol):
@@ -113,4 +113,4 @@ class Overlay(Protocol):
     def next_deadline(self) -> float | None: ...
 
     def neighbours(self) -> frozenset[NodeId]:
-        """The peers to which links are wanted now."""
+        """Return the current neighbours, to which broadcasts and probes go."""

@@ -1,17 +1,17 @@
 """Replicated node records: each node owns one versioned, opaque record, which every member holds. The newest wins.
 
-A record is pushed to all peers when it is published, or broadcast where links are few. What that missed is found by
-anti-entropy (`fdn.topologies.anti_entropy`): replicas are compared by the digests of their Merkle trees when a link
-opens, and with a random peer from time to time. Under an overlay of few links, every sixth round dials any member:
-neighbours may be a clique that no broadcast enters. Equal ones say so in some twenty bytes, however many nodes there
-are; where they differ, each gives what it holds in a later version, third-party records included, so that a record
-reaches nodes to which its owner has no link.
+A published record is pushed to all peers, or broadcast under a partial overlay (one that is not a full mesh).
+Anti-entropy (`fdn.topologies.anti_entropy`) repairs what that misses. Replicas compare their Merkle trees when a link
+opens, and periodically with a random peer. Equal replicas exchange about twenty bytes, however many nodes there are.
+Otherwise each sends its newer records, including those of third parties, so a record reaches nodes to which its owner
+has no link. Under a partial overlay, every sixth round is *wide*: it picks any live member, because the neighbours may
+be a clique that no broadcast enters.
 
-In a large cluster with few links, a node passes the records that a neighbour sent on to its other neighbours, several
-in one message. The owners in a crowd use that instead of one broadcast each.
+In a large cluster with a partial overlay, a node forwards the records from one neighbour to its other neighbours, in
+batches. During a join storm, owners use this forwarding instead of one broadcast each.
 
-The version is (generation, counter): a restarted owner outranks its earlier records. Versions only rise, so a record
-needs no clock, and any order of messages gives the same end.
+The version is (boot generation, counter), so a restarted owner outranks its earlier records. Versions only rise, so a
+record needs no clock, and replicas converge whatever the order of messages.
 
 A faulty member can forge another member's record. The owner learns of it, at the latest from a linked member that holds
 the forgery, and publishes a higher version. So that a higher version always exists, a large version jump is accepted
@@ -19,16 +19,16 @@ only from the owner. The owner's own record also overrides any such jump. Forged
 memory, because records of live members evict them.
 
 A member that is believed dead is often alive. Its record is hidden, and reappears as soon as the member is known to be
-alive. Fetching it again would take round trips to a member that was just too busy to answer.
+alive. Fetching it again would take round trips to a member that was just too busy to reply.
 
 The driver's duties, in order:
 
-1. `PeerUp` when a link to a living member on which messages can be sent has opened (again); `PeerGone` when membership
-   says that it is dead, left or forgotten. A peer that is gone is not listened to, and its record is hidden.
-2. `PeerAlive` when membership learns of a living member, or that one lives after all; then `PeerUp` if there is a link.
-3. Under an overlay of few links: `PeerUp` for neighbours, `PeerDown` when one is a neighbour no more, and
-   `Broadcasts(True)`: what is published then comes as `RecordPublished`, to be broadcast, and is sent to no peer.
-4. Carry out the effects; `Send` never waits and may fail.
+1. Feed `PeerUp` whenever a usable link to a live member opens. Feed `PeerGone` when membership reports a member dead,
+   left or forgotten. Its messages are then ignored, and its record is hidden.
+2. Feed `PeerAlive` when membership reports a new or revived member; then `PeerUp` if there is a link.
+3. Under a partial overlay, feed `PeerUp` and `PeerDown` as the neighbours change, and `Broadcasts(True)`. A published
+   record then yields `RecordPublished`, for the driver to broadcast, instead of a send to each peer.
+4. Carry out the effects; `RecordSend` never waits and may fail.
 5. Call `handle(Tick(), now)` when `next_deadline()` has come.
 """
 
@@ -89,17 +89,17 @@ __all__ = (
 Version = tuple[int, int]  # (boot generation, counter), compared as a tuple
 _VERSION_PART_MAX: Final = 2**53
 _LEAP_MAX: Final = 2**24  # largest credible gap between two received versions
-_FIRST_MAX: Final = 2**48  # to begin with
+_FIRST_MAX: Final = 2**48  # largest credible counter in the first version received of an owner
 _ID_BYTES_MAX: Final = 256
-_ENTRY_BYTES: Final = 32  # around the key and the payload of an encoded record
-_WIDE_ROUND = 6  # a round with a member that is no neighbour costs a connection
-_BATCH_S: Final = 0.2  # between two batches of records to the neighbours
+_ENTRY_BYTES: Final = 32  # encoding overhead of a record, beyond its key and payload
+_WIDE_ROUND = 6  # one round in this many may pick a non-neighbour, which costs a connection
+_BATCH_S: Final = 0.2  # time between two batches of forwarded records
 _STARVED_BATCH_S: Final = 1.5
-_LISTED_MAX: Final = 128  # in a cluster up to this size differences are found in one step, for 60 bytes a node
+_LISTED_MAX: Final = 128  # up to this cluster size, one listing finds all differences, at 60 bytes per node
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """What one node says of itself."""
+    """The versioned payload that one node publishes about itself."""
 
     owner: NodeId
     version: Version
@@ -110,13 +110,16 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
 
 class Publish(msgspec.Struct, frozen=True):
-    """This is our record from now on."""
+    """Replace this node's own record."""
 
     payload: bytes
 
 
 class RecordReceived(msgspec.Struct, frozen=True):
-    """A message came in. `passes_on` is False if the other members get its records another way."""
+    """A message arrived. `passes_on` is True if its new records may be forwarded to the neighbours.
+
+    It is False if the other members get these records by another route.
+    """
 
     sender: NodeId
     message: Message
@@ -124,23 +127,26 @@ class RecordReceived(msgspec.Struct, frozen=True):
 
 
 class PassOn(msgspec.Struct, frozen=True):
-    """Send this owner's record to the neighbours, with the next batch."""
+    """Forward this owner's record to the neighbours, with the next batch."""
 
     owner: NodeId
 
 
 class PeerUp(msgspec.Struct, frozen=True):
-    """A link to this peer has opened. Without `compares`, the peer gets only our own record."""
+    """A link to this peer has opened.
+
+    If `compares`, start an anti-entropy round; otherwise send only the own record.
+    """
 
     peer: NodeId
     compares: bool = True
 
 
 class PeerAlive(msgspec.Struct, frozen=True):
-    """It is a living member, neighbour or not; messages to it find a way.
+    """A member is alive and reachable, whether or not it is a neighbour.
 
     Attributes:
-        restarted: It is another process than the one that was gone, which may serve something else.
+        restarted: The member is a new process, which may offer other services. Its hidden record is discarded.
     """
 
     peer: NodeId
@@ -148,19 +154,19 @@ class PeerAlive(msgspec.Struct, frozen=True):
 
 
 class PeerGone(msgspec.Struct, frozen=True):
-    """It is dead, has left, or is forgotten."""
+    """A member is dead, has left, or was forgotten."""
 
     peer: NodeId
 
 
 class PeerDown(msgspec.Struct, frozen=True):
-    """It is no neighbour any more, and lives."""
+    """A live member has stopped being a neighbour."""
 
     peer: NodeId
 
 
 class Broadcasts(msgspec.Struct, frozen=True):
-    """Whether what is published is broadcast, instead of sent to each peer."""
+    """Choose whether a published record is broadcast, or sent to each peer."""
 
     on: bool
 
@@ -171,14 +177,14 @@ RecordsInput = Publish | RecordReceived | PassOn | PeerAlive | PeerUp | PeerDown
 
 
 class RecordSend(msgspec.Struct, frozen=True):
-    """Send to `peer` if there is a way to it; may be lost."""
+    """Send a message to `peer` if there is a route to it. The message may be lost."""
 
     peer: NodeId
     message: Message
 
 
 class RecordChanged(msgspec.Struct, frozen=True):
-    """Another node's record is this now; None: it is gone."""
+    """Another node's record has changed. `payload` is None if the record was removed or hidden."""
 
     owner: NodeId
     version: Version
@@ -196,14 +202,14 @@ RecordsEffect = RecordSend | RecordChanged | RecordPublished
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RecordsSettings:
-    """Bounds and pace; how replicas are compared is in `AntiEntropySettings`.
+    """The size limits and the sync interval of the records. `AntiEntropySettings` has the details of comparison.
 
     Attributes:
-        sync_interval_s: Replicas are compared with one random peer this often, jittered by a quarter. It repairs what
-            pushes lost; shorter costs some twenty bytes each time while nothing is missing.
-        record_bytes_max: Longest payload, ours and others'.
-        records_max: Records held.
-        total_bytes_max: Bytes held in all of them.
+        sync_interval_s: Time between anti-entropy rounds with a random peer, jittered by a quarter. The rounds repair
+            lost pushes. Each costs about twenty bytes while nothing is missing.
+        record_bytes_max: Longest payload of any node's record.
+        records_max: Most records held.
+        total_bytes_max: Most bytes held in all records together.
     """
 
     sync_interval_s: float = 5.0
@@ -216,7 +222,7 @@ class RecordsSettings:
 
     @classmethod
     def local(cls) -> "RecordsSettings":
-        """Loopback: bytes cost little, so repairs can be frequent."""
+        """Return the settings for loopback, where bytes cost little, so repairs can be frequent."""
         return cls(sync_interval_s=1.0)
 
 
@@ -233,14 +239,14 @@ class RecordsStats:
 
 
 class Records:
-    """One node's copy of all records.
+    """One node's replica of all records.
 
     Args:
-        me: Our node id.
-        generation: Our boot generation: the first half of our versions.
+        me: This node's id.
+        generation: This node's boot generation: the first component of its versions.
         settings: Limits and intervals.
         rng: For the choice of peers and the jitter.
-        is_starved: Returns whether the machine lacks processors. Records are then passed on in fewer messages.
+        is_starved: Returns whether the machine is short of processor time. Records are then forwarded in fewer batches.
     """
 
     def __init__(
@@ -265,11 +271,11 @@ class Records:
             ),
             rng,
         )
-        self._held: dict[NodeId, Record] = {}  # the same as in the replica: views ask for all of them again and again
+        self._held: dict[NodeId, Record] = {}  # mirrors `_replica`, because views read all records often
         self._peers: dict[NodeId, None] = {}
-        self._alive: dict[NodeId, None] = {}  # those and all other living members
-        self._gone: dict[NodeId, Record | None] = {}  # the longest gone first, with what is laid aside
-        self._unsent: dict[NodeId, dict[NodeId, None]] = {}  # by neighbour, the owners of the records to pass on
+        self._alive: dict[NodeId, None] = {}  # all live members, including `_peers`
+        self._gone: dict[NodeId, Record | None] = {}  # departed members, oldest first, with their hidden records
+        self._unsent: dict[NodeId, dict[NodeId, None]] = {}  # neighbour -> owners of the records to forward
         self._batch_at = -math.inf
         self._aside_bytes = 0
         self._broadcasts = False
@@ -278,15 +284,15 @@ class Records:
         self._tick_count = self._pushed_count = self._ignored_count = 0
 
     def get(self, owner: NodeId) -> Record | None:
-        """The record of a node that is not gone, or our own."""
+        """Return a node's record; None if it is unknown or hidden."""
         return self._held.get(owner)
 
     def peers(self) -> list[NodeId]:
-        """Return the members that are up."""
+        """Return the linked peers."""
         return list(self._peers)
 
     def published(self) -> Message | None:
-        """Our record, as it is broadcast; None before there is one."""
+        """Return this node's record as a message to broadcast; None before the first `Publish`."""
         own = self._replica.get(self._me.encode())
         return None if own is None else Entries((own,))
 
@@ -307,10 +313,10 @@ class Records:
         )
 
     def handle(self, input: RecordsInput, now: float) -> list[RecordsEffect]:
-        """Take in one input; returns what to do, in this order.
+        """Process one input, and return the effects in the order in which to carry them out.
 
         Raises:
-            ValueError: Our own record is longer than `record_bytes_max`.
+            ValueError: This node's own record is longer than `record_bytes_max`.
         """
         self._now = now
         match input:
@@ -358,7 +364,7 @@ class Records:
 
     @property
     def has_batch(self) -> bool:
-        """Whether records wait to be passed on, so that the next tick is urgent."""
+        """Whether records are waiting to be forwarded, so that the next tick is urgent."""
         return bool(self._unsent)
 
     # -- inputs
@@ -372,6 +378,7 @@ class Records:
             self._tick_count += 1
 
     def _pass_on_from(self, sender: NodeId, message: Message) -> None:
+        """Queue the changed records for the other neighbours, and cancel forwards that the sender already has."""
         if isinstance(message, Entries) and (unsent := self._unsent.get(sender)):
             for entry in message.entries:
                 owner = NodeId(entry.key.decode(errors="replace"))
@@ -430,7 +437,7 @@ class Records:
         self._peers.pop(peer, None)
         self._alive.pop(peer, None)
         self._choose_partners()
-        self._forget(peer)  # said twice, it is forgotten, or has left
+        self._forget(peer)  # a second `PeerGone` (forgotten, or left) discards the hidden record
         if len(self._gone) >= self._settings.records_max:
             self._forget(next(iter(self._gone)))
         self._gone[peer] = record = self._drop(peer)
@@ -442,13 +449,13 @@ class Records:
             self._gone[longer_gone] = None
 
     def _forget(self, peer: NodeId) -> Record | None:
-        """That it is gone; returns the record that was laid aside."""
+        """Remove a peer from the departed members, and return its hidden record, if any."""
         record = self._gone.pop(peer, None)
         self._aside_bytes -= _size(record)
         return record
 
     def _drop(self, owner: NodeId) -> Record | None:
-        """Hold its record no more; returns it."""
+        """Remove an owner's record from the replica, and return it."""
         record = self._held.pop(owner, None)
         if record is not None:
             self._feed(Drop(owner.encode()))
@@ -468,7 +475,7 @@ class Records:
             self._feed(AntiEntropyReceived(sender, message))
 
     def _take(self, sender: NodeId, entries: tuple[VersionedEntry, ...]) -> None:
-        """Store these records if there is room. Records of live members evict others."""
+        """Store records. If a live member's record does not fit, evict the records of non-members and try again."""
         self._feed(AntiEntropyReceived(sender, Entries(entries)))
         refused = tuple(filter(self._is_missing, entries))
         if refused:
@@ -479,13 +486,17 @@ class Records:
                 self._feed(AntiEntropyReceived(sender, Entries(refused)))
 
     def _is_missing(self, entry: VersionedEntry) -> bool:
-        """Whether a living member has said this, and we do not hold it."""
+        """Return whether an entry belongs to a live member, and is newer than the stored record."""
         owner = NodeId(entry.key.decode())
         held = self._held.get(owner)
         return owner in self._alive and (held is None or held.version < entry.version)
 
     def _is_welcome(self, sender: NodeId, entry: VersionedEntry) -> bool:
-        """Return whether to accept a node's record from a third party."""
+        """Return whether to store a received record, and defend against forgeries.
+
+        A record that claims to be this node's own is never stored. If its version is credible and outranks or conflicts
+        with the true record, this node publishes a higher version.
+        """
         owner = self._owner(entry)
         if owner is None or owner in self._gone:
             self._ignored_count += 1
@@ -497,7 +508,7 @@ class Records:
                 self._ignored_count += leaps
                 return not leaps
             if held is not None and _leaps(held.version, entry.version):
-                self._feed(Drop(entry.key))  # our copy was forged: the owner's record overrides it
+                self._feed(Drop(entry.key))  # the stored record was forged: the owner's record overrides it
             return True
         if _leaps(entry.version, self._version):
             self._ignored_count += 1
@@ -544,7 +555,8 @@ class Records:
                 case EntryChanged(entry, sender):
                     owner = NodeId(entry.key.decode())
                     if owner in self._held and sender != owner and owner in self._peers:
-                        # It has sent us nothing of the kind. If that was lost it costs little to tell it what it knows.
+                        # A linked owner should have sent this update itself. Echo it, so that the owner can refute a
+                        # forgery. That costs little if its push was merely lost.
                         self._out.append(RecordSend(owner, Entries((entry,))))
                     self._held[owner] = Record(owner, entry.version, entry.value)
                     self._out.append(RecordChanged(owner, entry.version, entry.value))
@@ -571,7 +583,7 @@ def _size(record: Record | None) -> int:
 
 
 def _leaps(version: Version, held: Version | None) -> bool:
-    """Whether a version is so far above another that its owner cannot have published so often in between."""
+    """Return whether `version` is implausibly far above `held`: no owner could have published so often in between."""
     generation, counter = version
     if held is None:
         return counter > _FIRST_MAX

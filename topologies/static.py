@@ -1,8 +1,8 @@
 """The static overlay: links only between configured pairs of members.
 
-For networks whose shape is known better than any protocol could find out, and for tests. Nothing is repaired here:
-where a link is missing a member cannot be reached, until it is back or the list is changed. All nodes are given the
-same list, so that views are symmetric.
+It serves tests, and networks whose shape the operator knows better than any protocol could discover. The overlay
+repairs nothing: a member whose link is down stays unreachable until the link is back or the list changes. All nodes get
+the same list, so the neighbour relation is symmetric.
 """
 
 from collections.abc import Iterable, Mapping
@@ -21,16 +21,16 @@ class StaticOverlay:
     """An `Overlay` that links the configured pairs.
 
     Args:
-        me: Our node id.
-        name: Our name, as it stands in the pairs.
+        me: This node's id.
+        name: This node's name, as the pairs spell it.
         pairs: Names of members that are to be neighbours, in either order.
     """
 
     def __init__(self, me: NodeId, name: str, pairs: Iterable[tuple[str, str]]) -> None:
         self._me = me
         self._peers = {other if one == name else one for one, other in pairs if name in (one, other)} - {name}
-        self._living: dict[NodeId, Mapping[str, str]] = {}  # those of them that live
-        self._pinned: dict[NodeId, Mapping[str, str] | None] = {}  # None while it is dead
+        self._living: dict[NodeId, Mapping[str, str]] = {}  # endpoints of the live members in `_peers`
+        self._pinned: dict[NodeId, Mapping[str, str] | None] = {}  # endpoints; None while the peer is dead
         self._links = HeldLinks()
 
     def handle(self, input: OverlayInput, now: float) -> list[OverlayEffect]:
@@ -66,6 +66,6 @@ class StaticOverlay:
         return self._follow(peer, "not in the list")
 
     def _follow(self, peer: NodeId, why: str) -> list[OverlayEffect]:
-        """Hold the link to this peer if it is wanted now, else give it up."""
+        """Keep the link to a live configured or pinned peer; otherwise drop the link with the reason `why`."""
         endpoints = self._living.get(peer, self._pinned.get(peer))
         return self._links.release(peer, why) if endpoints is None else self._links.hold(peer, endpoints)

@@ -1,6 +1,6 @@
 """Versioning of protocol messages: each is a MessagePack array `[version, message]`.
 
-Within a version fields are only appended, with defaults. A higher one is for what cannot be appended.
+Within a version, fields are only appended, with defaults. Any other change needs a higher version.
 """
 
 from typing import Final
@@ -16,16 +16,16 @@ _decoder: Final = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw])
 
 
 def pack(version: int, message: msgspec.Struct) -> bytes:
-    """The bytes of a message of this version."""
+    """Serialize a message with its version."""
     return _encoder.encode((version, message))
 
 
 def unpack(data: bytes | bytearray | memoryview | msgspec.Raw, version: int) -> msgspec.Raw:
-    """The message in these bytes, not decoded.
+    """Check the version, and return the message without decoding it.
 
     Raises:
-        RemoteProtocolError: It is of another version.
-        msgspec.MsgspecError: There is none.
+        RemoteProtocolError: The message has another version.
+        msgspec.MsgspecError: The bytes are not a versioned message.
     """
     found, message = _decoder.decode(data)
     if found != version:

@@ -1,8 +1,8 @@
-"""`file:///PATH`: the addresses in a file, which is read again when it changes.
+"""The source `file:///PATH`: the addresses in a file, which is read again when it changes.
 
-One address a line, `HOST:PORT` or `tcp://HOST:PORT`; without a port it is 7400. What stands behind `#` or `%` is a
-comment. A line of Erlang's `.hosts.erlang`, `'host.example.org'.`, is read as that host. A bad line is reported, and
-the other lines count.
+Each line holds one address, `HOST:PORT` or `tcp://HOST:PORT`; the default port is 7400. `#` or `%` begins a comment. A
+line of Erlang's `.hosts.erlang`, `'host.example.org'.`, is read as that host. A bad line is reported, and the other
+lines are still used.
 """
 
 import asyncio
@@ -35,10 +35,10 @@ class AddressesFile:
 
     def __init__(self, source: Source, around: Surroundings) -> None:
         self._path = Path(source.path)
-        self._read: tuple[int, ...] | None = None  # which state of the file was read last
+        self._read: tuple[int, ...] | None = None  # inode, size and mtime at the last read
 
     async def look(self) -> Found:
-        """See `fdn.discovery.strategy.Strategy`."""
+        """Wait until the file has changed, and return its addresses. The first call does not wait."""
         await self._change()
         try:
             text = read_text(self._path, strict=False)
@@ -58,16 +58,17 @@ class AddressesFile:
             faults[_FAULTS_SHOWN_MAX:] = [f"and {len(faults) - _FAULTS_SHOWN_MAX} more lines"]
         if faults and not nodes:
             raise LookFailed("; ".join(faults))
-        return Found(nodes, is_whole=not faults, fault="; ".join(faults))  # a mistyped node has not left
+        return Found(nodes, is_whole=not faults, fault="; ".join(faults))  # a mistyped address must not count as gone
 
     async def close(self) -> None:
-        """See `fdn.discovery.strategy.Strategy`."""
+        """Do nothing: the file is not kept open."""
 
     async def _change(self) -> None:
+        """Poll the file until it differs from the state that was read last."""
         while True:
             state = self._state()
             if state != self._read:
-                self._read = state  # also if it then cannot be read: it will not be better before it changes
+                self._read = state  # even if the read fails: a retry is pointless until the file changes
                 return
             await asyncio.sleep(_GLANCE_S)
 
@@ -75,7 +76,7 @@ class AddressesFile:
         try:
             status = os.stat(self._path)
         except OSError as error:
-            self._read = None  # to be read as soon as it is there
+            self._read = None  # read the file as soon as it exists
             raise LookFailed(f"{self._path} cannot be read: {error.strerror}") from error
         return status.st_ino, status.st_size, status.st_mtime_ns
 
@@ -87,10 +88,10 @@ def _without_comment(line: str) -> str:
 
 
 def read_address(written: str) -> str:
-    """A node's base address from a line of a file, or from whatever lists addresses.
+    """Parse a node's base address from a line of a file, or from another list of addresses.
 
     Raises:
-        ValueError: It is none; the text says what is expected.
+        ValueError: The text is not an address. The message says what is expected.
     """
     host = _ERLANG_HOST.fullmatch(written)
     written = unquote(written if host is None else host[1]).rstrip("/")

@@ -2,8 +2,8 @@
 
     b"fdn1"  [32 octets: keyed BLAKE3 of what follows]  MessagePack [cluster, endpoint, asks]
 
-Any listener can read and replay it. A replay only makes a node dial a former address, and the handshake there decides
-the outcome.
+Any listener can read and replay it. A replay only makes a node dial a former address, where the handshake still decides
+whether the peer is accepted.
 """
 
 import hmac
@@ -24,8 +24,8 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
     """A node's announcement of its address."""
 
     cluster: str
-    endpoint: str  # empty if the sender only asks
-    asks: bool = False  # whether all others should say the same soon
+    endpoint: str  # empty if the sender only looks for nodes
+    asks: bool = False  # requests that all receivers announce themselves soon
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -33,21 +33,21 @@ _decode: Final = msgspec.msgpack.Decoder(Announcement).decode
 
 
 def secret_key(secret: bytes) -> bytes:
-    """The key of a seal, from a secret of any length."""
+    """Derive the MAC key from a secret of any length."""
     return blake3(secret, derive_key_context=_CONTEXT).digest()
 
 
 def sealed(said: Announcement, key: bytes) -> bytes:
-    """An announcement as one datagram."""
+    """Encode an announcement as one datagram, with its MAC."""
     body = _encode(said)
     return _MARK + blake3(body, key=key).digest() + body
 
 
 def opened(datagram: bytes, key: bytes) -> Announcement:
-    """An announcement from a datagram.
+    """Verify a datagram's MAC, and decode its announcement.
 
     Raises:
-        ValueError: It is none, or was sealed with another key.
+        ValueError: The datagram is not an announcement, or its MAC was made with another key.
     """
     start = len(_MARK) + _SEAL_BYTES
     if len(datagram) > BYTES_MAX or len(datagram) <= start or not datagram.startswith(_MARK):

@@ -1,7 +1,7 @@
-"""`consul://HOST:PORT/SERVICE`: the instances of a service in Consul.
+"""The source `consul://HOST:PORT/SERVICE`: the instances of a service in Consul.
 
-Those whose checks fail are dialled all the same, because checks may wait for the very cluster that is looked for; those
-in maintenance are left alone.
+Instances with failing health checks are dialled too, because their checks may be waiting for this very cluster to form.
+Instances in maintenance are left out.
 """
 
 import dataclasses
@@ -21,7 +21,7 @@ __all__ = ("Consul",)
 _MAINTENANCE: Final = (
     "_service_maintenance",
     "_node_maintenance",
-)  # how the checks are called that `consul maint` sets
+)  # prefixes of the checks that `consul maint` sets
 
 
 class _Node(msgspec.Struct, frozen=True, rename="pascal"):
@@ -58,11 +58,11 @@ class Consul:
         self._query = {"tag": source.options["tag"]} if "tag" in source.options else {}
 
     async def look(self) -> Found:
-        """See `fdn.discovery.strategy.Strategy`."""
+        """Wait until the service's instances have changed, and return them. The first call does not wait."""
         return await self._agent.follow(f"/v1/health/service/{self._service}", self._query, self._understand)
 
     async def close(self) -> None:
-        """See `fdn.discovery.strategy.Strategy`."""
+        """Close the connection to the agent."""
         await self._agent.close()
 
     def _understand(self, answer: HttpResponse) -> Found:
@@ -79,7 +79,7 @@ class Consul:
         except msgspec.MsgspecError as error:
             raise LookFailed(f"{self._agent.base} does not answer as Consul does: {error}") from error
         found = _found(instances)
-        if is_filtered(answer):  # Consul removes what a token may not read, and still answers 200
+        if is_filtered(answer):  # Consul omits what a token may not read, and still replies 200
             hidden = f'ACLs hide instances of service "{self._service}": the token needs {needs}'
             if not instances:
                 raise LookFailed(hidden)

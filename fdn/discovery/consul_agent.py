@@ -1,7 +1,7 @@
 """A Consul client for discovery sources. It uses blocking queries, which return when something has changed.
 
-Each query carries the index of the last answer. The index may go back (a restored snapshot, another datacenter); the
-client then starts again.
+Each query carries the index of the last response. If the index goes backwards (a restored snapshot, another
+datacenter), the client starts again without an index.
 """
 
 import asyncio
@@ -16,20 +16,20 @@ from fdn.values.sources import Source
 __all__ = ("ConsulAgent", "is_filtered")
 
 _WAIT_S: Final = 300
-_DOUBT_WAIT_S: Final = 5  # after an empty or filtered answer: a corrected policy does not end a blocking query
-_AGAIN_S: Final = 0.5  # between two answers that brought nothing new: some servers answer at once, again and again
+_DOUBT_WAIT_S: Final = 5  # after an empty or filtered response: a corrected ACL does not end a blocking query
+_AGAIN_S: Final = 0.5  # delay after an unchanged response, because some servers never block
 
 
 def is_filtered(answer: HttpResponse) -> bool:
-    """Whether Consul says that ACLs have removed entries. Consul 1.7 removes them without saying so."""
+    """Return whether Consul reports that ACLs have removed entries. Consul 1.7 removes them silently."""
     return answer.headers.get("X-Consul-Results-Filtered-By-ACLs", "").lower() == "true"
 
 
 class ConsulAgent:
-    """The agent that a source names.
+    """The client of the Consul agent that a source names.
 
     Args:
-        source: Its address, the file with its token, the datacenter to ask.
+        source: Gives the agent's address, the token file and the datacenter.
         rng: For jitter.
     """
 
@@ -54,10 +54,10 @@ class ConsulAgent:
         body: bytes | None = None,
         patience_s: float = 15.0,
     ) -> HttpResponse:
-        """GET, or PUT with a body.
+        """Send a GET, or a PUT if there is a body, and return the response.
 
         Raises:
-            LookFailed: There is no answer, or Consul does not know the token.
+            LookFailed: The request failed, or Consul does not know the token.
         """
         headers = {"X-Consul-Token": read_secret(self._token_file)} if self._token_file else {}
         asked = self._where | dict(query or {})
@@ -67,10 +67,10 @@ class ConsulAgent:
         return answer
 
     async def follow(self, path: str, query: Mapping[str, str], understand: Callable[[HttpResponse], Found]) -> Found:
-        """What `understand` makes of the answer, as soon as that is something else than the last time.
+        """Repeat a blocking query until its result, parsed by `understand`, differs from the last one. Return it.
 
         Raises:
-            LookFailed: There is no answer, or `understand` raises it. The next call begins anew.
+            LookFailed: The request failed, or `understand` raised it. The next call starts without an index.
         """
         try:
             found = understand(await self._ask_on(path, query))
@@ -85,12 +85,13 @@ class ConsulAgent:
         return found
 
     async def close(self) -> None:
-        """End the connection. It is made anew when something is asked again."""
+        """Close the connection. The next request opens a new one."""
         await self._web.close()
 
     async def _ask_on(self, path: str, query: Mapping[str, str]) -> HttpResponse:
+        """Send one blocking query from the last index, and store the new index."""
         waiting = {"index": str(self._index), "wait": f"{self._wait_s}s"} if self._index else {}
-        # The server adds up to a sixteenth to the wait, so that not all come back at once.
+        # The server adds up to a sixteenth to the wait as jitter.
         patience_s = self._wait_s * 1.1 + 10.0 if self._index else 15.0
         answer = await self.ask(path, query={"stale": ""} | dict(query) | waiting, patience_s=patience_s)
         try:

@@ -1,7 +1,8 @@
-"""`consul://HOST:PORT/PREFIX?of=sessions`: nodes that register themselves in Consul's keys, under one prefix.
+"""The source `consul://HOST:PORT/PREFIX?of=sessions`: nodes register themselves in Consul's KV store, under a prefix.
 
-Each holds its key by a session that it renews, so that the key vanishes some seconds after a node that was killed (half
-a minute at most, Consul says), and at once with one that stops. A process that only looks up nodes writes nothing.
+Each node holds its key with a session that it renews. The key of a killed node vanishes after some seconds (half a
+minute at most, according to Consul). A node that stops removes its key at once. A process that only looks up nodes
+writes nothing.
 """
 
 import base64
@@ -21,7 +22,7 @@ from fdn.values.sources import Source
 
 __all__ = ("ConsulSessions",)
 
-_TTL_S: Final = 15  # Consul takes 10 s at least
+_TTL_S: Final = 15  # Consul's minimum is 10 s
 _KEEP_S: Final = _TTL_S / 3
 
 
@@ -36,7 +37,7 @@ class _Session(msgspec.Struct, frozen=True):
 
 
 class ConsulSessions:
-    """Registers this node under a key prefix, and follows the keys there."""
+    """The discovery strategy that registers this node under a key prefix in Consul, and watches the keys there."""
 
     waits: ClassVar[bool] = True
 
@@ -50,18 +51,21 @@ class ConsulSessions:
         self._registration = SelfRegistration(self._register, _KEEP_S)
 
     async def look(self) -> Found:
-        """See `fdn.discovery.strategy.Strategy`."""
+        """Register this node if needed, wait until the keys have changed, and return their addresses.
+
+        The first call does not wait, and neither does a call whose registration fails.
+        """
         path, query = f"/v1/kv/{self._prefix}", {"recurse": ""}
         if self._endpoint and (fault := await self._registration.start()):
             return dataclasses.replace(self._understand(await self._agent.ask(path, query=query)), fault=fault)
         return await self._agent.follow(path, query, self._understand)
 
     async def close(self) -> None:
-        """See `fdn.discovery.strategy.Strategy`."""
+        """Stop renewing, destroy the session and with it the key, and close the connection."""
         await self._registration.stop()
         if self._session:
             session, self._session = self._session, ""
-            with contextlib.suppress(LookFailed):  # it ends by itself
+            with contextlib.suppress(LookFailed):  # the session expires anyway
                 await self._put(f"/v1/session/destroy/{session}")
         await self._agent.close()
 
@@ -81,9 +85,10 @@ class ConsulSessions:
             notes.append(f"Consul lists no key under {self._prefix}; with ACLs, the token needs {needs}")
         return Found(nodes, tuple(notes))
 
-    # -- that we are there
+    # -- self-registration
 
     async def _register(self) -> None:
+        """Renew or create the session, and write this node's key unless it is already correct."""
         if self._session:
             renewed = await self._put(f"/v1/session/renew/{self._session}")
             if renewed.status == 404:  # it has expired
@@ -97,10 +102,10 @@ class ConsulSessions:
             order = {"Name": f"fdn {self._endpoint}", "TTL": f"{_TTL_S}s", "Behavior": "delete", "LockDelay": "0s"}
             answer = await self._put("/v1/session/create", msgspec.json.encode(order))
             self._session = self._decoded(answer, _Session).session
-        # The answer is false while the session of a killed predecessor holds the key. The next step tries again.
+        # The result is false while the session of a killed predecessor holds the key. The next renewal retries.
         self._decoded(await self._put(f"/v1/kv/{self._key}", self._endpoint.encode(), acquire=self._session), bool)
 
-    # -- how
+    # -- requests
 
     def _pairs(self, answer: HttpResponse) -> list[_Pair]:
         return [] if answer.status == 404 else self._decoded(answer, list[_Pair])

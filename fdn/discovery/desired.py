@@ -1,9 +1,13 @@
-"""Merges the latest answers of all discovery sources into the set of addresses to dial.
+"""Merges the latest results of all discovery sources into the set of addresses to dial.
 
-Three things must not remove nodes from a healthy cluster. A source may fail, so its last answer stands. A name server
-may return only some records, so an address must be missing several times. One source may lack an address that another
-has. Nothing here ends a connection: a removed address is no longer dialled, and the failure detector decides whether
-its node is alive.
+Three things must not remove nodes from a healthy cluster:
+
+- A source may fail, so its last result stays in use.
+- A name server may return only some records, so an address must be missing several times.
+- One source may lack an address that another has, so the set is the union of all sources.
+
+Nothing here closes a connection. A removed address is merely not dialled, and the failure detector decides whether its
+node is alive.
 """
 
 from collections.abc import Collection
@@ -15,7 +19,7 @@ __all__ = ("Desired", "Difference")
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """What an answer has changed for its source; false if nothing."""
+    """The addresses that one result has added to its source, and removed from it. False if there are none."""
 
     found: tuple[str, ...]
     gone: tuple[str, ...]
@@ -28,23 +32,23 @@ class Desired:
     """The addresses to dial, from all sources.
 
     Args:
-        misses_max: Consecutive answers that may lack an address before it is removed.
+        misses_max: Consecutive results that may lack an address before it is removed.
     """
 
     def __init__(self, misses_max: int) -> None:
         self._misses_max = misses_max
-        self._misses: dict[str, dict[str, int]] = {}  # source -> address -> answers that lacked it since it was there
+        self._misses: dict[str, dict[str, int]] = {}  # source -> address -> consecutive results that lacked it
 
     def answered(
         self, source: str, nodes: Collection[str], *, is_whole: bool = True, is_final: bool = False
     ) -> Difference:
-        """Record a source's answer.
+        """Record a source's result, and return the change.
 
         Args:
-            source: Which.
-            nodes: Base addresses.
-            is_whole: False if others may be there, too: no address counts as missing then.
-            is_final: An address that is missing is gone at once.
+            source: The source's URL.
+            nodes: The base addresses in the result.
+            is_whole: False if the result is incomplete; no address counts as missing then.
+            is_final: Remove a missing address at once, instead of after `misses_max` results.
         """
         held = self._misses.get(source, {})
         now = dict.fromkeys(nodes, 0)
@@ -58,5 +62,5 @@ class Desired:
 
     @property
     def nodes(self) -> tuple[str, ...]:
-        """Base addresses, those of the first source first."""
+        """The base addresses of all sources without duplicates, grouped by source."""
         return tuple(dict.fromkeys(address for known in self._misses.values() for address in known))

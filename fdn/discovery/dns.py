@@ -1,7 +1,7 @@
-"""`dns://NAME:PORT` and `srv://NAME`: the nodes that a name stands for, looked up again and again.
+"""The sources `dns://NAME:PORT` and `srv://NAME`: the addresses behind a DNS name, which is polled.
 
-Every look asks for both address families, and one answer is enough: some servers fail or deny AAAA alone (RFC 4074).
-A name that does not exist is an empty result. A failing resolver is an error.
+Every lookup queries both address families, and one answer is enough: some servers fail or deny AAAA alone (RFC 4074). A
+name that does not exist is an empty result. A failing resolver is an error.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ _RESOLV_CONF: Final = Path("/etc/resolv.conf")
 
 
 class Addresses:
-    """Every address of a name, on one port."""
+    """The discovery strategy for A and AAAA records: every address of a name, on one port."""
 
     waits: ClassVar[bool] = False
 
@@ -38,17 +38,17 @@ class Addresses:
         self._port = source.port or DEFAULT_PORT
 
     async def look(self) -> Found:
-        """See `fdn.discovery.strategy.Strategy`."""
+        """Resolve the name, and return its addresses."""
         host = await _search(_resolver(self._source), self._name)
         nodes = {_endpoint(address, self._port): f"{family} of {self._name}" for address, family in host.addresses}
         return Found(nodes, host.notes, is_whole=host.is_whole)
 
     async def close(self) -> None:
-        """See `fdn.discovery.strategy.Strategy`."""
+        """Do nothing: no resolver is kept between lookups."""
 
 
 class Services:
-    """The hosts and ports that SRV records name (RFC 2782); all of them, whatever their priorities."""
+    """The discovery strategy for SRV records (RFC 2782): all their hosts and ports, whatever their priorities."""
 
     waits: ClassVar[bool] = False
 
@@ -58,7 +58,7 @@ class Services:
         self._own_port = Endpoint.parse(around.endpoint).port if around.endpoint else 0
 
     async def look(self) -> Found:
-        """See `fdn.discovery.strategy.Strategy`."""
+        """Resolve the SRV records and their targets, and return the addresses."""
         resolver = _resolver(self._source)
         records = None
         for candidate in _candidates(resolver, self._name):
@@ -84,9 +84,10 @@ class Services:
         return Found(nodes, tuple(notes), is_whole=all(host.is_whole for host in hosts))
 
     async def close(self) -> None:
-        """See `fdn.discovery.strategy.Strategy`."""
+        """Do nothing: no resolver is kept between lookups."""
 
     def _base_ports(self, listed: set[int]) -> list[int]:
+        """Return the ports to dial on one target: the listed ones, or the port that the option `port` selects."""
         wanted = self._source.options.get("port")
         if wanted == "auto":
             return [self._own_port if self._own_port in listed - {0} else DEFAULT_PORT]
@@ -103,7 +104,7 @@ class _Host:
 
 
 def _candidates(resolver: dns.asyncresolver.Resolver, name: str) -> list[str]:
-    """The full names that `name` may stand for, in the order of resolv.conf(5)."""
+    """Return the full names to try for `name`, in the search order of resolv.conf(5)."""
     if name.endswith("."):
         return [name]
     domains = (str(domain).rstrip(".") for domain in resolver.search or [resolver.domain])
@@ -131,10 +132,10 @@ async def _try_to_resolve(resolver: dns.asyncresolver.Resolver, name: str) -> _H
 
 
 async def _resolve(resolver: dns.asyncresolver.Resolver, name: str) -> _Host:
-    """Every address of a full name.
+    """Resolve every address of a full name.
 
     Raises:
-        LookFailed: Neither family has answered.
+        LookFailed: The queries of both families failed.
     """
     answers = await asyncio.gather(*(_ask(resolver, name, family) for family in _FAMILIES), return_exceptions=True)
     if all(isinstance(answer, dns.resolver.NXDOMAIN) for answer in answers):
@@ -156,11 +157,11 @@ async def _resolve(resolver: dns.asyncresolver.Resolver, name: str) -> _Host:
 
 
 async def _ask(resolver: dns.asyncresolver.Resolver, name: str, kind: str) -> list[Any]:
-    """The records of one kind; none if the name has no such record.
+    """Return the records of one type; an empty list if the name has none.
 
     Raises:
         NXDOMAIN: There is no such name.
-        LookFailed: There is no answer.
+        LookFailed: The query failed or timed out.
     """
     try:
         return [*await resolver.resolve(name, kind, search=False)]
@@ -176,7 +177,7 @@ async def _ask(resolver: dns.asyncresolver.Resolver, name: str, kind: str) -> li
 
 
 def _resolver(source: Source) -> dns.asyncresolver.Resolver:
-    """The resolver that the source names, or the system's as it is configured at this moment."""
+    """Return the resolver that the source names, or else one with the system's current configuration."""
     named = source.options.get("resolver")
     resolver = dns.asyncresolver.Resolver(configure=False)
     if named is None:
@@ -202,7 +203,8 @@ def _configure(resolver: dns.asyncresolver.Resolver) -> None:
                 if dns.inet.is_address(address):
                     servers.append(address)
             case words:
-                with contextlib.suppress(dns.exception.DNSException):  # it applies the line, then misses a server
+                # dnspython applies the line, then complains that it has no server
+                with contextlib.suppress(dns.exception.DNSException):
                     resolver.read_resolv_conf(io.StringIO(" ".join(words)))
     resolver.nameservers = servers or ["127.0.0.1"]
 

@@ -1,7 +1,7 @@
-"""Reads the values that stand in an Elixir file: lists, tuples, maps, atoms, strings, numbers; nothing is ever run.
+"""A parser for the literals in an Elixir file: lists, tuples, maps, atoms, strings and numbers. It runs nothing.
 
-What would have to be run to know its value (`System.get_env("HOST")`) is kept as it is written, so that the caller can
-report what is missing.
+`fdn.discovery.libcluster` reads libcluster's configuration with it. An expression that would have to be evaluated, such
+as `System.get_env("HOST")`, is kept as source text, so that the caller can report it.
 """
 
 import re
@@ -37,7 +37,7 @@ class Atom(str):
 
 
 class Code(str):
-    """An expression that would have to be run."""
+    """The source text of an expression that would have to be evaluated."""
 
     __slots__ = ()
 
@@ -53,7 +53,7 @@ class Repeated(str):
 
 
 def keep_repeated(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
-    """A dict in which the last value of a key counts, and each earlier value stays under a `Repeated` key."""
+    """Build a dict in which the last value of a key wins, and each earlier value stays under a `Repeated` key."""
     kept: dict[Any, Any] = {}
     for written, value in pairs:
         key = written if isinstance(written, str | int) else str(written)
@@ -64,12 +64,12 @@ def keep_repeated(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
 
 
 def read_values(text: str, name: str) -> Iterator[Any]:
-    """The value behind each `name: `, `name = ` or `:name, ` of a file, in order.
+    """Yield the value that follows each `name: `, `name = ` or `:name, ` in a file, in order.
 
-    Keyword lists and maps become dicts, other lists lists, tuples tuples.
+    Keyword lists and maps become dicts. Other lists and tuples keep their type.
 
     Raises:
-        ValueError: A list or the like has no end, or is nested too deeply; the text names the line.
+        ValueError: A collection is not closed, or is nested too deeply. The message names the line.
     """
     tokens = [match for match in _TOKEN.finditer(text) if match.lastgroup != "blank"]
     for place, token in enumerate(tokens[:-1]):
@@ -84,7 +84,7 @@ def read_values(text: str, name: str) -> Iterator[Any]:
 
 
 class _Reader:
-    """Reads one value from a place on."""
+    """A recursive-descent parser of one value, which starts at a given token."""
 
     def __init__(self, text: str, tokens: "list[re.Match[str]]", place: int) -> None:
         self._text = text
@@ -92,7 +92,7 @@ class _Reader:
         self._place = place
 
     def value(self, depth: int) -> Any:
-        """The value here, and step behind it."""
+        """Parse the value at the current position, and advance past it."""
         begin = self._token()
         if depth > _DEPTH_MAX:
             raise ValueError(f"line {self._line(begin)}: nested too deeply")
@@ -119,6 +119,7 @@ class _Reader:
         return self._code(begin, inside=begin.group() == "(")
 
     def _inside(self, begin: "re.Match[str]", depth: int) -> Any:
+        """Parse the list, tuple or map that `begin` opens."""
         closing = "]" if begin.group() == "[" else "}"
         pairs: list[tuple[Any, Any]] = []
         plain: list[Any] = []
@@ -152,7 +153,7 @@ class _Reader:
         return plain or (keyed if keyed or begin.group() == "%{" else [])
 
     def _code(self, begin: "re.Match[str]", *, inside: bool) -> Code:
-        """All up to the next comma or closing bracket of this level."""
+        """Consume an expression up to the next comma or closing bracket of this level, and return its source."""
         depth, end = int(inside), begin.end()
         while self._place < len(self._tokens):
             token = self._tokens[self._place]

@@ -1,8 +1,8 @@
-"""`etcd://HOST:PORT/PREFIX`: nodes that register themselves in etcd 3, under one prefix.
+"""The source `etcd://HOST:PORT/PREFIX`: nodes register themselves in etcd 3, under one prefix.
 
-Each keeps its address there on a lease, so that it vanishes some seconds after a node that was killed, and at once with
-one that stops. A process that only looks up nodes writes nothing. A change, seen by a watch, has the whole prefix read
-again.
+Each node keeps its address there on a lease. The key of a killed node vanishes after some seconds, and a node that
+stops removes its key at once. A process that only looks up nodes writes nothing. Whenever a watch reports a change, the
+whole prefix is read again.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ __all__ = ("Etcd",)
 
 _TTL_S: Final = 15
 _KEEP_S: Final = _TTL_S / 3
-_WATCH_S: Final = 60.0  # a watch is silent while nothing changes, also when its server has vanished
+_WATCH_S: Final = 60.0  # limits each watch, because a vanished server looks like an unchanged prefix
 
 
 class _Pair(msgspec.Struct, frozen=True):
@@ -62,7 +62,7 @@ class _Watched(msgspec.Struct, frozen=True):
 
 
 class Etcd:
-    """Registers this node under a key prefix, and watches the keys there."""
+    """The discovery strategy that registers this node under a key prefix in etcd, and watches the keys there."""
 
     waits: ClassVar[bool] = True
 
@@ -78,7 +78,10 @@ class Etcd:
         self._told: Found | None = None
 
     async def look(self) -> Found:
-        """See `fdn.discovery.strategy.Strategy`."""
+        """Register this node if needed, wait until the keys have changed, and return their addresses.
+
+        The first call does not wait, and neither does a call whose registration fails.
+        """
         try:
             if self._endpoint and (fault := await self._registration.start()):
                 return dataclasses.replace(await self._read(), fault=fault)
@@ -94,11 +97,11 @@ class Etcd:
             raise
 
     async def close(self) -> None:
-        """See `fdn.discovery.strategy.Strategy`."""
+        """Stop renewing, revoke the lease and with it the key, and close the connection."""
         await self._registration.stop()
         if self._lease:
             lease, self._lease = self._lease, ""
-            with contextlib.suppress(LookFailed):  # it ends by itself
+            with contextlib.suppress(LookFailed):  # the lease expires anyway
                 await self._ask("/v3/lease/revoke", {"ID": lease}, msgspec.Raw)
         await self._web.close()
 
@@ -118,7 +121,7 @@ class Etcd:
         return Found(nodes, tuple(notes))
 
     async def _change(self) -> None:
-        """Return when something under the prefix has changed since it was read, or may have."""
+        """Wait until the prefix has changed since it was last read, or the watch has ended."""
         order = {"create_request": self._range() | {"start_revision": str(self._revision + 1)}}
         with contextlib.suppress(TimeoutError):
             async with (
@@ -135,9 +138,10 @@ class Etcd:
                     if said.error is not None or said.result.events or said.result.canceled:
                         return
 
-    # -- that we are there
+    # -- self-registration
 
     async def _register(self) -> None:
+        """Renew or grant the lease, and write this node's key unless it is already correct."""
         kept = await self._ask("/v3/lease/keepalive", {"ID": self._lease}, _KeptAlive) if self._lease else _KeptAlive()
         if int(kept.result.ttl) <= 0:  # no lease yet, or it has expired
             self._lease = (await self._ask("/v3/lease/grant", {"TTL": str(_TTL_S)}, _Lease)).id
@@ -146,7 +150,7 @@ class Etcd:
         if own not in (await self._ask("/v3/kv/range", {"key": own.key}, _Range)).kvs:
             await self._ask("/v3/kv/put", msgspec.structs.asdict(own), msgspec.Raw)
 
-    # -- how
+    # -- requests
 
     def _range(self) -> dict[str, str]:
         end = self._prefix[:-1] + chr(ord("/") + 1)

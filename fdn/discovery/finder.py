@@ -1,7 +1,8 @@
 """Runs discovery for the lifetime of the node, and passes the addresses that it finds to the control plane.
 
-Every source has a task that looks again and again: at once when it waits for news itself, else after `interval_s`, and
-after a failure soon, then later and later. What they find together is handed on whenever it changes.
+Each source has a task that repeats its lookup. A strategy that waits for changes itself is called again almost at once;
+any other is polled every `interval_s`. A failed lookup is retried with exponential backoff. The merged addresses of all
+sources are passed on whenever they change.
 """
 
 import asyncio
@@ -24,12 +25,12 @@ from fdn.values.backoff import Backoff
 __all__ = ("Finder",)
 
 _log = logging.getLogger(__name__)
-_RETRY_S: Final = 0.25  # after the first failure; doubled with each one more
-_BREATH_S: Final = 0.05  # between two looks of a strategy that waits, so that hasty news cannot take the whole loop
+_RETRY_S: Final = 0.25  # backoff after the first failure; it doubles with each further one
+_BREATH_S: Final = 0.05  # between lookups of a watching strategy, so that rapid changes cannot hog the loop
 
 
 class Control(Protocol):
-    """What is needed of the control plane."""
+    """The methods of the control plane that discovery uses."""
 
     async def join(self, seeds: Sequence[str], *, found: bool = False) -> None: ...
 
@@ -39,13 +40,13 @@ class Control(Protocol):
 
 
 class Finder:
-    """Polls all discovery sources of one node. It belongs to the control plane's loop.
+    """Polls all discovery sources of one node. It runs on the control plane's loop.
 
     Args:
         settings: All settings of the node.
-        endpoints: Where others find it, by channel.
+        endpoints: This node's advertised endpoints, by channel.
         control: Gets the addresses found.
-        loop: Where it runs.
+        loop: The control plane's loop.
         seed: The random seed.
 
     Raises:
@@ -70,7 +71,7 @@ class Finder:
         around = Surroundings(settings.cluster, endpoints[Channel.COORDINATION.value], self._rng)
         sources, self._interval_s = sources_of(self._settings)
         self._strategies = {source.text: make_strategy(source, around) for source in sources}
-        self._silent = {*self._strategies}  # sources that have neither answered nor failed yet
+        self._silent = {*self._strategies}  # sources whose first lookup has not finished
         self._all_heard = asyncio.Event()
         self._is_started = False
         self._tasks: list[asyncio.Task[None]] = []
@@ -78,8 +79,7 @@ class Finder:
     async def start(self) -> None:
         """Start discovery, and join the nodes that it finds, if any.
 
-        Raises:
-            As `ControlPlane.join`, but no answer is not an error, because one node has to be the first.
+        It raises the errors of `ControlPlane.join`, except `Unreachable`: one node has to be the first.
         """
         self._tasks = [start_task(self._follow(*each), self._loop) for each in self._strategies.items()]
         if not await done_within(self._may_be_alone_s, self._all_heard.wait()):
@@ -95,19 +95,20 @@ class Finder:
             _log.warning("alone for now: %s", error.message)
 
     async def close(self) -> None:
-        """Look no more. Idempotent."""
+        """Stop all lookups, and close the strategies. Idempotent."""
         await cancel_all(*self._tasks)
         for strategy in self._strategies.values():
             await strategy.close()
 
     async def _follow(self, source: str, strategy: Strategy) -> None:
+        """Repeat the lookup of one source for ever. Report each new failure once, and the recovery."""
         failures, failed_at, said = 0, -math.inf, ""
         while True:
             try:
                 found = await strategy.look()
             except LookFailed as error:
                 why = str(error)
-            except Exception as error:  # a bug or an unforeseen answer must not end discovery
+            except Exception as error:  # a bug or an unforeseen response must not end discovery
                 _log.exception("discovery from %s failed", source)
                 why = f"{type(error).__name__}: {error}"
             else:
@@ -124,13 +125,14 @@ class Finder:
             self._silent.discard(source)
             if not self._silent:
                 self._all_heard.set()
-            if why:  # one success between two failures does not make them fewer
+            if why:  # a success between two close failures does not reset the backoff
                 now = self._loop.time()
                 failures = failures + 1 if now - failed_at <= 2 * self._interval_s else 1
                 failed_at = now
             await asyncio.sleep(self._pause_s(strategy, failures if why else 0))
 
     def _take(self, source: str, strategy: Strategy, found: Found) -> None:
+        """Merge a source's result, and pass on any change."""
         nodes = sorted(found.nodes)[: self._settings.nodes_max]
         if len(nodes) < len(found.nodes):
             _log.warning("%s names %d nodes; discovery.nodes_max is %d", source, len(found.nodes), len(nodes))
@@ -138,11 +140,11 @@ class Finder:
         if change:
             _log.info("%s: found %s; gone %s", source, ", ".join(change.found) or "-", ", ".join(change.gone) or "-")
             self._control.tell(NodesFound(self._loop.time(), source, change.found, change.gone))
-            if self._is_started:  # until then they wait for each other, to be joined together
+            if self._is_started:  # before that, `start` collects all sources for one join
                 self._control.found(self._desired.nodes)
 
     def _pause_s(self, strategy: Strategy, failures: int) -> float:
         pause_s = _BREATH_S if strategy.waits else self._interval_s
         if failures:
             pause_s = Backoff(_RETRY_S, self._interval_s).pause_s(failures)
-        return pause_s * self._rng.uniform(0.75, 1.25)  # so that a whole cluster does not ask in step
+        return pause_s * self._rng.uniform(0.75, 1.25)  # jitter, so that the nodes do not query in step

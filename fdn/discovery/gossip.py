@@ -1,7 +1,8 @@
-"""`gossip://ADDRESS:PORT`: nodes of one network that tell each other where they are, by multicast or broadcast.
+"""The source `gossip://ADDRESS:PORT`: the nodes of one network announce their addresses by multicast or broadcast.
 
-A node says so when it starts, asks all others to do the same, and repeats it every few seconds. One that has been
-silent for several of these is gone. An address that is no multicast group is sent to as it is: a broadcast, say.
+A node announces itself when it starts, requests the same of all other nodes, and repeats its announcement every few
+seconds. A node that misses several of these heartbeats counts as gone. If the address is not a multicast group,
+datagrams are sent to it directly, for example as a broadcast. This is unrelated to the gossip of membership.
 """
 
 import asyncio
@@ -21,8 +22,8 @@ __all__ = ("MulticastDiscovery",)
 
 _BEAT_S: Final = 2.0
 _SILENT_S: Final = 5 * _BEAT_S
-_FIRST_S: Final = 0.5  # how long the first look waits for answers
-_ANSWER_S: Final = 0.1  # the longest that an answer waits, so that not all come at once
+_FIRST_S: Final = 0.5  # time for which the first lookup collects replies
+_ANSWER_S: Final = 0.1  # longest random delay of a reply, so that the replies are spread out
 _HEARD_MAX: Final = 4096
 _SECRET_BYTES_MIN: Final = 16
 _INTERFACE_HINT: Final = "name an interface by an address of this machine: ?interface=ADDRESS"
@@ -42,16 +43,16 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
         self._sender: asyncio.DatagramTransport | None = None
         self._next: asyncio.TimerHandle | None = None
         self._key = b""
-        self._heard: dict[str, float] = {}  # endpoint -> when last
-        self._told: frozenset[str] | None = None  # what the last look has said
+        self._heard: dict[str, float] = {}  # endpoint -> time of its last announcement
+        self._told: frozenset[str] | None = None  # the result of the last lookup
         self._changed = asyncio.Event()
         self._fault: OSError | None = None
-        self._strangers = 0  # datagrams that were nothing for us
+        self._strangers = 0  # datagrams that were invalid, unauthenticated or from another machine
 
-    # -- a strategy
+    # -- the strategy interface
 
     async def look(self) -> Found:
-        """See `fdn.discovery.strategy.Strategy`."""
+        """Wait until the set of announced nodes has changed, and return it. The first call opens the socket."""
         if self._transport is None:
             await self._open()
             self._say(asks=True)
@@ -68,14 +69,14 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
         return Found(dict.fromkeys(sorted(now), "it said so"), notes)
 
     async def close(self) -> None:
-        """See `fdn.discovery.strategy.Strategy`."""
+        """Stop announcing, and close the sockets."""
         cancel(self._next)
         for transport in (self._transport, self._sender):
             if transport is not None:
                 transport.close()
         self._transport = self._sender = None
 
-    # -- asyncio tells
+    # -- asyncio callbacks
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
         """Handle a received announcement."""
@@ -105,14 +106,16 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
             self._fault = exc
             self._changed.set()
 
-    # -- how
+    # -- internals
 
     def _living(self) -> frozenset[str]:
+        """Drop the endpoints that have been silent for too long, and return the rest."""
         silent_since = self._loop.time() - _SILENT_S
         self._heard = {endpoint: at for endpoint, at in self._heard.items() if at > silent_since}
         return frozenset(self._heard)
 
     def _say(self, asks: bool = False) -> None:
+        """Send an announcement, and schedule the next. With `asks`, request the other nodes' announcements."""
         if self._transport is None:
             return
         if self._around.endpoint or asks:
@@ -122,6 +125,7 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
         self._say_within(_BEAT_S, least_s=_BEAT_S / 2)
 
     def _say_within(self, seconds: float, least_s: float = 0.0) -> None:
+        """Schedule an announcement after a random delay of up to `seconds`, unless one is due earlier."""
         due = self._loop.time() + self._around.rng.uniform(least_s, seconds)
         if self._next is not None:
             if self._next.when() <= due:
@@ -139,7 +143,7 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
             raise
         interface = self._source.options.get("interface")
         if interface and self._source.host == "255.255.255.255":
-            # The source address selects the interface. A socket bound to it hears no broadcasts, so it only sends.
+            # The source address selects the interface. A socket bound to it receives no broadcasts, so it only sends.
             try:
                 self._sender, _ = await self._loop.create_datagram_endpoint(
                     lambda: self, (interface, 0), allow_broadcast=True
@@ -149,7 +153,7 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
                 raise LookFailed(f"cannot broadcast from {interface}: {error.strerror}; {_INTERFACE_HINT}") from error
 
     def _secret(self) -> bytes:
-        written = self._source.options.get("secret", "").encode()  # only in the topologies of libcluster
+        written = self._source.options.get("secret", "").encode()  # set only by a libcluster configuration
         path = "" if written else self._source.options.get("key_file", "")
         if not path:
             return written
@@ -167,10 +171,10 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
 
 
 def _open_socket(source: Source) -> socket.socket:
-    """A socket that hears the group or broadcast, shared with other nodes of this machine.
+    """Open a socket that receives the group or broadcast. Other nodes of this machine may share its port.
 
     Raises:
-        LookFailed: The system refuses; says what, and what to do.
+        LookFailed: The operating system refused a step. The message names the step and a remedy.
     """
     address, interface = source.host, source.options.get("interface", "0.0.0.0")
     made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)

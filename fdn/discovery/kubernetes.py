@@ -1,9 +1,10 @@
-"""`k8s://NAMESPACE?selector=LABELS`: the pods behind a Kubernetes service, or those with certain labels.
+"""The source `k8s://NAMESPACE?selector=LABELS`: the pods behind a Kubernetes service, or the pods with certain labels.
 
-What is there is listed, then watched. A watch that ends goes on from where it was; one whose past the server has
-forgotten (410) begins with a new list; without the right to watch, there is a list every few seconds. The token is read
-anew for each request, because it is replaced every hour. Pods that end are left out. That something is forbidden (403)
-says nothing about the pods: it is an error, which names the permission that is missing.
+It follows Kubernetes' list-and-watch pattern. A watch that ends resumes from its last resource version. If that version
+has expired (410), the resources are listed again. Without permission to watch, they are listed every few seconds.
+
+The token is read again for each request, because it is rotated every hour. Terminating pods are left out. A forbidden
+list (403) says nothing about the pods, so it is an error, which names the missing permission.
 """
 
 import asyncio
@@ -25,8 +26,8 @@ __all__ = ("Kubernetes",)
 _ACCOUNT: Final = "/var/run/secrets/kubernetes.io/serviceaccount"
 _PAGE: Final = "500"
 _WATCH_S: Final = 240
-_AGAIN_S: Final = 0.5  # from the end of a watch to the next, or to a new list
-_POLL_S: Final = 5.0  # between lists, where nothing may be watched
+_AGAIN_S: Final = 0.5  # delay from the end of a watch to the next watch or list
+_POLL_S: Final = 5.0  # delay between lists, if watching is forbidden
 _PORT_NAME: Final = "fdn"
 
 
@@ -64,7 +65,7 @@ class _Slice(msgspec.Struct, frozen=True):
     ports: list[_Port] | None = None
 
     def nodes(self, port: int) -> Iterator[tuple[str, int, str]]:
-        """Address, port and explanation of each; the port is 0 where it is to be left alone."""
+        """Yield the address, port and origin of each endpoint. The port is 0 for a terminating endpoint."""
         named = (each.port for each in self.ports or () if each.name == _PORT_NAME)
         chosen = port or next(named, None) or DEFAULT_PORT
         for endpoint in self.endpoints or ():
@@ -83,7 +84,7 @@ class _Pod(msgspec.Struct, frozen=True):
     status: _Status = _Status()
 
     def nodes(self, port: int) -> Iterator[tuple[str, int, str]]:
-        """As those of a slice."""
+        """Yield the address, port and origin of a pending or running pod. The port is 0 if it is terminating."""
         if self.status.ip and self.status.phase in ("Pending", "Running"):
             ends = self.metadata.deletion_timestamp is not None
             yield self.status.ip, 0 if ends else port or DEFAULT_PORT, f"pod {self.metadata.name}"
@@ -122,14 +123,14 @@ class Kubernetes:
         self._rng = around.rng
         self._may_watch = True
         self._web = Web(options.get("api") or _api(), str(ca) if ca.exists() else "")
-        self._version = ""  # up to which we know everything; empty: nothing
+        self._version = ""  # the resource version to watch from; empty if a list is needed
         self._held: dict[str, _Slice | _Pod] = {}
         self._told: Found | None = None
         self._watch: AsyncIterator[bytes] | None = None
         self._watching = AsyncExitStack()
 
     async def look(self) -> Found:
-        """See `fdn.discovery.strategy.Strategy`."""
+        """Wait until the matching addresses have changed, and return them. The first call does not wait."""
         try:
             while True:
                 if not self._version:
@@ -143,16 +144,16 @@ class Kubernetes:
                     self._told = found
                     return found
         except LookFailed:
-            self._version, self._told = "", None  # begin anew, and say what there is even if it is the same
+            self._version, self._told = "", None  # list again, and return the result even if it is unchanged
             await self.close()
             raise
 
     async def close(self) -> None:
-        """See `fdn.discovery.strategy.Strategy`."""
+        """End the watch, and close the connection."""
         await self._stop_watching()
         await self._web.close()
 
-    # -- asking
+    # -- requests
 
     async def _list(self) -> None:
         held: dict[str, _Slice | _Pod] = {}
@@ -172,7 +173,10 @@ class Kubernetes:
         self._held, self._version = held, page.metadata.resource_version
 
     async def _next_event(self) -> bool:
-        """Take in the next piece of news. False if the watch has ended; without a version, only a new list helps."""
+        """Apply the next watch event, and open the watch if needed. Return False if the watch has ended.
+
+        `_version` is cleared if a new list is needed.
+        """
         if self._watch is None:
             query = {
                 "labelSelector": self._selector,
@@ -234,7 +238,7 @@ class Kubernetes:
             f'with apiGroups: ["{group}"], resources: ["{self._resource}"], verbs: ["list", "watch"]'
         )
 
-    # -- what it comes to
+    # -- the result
 
     def _found(self) -> Found:
         nodes: dict[str, str] = {}

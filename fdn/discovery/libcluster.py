@@ -1,7 +1,8 @@
-"""The topologies of libcluster (Elixir) as sources of fdn, option by option.
+"""Converts a configuration of Elixir's libcluster into discovery sources of fdn, with a verdict on each option.
 
-Each option becomes part of a source, is not needed because fdn does without it, or is refused: what it did is not done
-here, and the operator has to know. See `fdn.discovery.libcluster_strategies` for what becomes of each strategy.
+libcluster calls each configured strategy a *topology*. Each of its options is kept as part of a source, not needed,
+ignored or refused. A refused option has an effect that fdn cannot reproduce, which the operator has to know.
+`fdn.discovery.libcluster_strategies` converts the individual strategies.
 """
 
 import dataclasses
@@ -29,7 +30,7 @@ _DEFAULT_CALLS: Final = {
 
 
 class OptionVerdict(enum.StrEnum):
-    """What became of an option."""
+    """The outcome of converting one option."""
 
     KEPT = "kept"
     NEEDLESS = "not needed"
@@ -39,7 +40,7 @@ class OptionVerdict(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One option of one topology, and why it became what it did."""
+    """The verdict on one option of one topology, with its reason."""
 
     topology: str
     option: str
@@ -50,13 +51,13 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Migration:
-    """What a file of topologies becomes.
+    """The result of converting a file of topologies.
 
     Attributes:
         sources: For `discovery.sources`.
         interval_s: For `discovery.interval_s`; None leaves the default.
-        secrets: What `key_file` of a source has to hold, by the path that the source names.
-        steps: How each option came to it.
+        secrets: The required content of each source's `key_file`, by path.
+        steps: The verdict on each option.
     """
 
     sources: tuple[str, ...]
@@ -66,16 +67,16 @@ class Migration:
 
     @property
     def refused(self) -> tuple[Step, ...]:
-        """What is not done here."""
+        """The options whose effect fdn cannot reproduce."""
         return tuple(step for step in self.steps if step.verdict is OptionVerdict.REFUSED)
 
     @property
     def ignored(self) -> tuple[Step, ...]:
-        """The entries that have no effect, such as a name that stands twice. A node starts, with a warning."""
+        """The entries that have no effect, such as a duplicate name. A node still starts, with a warning."""
         return tuple(step for step in self.steps if step.verdict is OptionVerdict.IGNORED)
 
     def parsed(self) -> list[Source]:
-        """The sources, with their secrets in place of the files that would hold them."""
+        """Return the parsed sources, with each secret inlined, so that its key file need not exist."""
         made = []
         for text in self.sources:
             source = parse_source(text)
@@ -87,10 +88,10 @@ class Migration:
 
 
 def read_topologies(path: Path) -> dict[str, Mapping[str, Any]]:
-    """The topologies of a file: an Elixir one as it is written, or JSON or TOML with the same names.
+    """Read the topologies of an Elixir file, or of a JSON or TOML file with the same names.
 
     Raises:
-        ConfigError: It cannot be read, or holds none.
+        ConfigError: The file cannot be read, or holds no topology.
     """
     try:
         topologies = keep_repeated(_topologies(path))
@@ -104,7 +105,7 @@ def read_topologies(path: Path) -> dict[str, Mapping[str, Any]]:
 
 
 def migrate(topologies: Mapping[str, Mapping[str, Any]]) -> Migration:
-    """What these topologies become."""
+    """Convert topologies to discovery sources, and judge each of their options."""
     sources: list[str] = []
     steps: list[Step] = []
     secrets: dict[str, str] = {}
@@ -156,7 +157,7 @@ def _judged(options: Options, option: str, value: Any) -> tuple[OptionVerdict, s
 
 
 def _others(name: str, topology: Mapping[str, Any]) -> Iterator[Step]:
-    """What stands beside `strategy` and `config`."""
+    """Yield the verdicts on a topology's keys other than `strategy` and `config`."""
     for option, value in topology.items():
         if option in ("strategy", "config"):
             continue
@@ -206,6 +207,7 @@ def _below(tree: Mapping[str, Any], name: str) -> list[Mapping[str, Any]]:
 
 
 def _shown(option: str, value: Any) -> str:
+    """Format an option's value in Elixir syntax, and mask a secret."""
     if str(option) == "secret":
         return "..."
     match value:

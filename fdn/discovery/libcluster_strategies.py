@@ -1,7 +1,7 @@
 """Converts each libcluster strategy, option by option, into discovery sources of fdn.
 
-libcluster 3.5 names nodes, `base@host`, and finds their ports through a name daemon. fdn dials a host and port; where a
-port is needed, it is 7400, the base port of a node that says no other.
+libcluster 3.5 names nodes as `base@host`, and finds their ports through a name daemon. fdn dials a host and port. If a
+port is needed, the conversion uses 7400, the default base port of a node.
 """
 
 import ipaddress
@@ -18,7 +18,7 @@ from fdn.values.units import parse_duration
 
 __all__ = ("STRATEGIES", "Options")
 
-_PORTS: Final = 4  # of a node
+_PORTS: Final = 4  # consecutive ports that one node uses
 _NO_NAMES: Final = "nodes are dialled by address, and say their names themselves"
 _ALWAYS: Final = "fdn looks for as long as a node runs"
 _TOLD: Final = "changes are told as they happen"
@@ -26,17 +26,17 @@ _SECRET_FILE: Final = "gossip.secret"
 
 
 class Options:
-    """The options of one topology as its strategy takes them, one after the other.
+    """The options of one topology, and the verdicts that its converter records on them.
 
     Attributes:
-        kept: By option, what it became.
-        needless: By option, why nothing is lost without it.
-        refused: By option, why it cannot be had.
-        ignored: By option, why its value has no effect.
-        missing: By option that is not there, why it has to be.
-        intervals_s: How often to ask.
-        secrets: See `fdn.discovery.libcluster.Migration`.
-        why_not: Why there is no source, if there is none.
+        kept: For each kept option, its equivalent in fdn.
+        needless: For each unneeded option, why nothing is lost without it.
+        refused: For each refused option, why fdn cannot reproduce it.
+        ignored: For each ignored option, why its value has no effect.
+        missing: For each absent option that is required, why it is.
+        intervals_s: The polling intervals that the options set.
+        secrets: The required content of each key file, by path.
+        why_not: The reason to report if the conversion yields no source.
     """
 
     def __init__(self, given: Mapping[str, Any]) -> None:
@@ -54,7 +54,7 @@ class Options:
         return iter(self._given.items())
 
     def take(self, option: str, became: str) -> Any:
-        """The value of an option that is kept; None if it is not there, or is code."""
+        """Mark an option as kept, and return its value; None if it is absent or is an expression."""
         value = self._given.get(option)
         self.kept[option] = became
         return None if isinstance(value, Code) else value
@@ -67,11 +67,11 @@ class Options:
         return trim(str(value or ""))
 
     def drop(self, why: str, *options: str) -> None:
-        """Nothing is lost without these."""
+        """Mark options as not needed, for the reason `why`."""
         self.needless |= dict.fromkeys(options, why)
 
     def poll(self) -> None:
-        """How often to ask, in milliseconds there."""
+        """Convert the polling interval, which libcluster gives in milliseconds."""
         for option in ("polling_interval", "poll_interval"):
             pause = self.take(option, "discovery.interval_s")
             text = trim(str(pause))

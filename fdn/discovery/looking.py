@@ -14,7 +14,7 @@ __all__ = ("Look", "look_once")
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """What one source has answered, or why it has not."""
+    """One source's result, or the reason why its lookup failed."""
 
     source: str
     found: Found
@@ -22,7 +22,7 @@ class Look:
 
 
 async def look_once(sources: Sequence[Source], cluster: str, timeout_s: float) -> list[Look]:
-    """Ask every source once, all at the same time.
+    """Query every source once, concurrently.
 
     Raises:
         ConfigError: A source needs a library that is not installed.

@@ -13,11 +13,11 @@ _log = logging.getLogger(__name__)
 
 
 class SelfRegistration:
-    """Repeats one idempotent step that renews the lease and repairs the key.
+    """Periodically runs one idempotent step that renews the lease and repairs the key.
 
     Args:
-        register: The step. It raises `LookFailed`.
-        interval_s: Pause between two steps.
+        register: The step. It raises `LookFailed` if it fails.
+        interval_s: Time between two steps.
     """
 
     def __init__(self, register: Callable[[], Awaitable[None]], interval_s: float) -> None:

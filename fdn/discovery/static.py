@@ -1,4 +1,4 @@
-"""`tcp://HOST:PORT`: a node at a known address."""
+"""The source `tcp://HOST:PORT`: a node at a known address."""
 
 import asyncio
 from typing import ClassVar
@@ -18,9 +18,9 @@ class Static:
         self._found: Found | None = Found({source.host: "a configured address"})
 
     async def look(self) -> Found:
-        """See `fdn.discovery.strategy.Strategy`."""
+        """Return the address on the first call. Later calls wait for ever, because it never changes."""
         found, self._found = self._found, None
         return found or await asyncio.get_running_loop().create_future()
 
     async def close(self) -> None:
-        """See `fdn.discovery.strategy.Strategy`."""
+        """Do nothing: the strategy holds no resource."""

@@ -28,10 +28,10 @@ _STRATEGIES: Final[Mapping[str, tuple[str, str]]] = {
 
 
 def sources_of(settings: DiscoverySettings) -> tuple[list[Source], float]:
-    """Where these settings say to look, and after how many seconds to ask again.
+    """Return the configured sources, including those converted from libcluster, and the polling interval in seconds.
 
     Raises:
-        ConfigError: The topologies of libcluster cannot be read, or ask for what is not done here.
+        ConfigError: The libcluster file cannot be read, or has an option that fdn refuses.
     """
     sources = [parse_source(text) for text in settings.sources]
     if not settings.libcluster_topologies:
@@ -52,7 +52,7 @@ def sources_of(settings: DiscoverySettings) -> tuple[list[Source], float]:
 
 
 def make_strategy(source: Source, around: Surroundings) -> Strategy:
-    """The strategy for a source.
+    """Import and create the strategy for a source.
 
     Raises:
         ConfigError: A library that it needs is not installed.

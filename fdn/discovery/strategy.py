@@ -1,7 +1,7 @@
 """The interface of discovery strategies: each looks up nodes, and reports how it found them.
 
-A strategy makes no decisions. `desired.py` and `finder.py` handle errors, missing addresses and intervals for all
-strategies.
+A strategy has no policy of its own. `fdn.discovery.desired` and `fdn.discovery.finder` handle errors, missing addresses
+and intervals for all strategies.
 """
 
 import random
@@ -15,12 +15,12 @@ __all__ = ("Found", "LookFailed", "Strategy", "Surroundings")
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """Everything that one look found.
+    """The result of one lookup.
 
     Attributes:
-        nodes: Base addresses, each with how it was found, for people.
-        notes: What was left out, and why.
-        is_whole: Whether the answer is complete. If not, a missing node may still exist.
+        nodes: Base addresses, each with a description of its origin, for people.
+        notes: Remarks for the operator, such as which addresses were left out, and why.
+        is_whole: Whether the result is complete. If not, a missing node may still exist.
         fault: The part of the source that could not be read, for the operator; `nodes` holds the rest.
     """
 
@@ -31,16 +31,16 @@ class Found:
 
 
 class LookFailed(Exception):
-    """The look-up has failed. The text says why, and what to do if there is a remedy."""
+    """A lookup has failed. The message says why, and what to do if there is a remedy."""
 
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
-    """The facts about the searching node that a strategy may use.
+    """The properties of the searching node that a strategy may use.
 
     Attributes:
         cluster: The name of the cluster.
-        endpoint: Where others find this node; empty for a process that only looks up nodes.
+        endpoint: This node's advertised endpoint; empty for a process that only looks up nodes.
         rng: For jitter.
     """
 
@@ -50,11 +50,12 @@ class Surroundings:
 
 
 class Strategy(Protocol):
-    """One way of finding nodes, on one source.
+    """The lookup of nodes in one source.
 
     Attributes:
-        waits: Whether `look`, from the second time on, returns when something has changed, and an address that it does
-            not name is gone. Otherwise it returns at once, and an address may be missing by chance.
+        waits: True if the strategy watches its source: after the first call, `look` blocks until the result changes. An
+            address that is missing from a result is then gone. If False, `look` returns at once and is polled, and an
+            address may be missing by chance.
     """
 
     waits: ClassVar[bool]
@@ -63,8 +64,8 @@ class Strategy(Protocol):
         """Return all nodes that the source knows.
 
         Raises:
-            LookFailed: The source gave no usable answer.
+            LookFailed: The source gave no usable result.
         """
 
     async def close(self) -> None:
-        """Let go of everything. Idempotent."""
+        """Release all resources. Idempotent."""

@@ -26,12 +26,12 @@ _SHOWN_MAX: Final = 200
 
 
 class HttpResponse:
-    """One answer.
+    """One HTTP response.
 
     Attributes:
-        status: Its status code.
-        headers: Its headers, whatever their case.
-        body: All of it; empty while it is a stream.
+        status: The status code.
+        headers: The headers, with case-insensitive names.
+        body: The whole body; empty if it is streamed.
     """
 
     def __init__(self, status: int, headers: Mapping[str, str], body: bytes = b"") -> None:
@@ -45,11 +45,11 @@ class HttpResponse:
 
 
 class Web:
-    """One server. It connects when it is first asked.
+    """An HTTP client for one server. It connects at the first request.
 
     Args:
-        base: Its address, http:// or https://, without a slash at its end.
-        ca: A file with the certificates that vouch for it; empty takes those of the system.
+        base: The server's URL, http:// or https://, without a trailing slash.
+        ca: A file of CA certificates to verify the server with; if empty, the system's are used.
     """
 
     def __init__(self, base: str, ca: str = "") -> None:
@@ -67,10 +67,10 @@ class Web:
         put: bytes | None = None,
         patience_s: float = _ANSWER_S,
     ) -> HttpResponse:
-        """GET, or POST with a body, or PUT, and the whole answer.
+        """Send a request, and return the whole response. It is a POST with `body`, a PUT with `put`, or else a GET.
 
         Raises:
-            LookFailed: There is none, or it is too large.
+            LookFailed: The request failed or timed out, or the response is too large.
         """
         method = "GET" if body is put is None else "PUT" if body is None else "POST"
         limits = aiohttp.ClientTimeout(patience_s, _CONNECT_S)
@@ -92,17 +92,17 @@ class Web:
         body: bytes | None = None,
         silence_s: float,
     ) -> AsyncIterator[tuple[HttpResponse, AsyncIterator[bytes]]]:
-        """The answer, and its lines as they come; of one that is no success the body is read already.
+        """Send a request, and yield the response with an iterator of its lines. An error response has its body read.
 
         Args:
             path: The URL path.
             query: The query parameters.
             headers: The request headers.
-            body: The request body.
+            body: The body of a POST; None for a GET.
             silence_s: Seconds without a line after which the connection counts as dead.
 
         Raises:
-            LookFailed: There is none, or it breaks off.
+            LookFailed: The request failed, or the stream broke off.
         """
         limits = aiohttp.ClientTimeout(None, _CONNECT_S, silence_s)
         async with self._asked("GET" if body is None else "POST", path, query, headers, body, limits) as response:
@@ -110,7 +110,7 @@ class Web:
             yield HttpResponse(response.status, response.headers, content), _lines(response.content, self.base)
 
     async def close(self) -> None:
-        """End the connection. It is made anew when something is asked again."""
+        """Close the connection. The next request opens a new one."""
         if self._session is not None:
             await self._session.close()
             self._session = None
@@ -141,7 +141,7 @@ class Web:
             ) as response:
                 try:
                     yield response
-                finally:  # an orderly end of TLS waits for the server, and could outlast the node's loop
+                finally:  # abort, because a TLS shutdown waits for the server, and could outlast the node's loop
                     if response.connection is not None and response.connection.transport is not None:
                         response.connection.transport.abort()
 
@@ -160,7 +160,7 @@ class Web:
 
 @contextlib.contextmanager
 def _faults(base: str) -> Iterator[None]:
-    """Say in our words what went wrong on the way."""
+    """Translate timeouts and transport errors into `LookFailed`."""
     try:
         yield
     except TimeoutError as error:

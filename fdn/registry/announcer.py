@@ -1,7 +1,8 @@
 """Publishes this node's services and subscriptions, which travel to every member as one record.
 
-Composing the record takes time in proportion to its size. While it is small, every change is published at once. After
-that, a changed service takes effect on this node at once, and the members get all changes of 50 ms in one record.
+In the record, an *offer* describes one service, and an *interest* one subscription. Composing the record takes time in
+proportion to its size. While it has few services, every change is published at once. Otherwise a changed service takes
+effect locally at once, and the members get all changes of 50 ms in one record.
 """
 
 import asyncio
@@ -25,15 +26,15 @@ _FRAMING_BYTES: Final = 32  # the names and lengths of the record's lists
 
 
 class Announcer:
-    """Keeps the published record up to date. All methods belong to the user's loop.
+    """Keeps this node's published record up to date. All methods run on the user's loop.
 
     Args:
         compose: Returns the offers of all services.
         compose_one: Returns the offer of one service, or None if the service has ended.
-        interests: Returns the events that this node wants.
-        of_clients: Returns the names that clients serve, and the events that clients want.
-        send: Hands `encoded` to the members and to this node's own directory.
-        apply_here: Hands one changed offer to this node's own directory.
+        interests: Returns the events that this node subscribes to.
+        of_clients: Returns the names that this node's clients serve, and the events that they subscribe to.
+        send: Passes `encoded` to the members and to this node's own directory.
+        apply_here: Passes one changed offer to this node's own directory.
 
     Attributes:
         encoded: The record that was published last.
@@ -92,14 +93,14 @@ class Announcer:
         offer = self._compose_one(service)
         self._unpublished_bytes += len(msgspec.msgpack.encode(offer))
         if len(self.encoded) + self._unpublished_bytes + _FRAMING_BYTES > OFFERS_BYTES_MAX:
-            self.publish()  # only the exact size can tell
+            self.publish()  # the estimate is too large: check the exact size
             return
         self._apply_here(service, offer)
         if self._batch is None:
             self._batch = asyncio.get_running_loop().call_later(_BATCH_S, self._publish_batch)
 
     def bytes_left(self) -> int:
-        """The room in the record for further services."""
+        """Return the free bytes in the record for further services."""
         return OFFERS_BYTES_MAX - len(self._encode(self._services()))
 
     async def close(self) -> None:
@@ -128,5 +129,5 @@ class Announcer:
         self._batch = None
         try:
             self.publish()
-        except Overloaded as error:  # a subscription or a check's note took the room; the next change tries again
+        except Overloaded as error:  # a subscription or a check's note used up the space; the next change retries
             _log.warning("members do not know the newest services of this node: %s", error)

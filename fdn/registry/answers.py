@@ -1,7 +1,7 @@
-"""The system requests that read and administer the registry, on the coordination channel.
+"""The handlers of the system requests that read and administer the registry, on the coordination channel.
 
-The list of instances is answered even while user code is stuck. The state of this node's own services needs a running
-user loop.
+They run on the control plane's loop, so the list of instances is served even while user code is stuck. Requests about
+this node's own services need a running user loop.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from fdn.runtime.loops.loop_call import run_on
 
 __all__ = ("describe", "instance_from", "registry_answers")
 
-_PATIENCE_S: Final = 1.0  # for the user's loop
+_PATIENCE_S: Final = 1.0  # longest wait for the user's loop
 _SAID_AS_IT_IS: Final = (
     "service",
     "methods",
@@ -40,7 +40,7 @@ _SAID_AS_IT_IS: Final = (
 
 
 class _Registration(msgspec.Struct, forbid_unknown_fields=True):
-    """What `fdn.node.register` takes; see `Registry.register`."""
+    """The payload of `fdn.node.register`; see `Registry.register`."""
 
     service: str
     endpoint: str
@@ -54,13 +54,13 @@ class _Registration(msgspec.Struct, forbid_unknown_fields=True):
 def registry_answers(
     control: ControlPlane, registry: Registry, own_services: OwnServices, loop: asyncio.AbstractEventLoop
 ) -> dict[str, Answer]:
-    """The system requests of the registry, by name.
+    """Return the handlers of the registry's system requests, by name.
 
     Args:
-        control: Whose loop they run on.
-        registry: This node's.
-        own_services: What stands behind it.
-        loop: The user's, which both belong to.
+        control: The control plane, on whose loop the handlers run.
+        registry: This node's registry.
+        own_services: The state of this node's own services.
+        loop: The user's loop, to which `registry` and `own_services` belong.
     """
 
     async def there(do: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
@@ -92,7 +92,7 @@ def registry_answers(
 
         return answer
 
-    directory = RegistryDirectory()  # this plane's own; only what has changed since the last question is looked at
+    directory = RegistryDirectory()  # the control plane's own directory, updated incrementally at each request
 
     def services(payload: Any) -> list[dict[str, Any]]:
         view = control.view()
@@ -110,7 +110,7 @@ def registry_answers(
 
 
 def describe(instance: Instance, state: str) -> dict[str, Any]:
-    """One instance as `fdn.node.services` tells it; `state` is its node's."""
+    """Return an instance as an entry of the reply to `fdn.node.services`. `state` is its node's state."""
     fields = {name: getattr(instance, name) for name in _SAID_AS_IT_IS}
     return {
         "node": instance.node_name,
@@ -123,7 +123,7 @@ def describe(instance: Instance, state: str) -> dict[str, Any]:
 
 
 def instance_from(row: Mapping[str, Any]) -> Instance:
-    """What `describe` was given, from what came of it; older nodes tell less."""
+    """Rebuild an instance from the result of `describe`. Fields that an older node omits get their defaults."""
     fields = {name: row[name] for name in _SAID_AS_IT_IS if name in row}
     said = {"node": row.get("id", row["node"]), "node_name": row["node"], "capabilities": row["capabilities"]}
     return msgspec.convert(fields | said, Instance)

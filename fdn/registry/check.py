@@ -16,7 +16,7 @@ __all__ = ("Check", "Looking", "checks_of")
 Looking: TypeAlias = "str | Callable[..., Any] | Check"
 _SCHEMES: Final = ("call", "http", "https", "script", "tcp")
 _INTERVAL_S_MIN: Final = 0.01
-_CHECKS_MAX: Final = 16  # of one service
+_CHECKS_MAX: Final = 16  # per service
 
 
 @dataclass(frozen=True)
@@ -88,10 +88,10 @@ class Check:
 
 
 def checks_of(service: str, looking: Sequence[Looking]) -> tuple[Check, ...]:
-    """Checks as a service declares them: `Check`s, or only what to look at.
+    """Validate a service's declared checks, and wrap each plain string or function in a `Check`.
 
     Raises:
-        ConfigError: One of them is none, there are too many, or two have one name.
+        ConfigError: A check is invalid, there are too many, or two have the same name.
     """
     if isinstance(looking, str | Check) or callable(looking):
         raise ConfigError(f"service {service!r}: checks={looking!r}", hint="expected a list")

@@ -21,12 +21,12 @@ from fdn.registry.verdict import CheckState
 __all__ = ("Checking",)
 
 _log = logging.getLogger("fdn.services.registry.checking")
-_IN_DOUBT: Final = 0.2  # of the interval, until the next look
-_JITTER: Final = 0.1  # of the interval, so that not all services are looked at in one moment
+_IN_DOUBT: Final = 0.2  # share of the interval until the next run, while results contradict the health
+_JITTER: Final = 0.1  # share of the interval, so that the checks do not all run at the same moment
 
 
 class _Running:
-    """One check of one service."""
+    """The task and the latest state of one check of one service."""
 
     __slots__ = (
         "check",
@@ -52,16 +52,16 @@ class _Running:
         self.looked_at = 0.0
         self.looks = 0
         self.looked = asyncio.Event()
-        self.woken = asyncio.Event()  # by a beat, or to look at once
+        self.woken = asyncio.Event()  # set by a heartbeat, or to run the check at once
         self.task: asyncio.Task[None] | None = None
 
 
 class Checking:
-    """Schedules the health checks of one node. Everything belongs to the user's loop.
+    """Schedules the health checks of one node. All methods run on the user's loop.
 
     Args:
         call: Calls a target on this node, with a timeout in seconds.
-        changed: Called with a service and its standing when that changes.
+        changed: Called with a service and its combined status, when the health of one of its checks changes.
         scripts_max: Scripts that run at once; further ones wait, and their timeout begins when they start.
     """
 
@@ -82,7 +82,7 @@ class Checking:
         self._started = False
 
     async def start(self, timeout_s: float) -> None:
-        """Begin to look; returns when each service has been looked at once, or the time is up."""
+        """Start all checks, and wait at most `timeout_s` until each has run once. Heartbeats are not awaited."""
         self._started = True
         every = [one for running in self._running.values() for one in running]
         for one in every:
@@ -94,7 +94,7 @@ class Checking:
                         await one.looked.wait()
 
     def watch_over(self, service: str, checks: Sequence[Check], endpoint: str) -> ServiceStanding:
-        """Look at a service from now on; returns how it stands before: not ready, if there are checks."""
+        """Set a service's checks, and return its initial status. With checks, it is not ready until they have run."""
         self.forget(service)
         running = [_Running(service, check, endpoint) for check in checks]
         if running:
@@ -118,15 +118,15 @@ class Checking:
         self._wake(service, "heartbeat", lambda check: check.scheme == "heartbeat")
 
     def look(self, service: str) -> None:
-        """Look at a service now.
+        """Run a service's checks now.
 
         Raises:
-            NotFound: There is no way to.
+            NotFound: The service has no check other than a heartbeat.
         """
         self._wake(service, "that can be run", lambda check: check.scheme != "heartbeat")
 
     def describe(self) -> list[dict[str, Any]]:
-        """Each check as it stands."""
+        """Return the current state of each check, for `fdn.node.checks`."""
         now = self._loop.time()
         return [
             {
@@ -173,13 +173,14 @@ class Checking:
             await self._wait(one.woken, pause_s * self._rng.uniform(1 - _JITTER, 1 + _JITTER))
 
     async def _wait(self, event: asyncio.Event, seconds: float) -> bool:
-        """Whether it was set in time; it is not any more."""
+        """Wait at most `seconds` for the event, and clear it. Return whether it was set in time."""
         if not await done_within(seconds, event.wait()):
             return False
         event.clear()
         return True
 
     def _take(self, one: _Running, result: Result) -> None:
+        """Record a check's result, and log and report it if the check's health changes."""
         one.result, one.note = result
         one.looked_at = self._loop.time()
         one.looks += 1
@@ -215,7 +216,7 @@ class Checking:
             return Health.CRITICAL, f"no answer within {timeout_s:g} s"
         except Error as error:
             return Health.CRITICAL, brief(error.message)
-        except BaseException as error:  # whatever a user's function raises says that it is not well
+        except BaseException as error:  # any exception from a user's function counts as critical
             if ends_task(error):
                 raise
             return Health.CRITICAL, brief(f"{type(error).__name__}: {message_of(error)}")
@@ -238,7 +239,7 @@ class Checking:
 
 
 def _said(result: object) -> Result:
-    """What a function or method says of its service: False is critical, a health is that, and all else is well."""
+    """Convert the value that a check function returned: False is critical, a `Health` counts, all else passes."""
     if result is False:
         return Health.CRITICAL, "the service reports that it is unhealthy"
     if isinstance(result, str) and result in tuple(Health):
@@ -247,6 +248,7 @@ def _said(result: object) -> Result:
 
 
 def _standing(running: Sequence[_Running]) -> ServiceStanding:
+    """Combine the states of a service's checks into its health and readiness."""
     waiting = next((one for one in running if one.verdict.health is None), None)
     if waiting is not None:
         return ServiceStanding(Health.PASSING, False, waiting.check.name, waiting.note, is_known=False)

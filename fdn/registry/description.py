@@ -23,7 +23,7 @@ class Description:
     """Labels, weight and endpoint of one service of this node.
 
     Raises:
-        ConfigError: One of them is not possible.
+        ConfigError: A label, the weight or the endpoint is invalid.
     """
 
     service: str
@@ -52,7 +52,7 @@ class Description:
         return ConfigError(f"service {self.service!r}: {what}", hint=expected)
 
 
-# These accept input from programs without type checks. No member could decode a value of another type.
+# These check types too, because callers may be untyped, and no member could decode a value of another type.
 
 
 def _is_label(name: object) -> bool:
@@ -71,5 +71,5 @@ def _is_endpoint(text: str) -> bool:
     try:
         address = urlsplit(f"//{text}")
         return bool(address.hostname and address.port) and address.netloc == text and "@" not in text
-    except ValueError:  # the port is none
+    except ValueError:  # the port is invalid
         return False

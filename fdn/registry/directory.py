@@ -1,6 +1,8 @@
-"""The registry as the `Directory` of calls: from views of the cluster to routes, by way of the index.
+"""The routing table of calls: it indexes the services in each view of the cluster, and caches routes to them.
 
-A change of one member costs what it says of itself, and the routes that lead to it.
+A *target* is a callable name: a function service, or one method of a service. A *route* holds the nodes among which the
+calls of a target are balanced. Updates are incremental: a change of one member touches only that member's instances,
+and the routes to them.
 
 A draining node gets no calls from other nodes. It still calls its own services where no other instance is ready,
 because its running work could not finish otherwise.
@@ -24,18 +26,18 @@ from fdn.runtime.membership.view import EMPTY_VIEW, Member, NodeState, View
 __all__ = ("RegistryDirectory",)
 
 _LIVING = ("alive", "suspect")
-_MATCHES_MAX: Final = 1024  # routes by match that are kept
+_MATCHES_MAX: Final = 1024  # most cached routes for match expressions
 
 
 class RegistryDirectory:
     """Implements `fdn.messages.directory.Directory` on top of the registry's index.
 
     Attributes:
-        index: What is known; only to be read.
-        queries: Finds instances by what they must be like.
+        index: All known instances. Callers only read it.
+        queries: Finds instances by match expression.
         watches: The open watches.
-        routes: See `Directory`.
-        balance: Picks among the nodes that serve a target; None means round robin.
+        routes: The cached routes, by target.
+        balance: Returns the picker among the nodes that serve a target; None means round robin.
     """
 
     def __init__(self) -> None:
@@ -45,16 +47,17 @@ class RegistryDirectory:
         self.routes: dict[str, Route] = {}
         self.balance: Callable[[str, Sequence[str]], Balance | None] = lambda target, nodes: None
         self._view = EMPTY_VIEW
-        self._known: dict[str, dict[bytes, Instance]] = {}  # by node id and what it says of one, encoded
-        self._to_one: dict[str, set[str]] = {}  # name or id behind the @ -> the routes that are kept for it
-        self._matching: dict[str, dict[str, Route]] = {}  # by target and match
+        self._known: dict[str, dict[bytes, Instance]] = {}  # node id -> encoded offer -> decoded instance
+        self._to_one: dict[str, set[str]] = {}  # name or id after the @ -> the keys of its cached routes
+        self._matching: dict[str, dict[str, Route]] = {}  # cached routes, by target and match
         self._n_matching = 0
         self._changes = 0
-        self._last_resorts: set[tuple[str, str]] = set()  # the id and each ready service of this node, while it drains
+        # (node id, service) of this node's ready services, while it drains
+        self._last_resorts: set[tuple[str, str]] = set()
         self._unpublished: dict[str, dict[str, Offer | None]] = {}  # by node id and service: see `put_unpublished`
 
     def on_view(self, view: View) -> list[Change]:
-        """The cluster has changed; returns what that changes of the instances."""
+        """Apply a new view of the cluster, and return the resulting changes of instances."""
         former, self._view = self._view, view
         changes: list[Change] = []
         for node in view.changed_since(former):
@@ -81,12 +84,13 @@ class RegistryDirectory:
         return self._spread(self.index.put_one(node, service, instance_of(member, offer) if offer else None))
 
     def forget_unpublished(self, node: str) -> None:
-        """Have the next view replace all that `put_unpublished` applied, even if the record has not changed."""
+        """Make the next view replace all that `put_unpublished` applied, even if the record has not changed."""
         if self._unpublished.pop(node, None):
             others = {each: encoded for each, encoded in self._view.offers.items() if each != node}
             self._view = msgspec.structs.replace(self._view, offers=others)
 
     def _spread(self, changes: list[Change]) -> list[Change]:
+        """Apply changes of the index to the routes, the cached queries and the watches, and return them."""
         if changes:
             self._changes += 1
             touched: dict[str, bool] = {}  # targets, and whether the change affects routes without a match
@@ -101,7 +105,7 @@ class RegistryDirectory:
         return changes
 
     def route(self, target: str) -> Route:
-        """See `Directory`."""
+        """Return the route for a target, which may end in `@NODE`; see `Directory`."""
         route = self.routes.get(target)
         if route is not None:
             return route
@@ -115,15 +119,15 @@ class RegistryDirectory:
         return route
 
     def service_of(self, target: str) -> str:
-        """See `Directory.service_of`."""
+        """Return the service that a target belongs to; see `Directory.service_of`."""
         return self.index.service_of(target)
 
     def services_with(self, node: str, capability: str) -> set[str]:
-        """See `Directory.services_with`."""
+        """Return a node's services that have a capability; see `Directory.services_with`."""
         return {it.service for it in self.index.every() if it.node == node and capability in it.capabilities}
 
     def route_matching(self, target: str, match: str) -> Route:
-        """See `Directory`."""
+        """Return the route over the instances that satisfy a match expression; see `Directory`."""
         routes = self._matching.get(target)
         route = None if routes is None else routes.get(match)
         if route is not None:
@@ -148,19 +152,19 @@ class RegistryDirectory:
         return (instance.node, instance.service) in self._last_resorts
 
     def check_ready(self, target: str) -> None:
-        """See `Directory`."""
+        """Raise if only this draining node's last resort could serve a target; see `Directory`."""
         if self._last_resorts and (offered := self.index.serving(target)) and not _best(offered):
             raise self._none_ready(target)
 
     def forget_routes(self) -> None:
-        """Make each anew when it is next asked for: the balance is another."""
+        """Drop all cached routes, so that they are rebuilt with the current load balancing."""
         self.routes.clear()
         self._to_one.clear()
         self._matching.clear()
         self._n_matching = 0
 
     def offers(self) -> Mapping[str, tuple[Offer, ...]]:
-        """What may be called on each living member, by node id."""
+        """Return the callable services of each live member, by node id."""
         offers = {node: decode_offers(encoded).services for node, encoded in self._view.offers.items()}
         for node, newer in self._unpublished.items():
             merged = sorted(({offer.name: offer for offer in offers[node]} | newer).items())
@@ -168,7 +172,7 @@ class RegistryDirectory:
         return offers
 
     def _instances(self, member: Member, encoded: bytes | None, stands_the_same: bool) -> Collection[Instance]:
-        """What a member has. Of a service of which it says what it said before nothing is made anew."""
+        """Return a member's instances. If its status is unchanged, unchanged offers are not decoded again."""
         known = self._known.get(member.node, {}) if stands_the_same else {}
         self._known[member.node] = now = {}
         if encoded is not None and member.status in _LIVING:
@@ -177,7 +181,7 @@ class RegistryDirectory:
                 if instance is None:
                     offer = decode_offer(part)
                     if offer is None:
-                        continue  # of another version; its other services are still good
+                        continue  # an offer of another version; the member's other services still count
                     instance = instance_of(member, offer)
                 now[part] = instance
             if newer := self._unpublished.get(member.node):
@@ -199,7 +203,7 @@ class RegistryDirectory:
         return _best(instances, match) or [it.node for it in instances if self.is_last_resort(it)]
 
     def _make(self, target: str, nodes: list[str]) -> Route:
-        # Turns begin elsewhere with each change, so that the first in order is not favoured.
+        # Start the round robin at another position after each change, so that the first node is not favoured.
         route = Route(target, nodes, self._changes % len(nodes), self.balance(target, nodes))
         route.is_actor = all("actor" in it.capabilities for it in self.index.serving(target))
         return route
@@ -218,7 +222,8 @@ class RegistryDirectory:
                 f"node {node!r} is {member.status}: {member.reason}", hint="omit @NODE to call another instance"
             )
         if all(instance.node != member.node for instance in self.index.serving(target)):
-            return Route(target, [member.node])  # which answers that; were it kept, there would be no end to them
+            # that node replies with the error; caching such routes would be unbounded
+            return Route(target, [member.node])
         kept = f"{target}@{node}"
         route = self.routes[kept] = self._make(target, [member.node])
         self._to_one.setdefault(node, set()).add(kept)
@@ -248,7 +253,7 @@ class RegistryDirectory:
         return NotFound(f"no node offers {target!r}", hint=hint, unoffered=target)
 
     def _none_ready(self, target: str) -> Error:
-        """None of those that there are takes calls now."""
+        """Return the error for a target without a ready instance."""
         offered = self.index.serving(target)
         if not offered:
             return self._not_found(target)
@@ -260,7 +265,7 @@ class RegistryDirectory:
 
 
 def _standing(member: Member) -> tuple[object, ...]:
-    """What of a member its instances show."""
+    """Return the fields of a member that its instances depend on."""
     return member.status, member.state, member.name, member.incarnation[0]
 
 
@@ -269,7 +274,7 @@ def _touched(change: Change) -> set[str]:
 
 
 def _matters(change: Change) -> bool:
-    """Whether it has another share of the calls than before. Of load, which changes most often, it has not."""
+    """Return whether a change can affect the routes without a match. Load, which changes most often, cannot."""
     before, after = change.before, change.after
     if before is None or after is None:
         return True
@@ -288,9 +293,11 @@ def _pairs(instance: Instance) -> list[str]:
 
 
 def _best(instances: tuple[Instance, ...], match: Match | None = None) -> list[str]:
-    """Node ids of those that are well, or if there are none, of those that may yet answer.
+    """Return the node ids of the best ready instances, by three filters in turn.
 
-    Gateways to other clusters only where no member offers it itself. Of these, those that fulfil most wishes.
+    1. The nearest: a gateway to another cluster counts only if no member of this cluster has a ready instance.
+    2. The healthy ones, if there are any.
+    3. The ones that fulfil the most preferences of `match`.
     """
     ready = [instance for instance in instances if instance.ready]
     if any(instance.beyond is not None for instance in ready):

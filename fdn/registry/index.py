@@ -1,8 +1,8 @@
-"""All instances that this node knows of, by owner, service and target. Pure.
+"""All service instances that this node knows, indexed by node, service and target (a callable name). Pure.
 
-What one node says is put in whole, and costs what has changed of it: instances that are as they were stay the same
-objects. What is handed out is immutable and made when it is first asked for after a change, so readers never wait and
-changes that nobody reads cost little.
+`put` replaces all instances of one node, and updates the index only for those that changed. Unchanged instances stay
+the same objects. Results are immutable, and are built lazily after a change, so readers never wait and unread changes
+cost little.
 """
 
 import types
@@ -45,17 +45,15 @@ class Index:
 
     def __init__(self) -> None:
         self.revision = 0
-        self.hints = NameHints()  # of the targets
+        self.hints = NameHints()  # the target names, for "did you mean" hints
         self._by_node: dict[str, dict[str, Instance]] = {}
         self._by_service: dict[str, dict[str, Instance]] = {}
         self._by_target: dict[str, dict[str, Instance]] = {}
-        self._sorted: dict[str, tuple[Instance, ...]] = {}  # of each service, until one of them changes
+        self._sorted: dict[str, tuple[Instance, ...]] = {}  # cached per service, until one of its instances changes
         self._all: Mapping[str, tuple[Instance, ...]] | None = None
 
     def put(self, node: str, instances: Iterable[Instance]) -> list[Change]:
-        """From now on a node has these, and no others; returns what that changes. Of two of one name the last
-        counts.
-        """
+        """Replace all instances of a node, and return the changes. Of two instances of one service, the last counts."""
         former = self._by_node.get(node, {})
         now = {instance.service: instance for instance in instances}
         changes = []
@@ -91,13 +89,13 @@ class Index:
         return changes
 
     def services(self) -> Mapping[str, tuple[Instance, ...]]:
-        """All instances by service, both sorted; a snapshot that never changes."""
+        """Return an immutable snapshot of all instances by service, sorted by service and node id."""
         if self._all is None:
             self._all = types.MappingProxyType({name: self.instances(name) for name in sorted(self._by_service)})
         return self._all
 
     def instances(self, service: str) -> tuple[Instance, ...]:
-        """The instances of a service, by node id."""
+        """Return the instances of a service, sorted by node id."""
         found = self._sorted.get(service)
         if found is None:
             held = self._by_service.get(service)
@@ -107,7 +105,7 @@ class Index:
         return found
 
     def every(self) -> Iterable[Instance]:
-        """All of them, in no order."""
+        """Iterate over all instances, in no particular order."""
         return (instance for held in self._by_node.values() for instance in held.values())
 
     def serving(self, target: str) -> tuple[Instance, ...]:

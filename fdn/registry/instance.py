@@ -86,7 +86,7 @@ class Instance(msgspec.Struct, frozen=True):
 
 
 def why_not(instance: Instance) -> str:
-    """Why an instance gets no calls, or only while no other is better; empty if it is one of the best."""
+    """Return why an instance gets no calls, or only gets them as a fallback; empty if it is healthy and ready."""
     if instance.external:
         return f"it is an external service; it listens at {instance.endpoint}"
     if not instance.ready:
@@ -97,7 +97,7 @@ def why_not(instance: Instance) -> str:
 
 
 def instance_of(member: Member, offer: Offer) -> Instance:
-    """What a member's record says of one service, and membership of the member."""
+    """Build an instance from a member's offer of one service, and from that member's status."""
     trouble = ""
     if member.state in (NodeState.STALLED, NodeState.WEDGED):
         trouble = "its event loop is blocked"
@@ -126,7 +126,7 @@ def instance_of(member: Member, offer: Offer) -> Instance:
 
 
 def targets_of(instance: Instance) -> tuple[str, ...]:
-    """What can be called there by fdn."""
+    """Return the names under which an instance can be called; none for an external service."""
     if instance.external:
         return ()
     return tuple([f"{instance.service}.{method}" for method in instance.methods]) or (instance.service,)

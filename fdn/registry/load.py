@@ -4,15 +4,15 @@ from typing import Final
 
 __all__ = ("CoarseLoad",)
 
-_NEW_SHARE: Final = 0.4  # of a new measurement in the average
-_STEP: Final = 0.2  # the average has to be so far from what was told
+_NEW_SHARE: Final = 0.4  # weight of a new measurement in the moving average
+_STEP: Final = 0.2  # the average must differ this much from the published load
 
 
 class CoarseLoad:
-    """The load of one service as others are told it.
+    """The smoothed and quantised load of one service, as it is published.
 
     Attributes:
-        told: 0 idle to 10 full.
+        told: The published load, from 0 (idle) to 10 (full).
     """
 
     __slots__ = ("_average", "told")
@@ -22,7 +22,7 @@ class CoarseLoad:
         self.told = 0
 
     def take(self, measured: float) -> bool:
-        """Take in a measurement, 0 to 1 and above; returns whether others are to be told anew."""
+        """Record a measurement from 0 to 1 (more counts as 1), and return whether the published load changed."""
         self._average += _NEW_SHARE * (min(measured, 1.0) - self._average)
         tenths = round(self._average * 10)
         # Always publish a change to idle or full, however small the step.

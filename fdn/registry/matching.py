@@ -1,9 +1,9 @@
 """Match expressions, which filter and rank instances: `gpu & version>=1.2 & (zone=eu | zone=us) & ssd?`.
 
-A word asks for a capability, or a label of that name. `name=value` compares a label, or what every instance has:
-`version`, `weight`, `load`, `health`, `status`, `node`, `service`. `<`, `<=`, `>` and `>=` compare as versions do, so
-numbers as numbers. `*` in a value stands for anything. `&` (or a comma) is and, `|` or, `!` not. A `?` behind a term
-makes it a preference: an instance that fails it still matches, but ranks lower.
+A bare word tests for a capability, or a label of that name. `name=value` compares a label, or one of the fields
+`version`, `weight`, `load`, `health`, `status`, `node` and `service`. `<`, `<=`, `>` and `>=` use version order, so
+integers compare numerically. `*` in a value is a wildcard. `&` (or a comma) is and, `|` is or, and `!` is not. A `?`
+after a term makes it a preference: an instance that fails it still matches, but ranks lower.
 """
 
 import functools
@@ -38,11 +38,11 @@ _FIELDS: Final[dict[str, _Read]] = {
 
 
 class Match:
-    """An expression that has been read.
+    """A parsed match expression.
 
     Attributes:
         text: The expression.
-        test: Whether an instance matches.
+        test: Returns whether an instance matches.
     """
 
     __slots__ = ("_wishes", "test", "text")
@@ -54,7 +54,7 @@ class Match:
 
     @property
     def has_wishes(self) -> bool:
-        """Whether some that match do so better than others."""
+        """Whether the expression has preferences, which rank some matching instances above others."""
         return bool(self._wishes)
 
     def score(self, instance: Instance) -> int:
@@ -75,16 +75,16 @@ class Match:
 
 @functools.lru_cache(_KEPT_MAX)
 def match_of(text: str) -> Match:
-    """Read an expression; the same text is read once.
+    """Parse an expression, with a cache.
 
     Raises:
-        BadRequest: It is none; a caret shows where.
+        BadRequest: The expression has a syntax error. A caret marks the position.
     """
     return _Reader(text).read()
 
 
 class _Reader:
-    """Recursive descent over tokens of (kind, text, position)."""
+    """A recursive-descent parser over tokens of (kind, text, position)."""
 
     def __init__(self, text: str) -> None:
         self._text = text

@@ -1,4 +1,7 @@
-"""The state of this node's own service instances, from which its offers are composed. Pure."""
+"""The state of this node's own service instances, from which its offers are composed. Pure.
+
+An *offer* is the entry of one service in the record that this node gossips to all members.
+"""
 
 import dataclasses
 from collections.abc import Iterable
@@ -17,13 +20,13 @@ __all__ = ("Condition", "OwnInstances")
 
 @dataclass(slots=True)
 class Condition:
-    """How one instance of ours is, beside what was declared of it.
+    """The runtime state of one local instance, in addition to its declaration.
 
     Attributes:
-        standing: By its checks.
+        standing: The combined result of its health checks.
         is_held: Whether a caller or operator has held it, so that it takes no new calls.
-        is_ejected: Whether the healer has taken it out of service.
-        load: How busy it is, as far as others are told.
+        is_ejected: Whether self-healing has taken it out of service.
+        load: Its published load.
     """
 
     standing: ServiceStanding = dataclasses.field(default_factory=ServiceStanding)
@@ -36,7 +39,7 @@ class OwnInstances:
     """The declared and registered instances of this node, and their conditions.
 
     Attributes:
-        conditions: By service; one without an entry is well.
+        conditions: The runtime state, by service. A service without an entry is healthy.
     """
 
     def __init__(self) -> None:
@@ -52,7 +55,7 @@ class OwnInstances:
 
     @property
     def external_count(self) -> int:
-        """How many are registered."""
+        """The number of registered external services."""
         return len(self._external)
 
     def describe(self, description: Description) -> None:
@@ -71,10 +74,10 @@ class OwnInstances:
         self.describe(description)
 
     def deregister(self, service: str) -> None:
-        """Tell no more of it.
+        """Remove an external service.
 
         Raises:
-            NotFound: It was not registered here.
+            NotFound: The service is not registered on this node.
         """
         if service not in self._external:
             raise NotFound(
@@ -84,13 +87,14 @@ class OwnInstances:
         del self._external[service]
 
     def is_external(self, service: str) -> bool:
-        """Whether it was registered."""
+        """Return whether a service is a registered external one."""
         return service in self._external
 
     def compose(self, declared: Iterable[Offer]) -> Offers:
-        """All that there is to say now, but for interests.
+        """Return the current offers of all services, without the subscriptions, and drop the state of ended services.
 
-        Each offer that is not as it was gets the next revision. What is served takes the place of what is registered.
+        Each changed offer gets the next revision. A declared service takes precedence over an external one of the same
+        name.
         """
         told, self._told = self._told, {}
         changes = self._changes
@@ -116,6 +120,7 @@ class OwnInstances:
         return None
 
     def _revise(self, offer: Offer, told: Offer | None, revision: int) -> Offer:
+        """Complete and remember an offer. It gets `revision` only if it differs from the previous offer."""
         now = self._in_full(offer)
         if told is None or msgspec.structs.replace(told, revision=0) != now:
             self._changes = revision
@@ -124,6 +129,7 @@ class OwnInstances:
         return told
 
     def _in_full(self, offer: Offer) -> Offer:
+        """Return an offer completed with its service's description, health, readiness and load."""
         said = self._described.get(offer.name, _PLAIN)
         condition = self.conditions.get(offer.name, _WELL)
         return msgspec.structs.replace(

@@ -25,25 +25,25 @@ from fdn.settings import RegistrySettings
 __all__ = ("OwnServices",)
 
 _log = logging.getLogger("fdn.services.registry.upkeep")
-_AT_ONCE: Final = 4  # changes that are told without waiting, if it was quiet before
+_AT_ONCE: Final = 4  # burst of changes that are announced without delay, after a quiet time
 
 
 class OwnServices:
     """Drives the health checks, load measurements and announcements of this node's services.
 
     Args:
-        settings: The bounds.
-        loop: The user's.
+        settings: The limits and intervals.
+        loop: The user's loop.
         rng: For the jitter of checks.
         call: Calls a target on this node, with a timeout in seconds.
-        loads: How busy each service of this node is: 0 idle, 1 all its workers have something to do.
-        announce: Tells the cluster what this node offers now; raises `Overloaded` if that is too much.
-        announce_one: Tells the cluster that one service has changed; raises as `announce` does.
+        loads: Returns the load of each local service, from 0 (idle) to 1 (all its workers are busy).
+        announce: Publishes this node's current offers; raises `Overloaded` if they are too large.
+        announce_one: Publishes that one service has changed; raises `Overloaded` likewise.
         declared: Returns the offer of a service that this node serves, or None.
         counts_cpu: Whether the time that this thread spends computing counts as load.
 
     Attributes:
-        checking: Runs the checks.
+        checking: Runs the health checks.
     """
 
     def __init__(
@@ -69,15 +69,18 @@ class OwnServices:
         self._announce = announce
         self._announce_one = announce_one
         self._declared = declared
-        self._paid_until = 0.0  # each change that is told takes `change_interval_s` of the time
+        self._paid_until = 0.0  # leaky bucket: each announcement adds `change_interval_s`
         self._announcing: asyncio.TimerHandle | None = None
         self._measuring: asyncio.TimerHandle | None = None
         self._started = False
 
-    # -- what happens to services
+    # -- the lifecycle of services
 
     async def start(self, timeout_s: float) -> None:
-        """The node is a member: look after its services. Returns when all checks have said something, or in time."""
+        """Start the checks and load measurements, once the node is a member.
+
+        Return when every check other than a heartbeat has run once, or after `timeout_s`.
+        """
         self._started = True
         self._measure_later()
         await self.checking.start(timeout_s)
@@ -91,29 +94,29 @@ class OwnServices:
             self._measure_later()
 
     def redescribe(self, description: Description) -> None:
-        """Change a running service's labels, and tell the cluster soon."""
+        """Change a running service's labels, and announce the change soon."""
         if self._own.redescribe(description):
             self._announce_soon()
 
     def end(self, service: str) -> None:
-        """A service of ours has ended."""
+        """Stop checking a local service that has ended."""
         self.checking.forget(service)
 
     def compose(self, declared: Iterable[Offer]) -> Offers:
-        """What this node says of its services, now that these are declared."""
+        """Return the offers to publish for these declared services, and for the external ones."""
         return self._own.compose(declared)
 
     def compose_one(self, service: str) -> Offer | None:
-        """The current offer of one service; None if the service has ended."""
+        """Return the current offer of one service; None if the service has ended."""
         return self._own.compose_one(service, self._declared(service))
 
     def register(self, offer: Offer, description: Description, checks: Sequence[Check]) -> None:
-        """Tell of a service that is not ours, and look after it.
+        """Register and announce an external service, and run its checks.
 
         Raises:
-            Conflict: This node serves one of this name.
-            BadRequest: There are too many.
-            Overloaded: This node says more than members accept.
+            Conflict: This node serves a service of this name.
+            BadRequest: Too many external services are registered.
+            Overloaded: This node's record would be larger than members accept.
         """
         service = offer.name
         if not self._own.is_external(service):
@@ -131,17 +134,17 @@ class OwnServices:
             raise
 
     def deregister(self, service: str) -> None:
-        """Tell no more of it.
+        """Remove an external service, and announce the change soon.
 
         Raises:
-            NotFound: It was not registered here.
+            NotFound: The service is not registered on this node.
         """
         self._own.deregister(service)
         self.checking.forget(service)
         self._announce_soon()
 
     def set_held(self, service: str, held: bool) -> None:
-        """Whether a service is to get no new calls.
+        """Set whether a service is held, so that it gets no new calls.
 
         Raises:
             NotFound: This node has no such service.
@@ -154,7 +157,7 @@ class OwnServices:
         self._announce_soon()
 
     def set_ejected(self, service: str, ejected: bool) -> None:
-        """Take a service out for the healer, or put it back. An operator's hold is separate, and stays."""
+        """Take a service out of load balancing for self-healing, or put it back. An operator's hold is separate."""
         self._own.condition(service).is_ejected = ejected
         self._announce_soon()
 
@@ -164,14 +167,14 @@ class OwnServices:
         self._started = False
         await self.checking.close()
 
-    # -- what is worth telling
+    # -- announcing changes
 
     def _on_standing(self, service: str, standing: ServiceStanding) -> None:
         if self._set_standing(service, standing):
             self._announce_soon()
 
     def _set_standing(self, service: str, standing: ServiceStanding) -> bool:
-        """Returns whether it is worth telling: that a check says the same in other words is not."""
+        """Store a service's status, and return True. Do nothing if only the check's note differs."""
         condition = self._own.condition(service)
         if dataclasses.replace(standing, said="") == dataclasses.replace(condition.standing, said=""):
             return False
@@ -179,7 +182,7 @@ class OwnServices:
         return True
 
     def _announce_soon(self) -> None:
-        """Tell at once; but after `_AT_ONCE` times in a row only every `change_interval_s`, and all of it together."""
+        """Announce the changes, with a rate limit: a burst of `_AT_ONCE`, then one batch per `change_interval_s`."""
         if not self._started or self._announcing is not None:
             return
         due_at = self._paid_until - _AT_ONCE * self._settings.change_interval_s
@@ -193,7 +196,7 @@ class OwnServices:
         self._paid_until = max(self._paid_until, self._loop.time()) + self._settings.change_interval_s
         try:
             self._announce()
-        except Overloaded as error:  # by a few words, since each service was accepted when it came
+        except Overloaded as error:  # only notes can have grown: each service fitted when it was added
             _log.warning("this node cannot announce the health of its services: %s", error)
 
     def _cancel_announcing(self) -> None:

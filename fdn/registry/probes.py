@@ -20,12 +20,12 @@ __all__ = ("NOTE_CHARACTERS_MAX", "Result", "ask_http", "brief", "connect_tcp", 
 
 Result = tuple[Health, str]
 NOTE_CHARACTERS_MAX: Final = 160
-_OUTPUT_BYTES_MAX: Final = 4096  # what a script writes beyond is read and dropped
+_OUTPUT_BYTES_MAX: Final = 4096  # further output of a script is read and discarded
 _STATUS_BYTES_MAX: Final = 4096
 
 
 def brief(text: str) -> str:
-    """The first line that says something, cut to what a record has room for."""
+    """Return the first non-blank line of a text, made printable and cut to fit a note in the node's record."""
     first = next((line.strip() for line in text.splitlines() if line.strip()), "")
     printable = "".join(character if character.isprintable() else "?" for character in first)
     return printable if len(printable) <= NOTE_CHARACTERS_MAX else printable[: NOTE_CHARACTERS_MAX - 3] + "..."
@@ -61,14 +61,14 @@ async def connect_tcp(host: str, port: int) -> Result:
 
 
 async def ask_http(url: str) -> Result:
-    """What a GET is answered with; redirections are answers like any other, and not followed."""
+    """Send a GET: a 2xx status passes, 429 warns, and all else is critical. Redirects are not followed."""
     address = urlsplit(url)
     host, secure = address.hostname or "", address.scheme == "https"
     port = address.port or (443 if secure else 80)
     path = (address.path or "/") + (f"?{address.query}" if address.query else "")
     try:
         reader, writer = await _open(host, port, secure)
-    except OSError as error:  # what is wrong with a certificate, too
+    except OSError as error:  # includes certificate errors
         return Health.CRITICAL, brief(f"{host}:{port}: {error.strerror or error}")
     try:
         request = f"GET {path} HTTP/1.1\r\nHost: {address.netloc}\r\nUser-Agent: fdn\r\nConnection: close\r\n\r\n"
@@ -86,14 +86,14 @@ async def ask_http(url: str) -> Result:
 
 
 async def run_script(command: str) -> Result:
-    """What a program's exit status says, and the first line that it writes."""
+    """Run a program: exit status 0 passes, 1 warns, and all else is critical. Its first line becomes the note."""
     starting = as_future(
         asyncio.create_subprocess_exec(
             *shlex.split(command),
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
-            start_new_session=True,  # so that what it starts can be ended with it
+            start_new_session=True,  # so that its children can be killed with it
         )
     )
     try:
@@ -102,12 +102,12 @@ async def run_script(command: str) -> Result:
         return Health.CRITICAL, brief(f"{command}: {error.strerror or error}")
     except asyncio.CancelledError:
         with contextlib.suppress(OSError):
-            await _end(await starting)  # it may have begun to work before asyncio has its pipes
+            await _end(await starting)  # it may be running before asyncio has connected its pipes
         raise
     try:
         assert process.stdout is not None
         output = b""
-        while some := await process.stdout.read(_OUTPUT_BYTES_MAX):  # to the end: else it would wait for a reader
+        while some := await process.stdout.read(_OUTPUT_BYTES_MAX):  # drain the pipe, or the script would block
             output += some[: _OUTPUT_BYTES_MAX - len(output)]
         status = await process.wait()
     finally:

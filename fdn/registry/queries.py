@@ -11,7 +11,7 @@ from fdn.values.tables import TableTuple
 
 __all__ = ("Queries",)
 
-_KEPT_MAX: Final = 128  # each costs a test for each change
+_KEPT_MAX: Final = 128  # most cached queries; each costs one test per change
 
 
 class Queries:
@@ -19,13 +19,13 @@ class Queries:
 
     def __init__(self, index: Index) -> None:
         self._index = index
-        self._kept: dict[tuple[str, str], _Query] = {}  # by service and match, the least lately used first
+        self._kept: dict[tuple[str, str], _Query] = {}  # an LRU cache, by service and match
 
     def find(self, text: str, service: str = "") -> tuple[Instance, ...]:
-        """The instances that match, best first; of one service, or of all.
+        """Return the matching instances of one service, or of all, the best first.
 
         Raises:
-            BadRequest: The match cannot be read.
+            BadRequest: The expression has a syntax error.
         """
         key = service, text
         query = self._kept.pop(key, None)
@@ -37,7 +37,7 @@ class Queries:
         return query.found()
 
     def take_in(self, changes: Iterable[Change]) -> None:
-        """The index has changed."""
+        """Update the cached results with changes of the index."""
         for change in changes:
             for (service, _), query in self._kept.items():
                 if service in ("", change.instance.service):
@@ -45,7 +45,7 @@ class Queries:
 
 
 class _Query:
-    """One match, and what matches, sorted."""
+    """One match expression, and its matching instances in ranked order."""
 
     __slots__ = ("_found", "_match", "_ranked")
 

@@ -75,7 +75,7 @@ class Registry(Handle):
             Watch(service, self._index.instances(service) if service else self._index.every())
         )
 
-    # -- our own
+    # -- this node's services
 
     def register(
         self,
@@ -157,6 +157,6 @@ class Registry(Handle):
         self._own().checking.look(service)
 
     def _own(self) -> OwnServices:
-        """What looks after our services, while there are any."""
+        """Return the state of this node's services, after checking that the node is running."""
         self._check_running()
         return self._own_services

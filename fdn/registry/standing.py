@@ -1,4 +1,4 @@
-"""Combines the results of one service's health checks. Pure."""
+"""The combined result of one service's health checks. Pure."""
 
 from fdn._dataclass import dataclass
 from fdn.registry.instance import Health
@@ -11,11 +11,11 @@ class ServiceStanding:
     """The combined health and readiness of one service.
 
     Attributes:
-        health: The worst of those that tell of it.
-        is_ready: Whether each has said something, and those of readiness pass.
-        check: The one that decides; empty when all is well.
-        said: What it said, in other words each time.
-        is_known: Whether it has said anything.
+        health: The worst health among the checks that are not readiness checks.
+        is_ready: Whether every check has a result, and all readiness checks pass.
+        check: The name of the check that decides the status; empty if all pass.
+        said: That check's latest note, whose wording may vary between runs.
+        is_known: Whether every check has a result.
     """
 
     health: Health = Health.PASSING

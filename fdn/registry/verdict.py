@@ -1,4 +1,4 @@
-"""Debounces a health check: the health changes only after consecutive equal results. Pure."""
+"""Debounces a health check: the health changes only after consecutive worse, or consecutive better, results. Pure."""
 
 from fdn.registry.instance import HEALTH_RANK, Health
 
@@ -6,15 +6,15 @@ __all__ = ("CheckState",)
 
 
 class CheckState:
-    """The standing of one check.
+    """The debounced health of one check.
 
     Args:
-        fall: Results in a row that have to be worse before it is.
-        rise: Results in a row that have to be better before it is.
+        fall: Consecutive worse results that lower the health.
+        rise: Consecutive better results that raise the health.
 
     Attributes:
-        health: None until there is a result; the first is believed at once.
-        in_doubt: Whether the last result was another: then it is worth looking again soon.
+        health: None until there is a result. The first result counts at once.
+        in_doubt: Whether recent results contradict the health, so that the check should run again soon.
     """
 
     __slots__ = ("_fall", "_rise", "_streak", "health")
@@ -22,7 +22,7 @@ class CheckState:
     def __init__(self, fall: int, rise: int) -> None:
         self._fall = fall
         self._rise = rise
-        self._streak = 0  # results in a row that were worse than `health`, or, below 0, better
+        self._streak = 0  # consecutive results worse than `health`; negative for better ones
         self.health: Health | None = None
 
     @property
@@ -30,7 +30,7 @@ class CheckState:
         return self._streak != 0
 
     def take(self, result: Health) -> bool:
-        """Take in a result; returns whether the standing has changed."""
+        """Record a result, and return whether the health has changed."""
         if self.health is None:
             self.health = result
             return True

@@ -15,10 +15,11 @@ _KEPT_MAX = 4096
 
 @functools.lru_cache(_KEPT_MAX)
 def version_of(text: str) -> Version:
-    """What sorts as versions do.
+    """Return the sort key of a version string.
 
-    Numbers by value, and a word (`rc`, `beta`) before the end, which is before any further number: 1.2-rc1 < 1.2 <
-    1.2.1. Zeros at the end say nothing: 1.2 = 1.2.0. What follows a `+` does not count, as in semantic versioning.
+    Numbers compare by value. A word (`rc`, `beta`) sorts before the end of the version, which sorts before any further
+    number: 1.2-rc1 < 1.2 < 1.2.1. Trailing zeros are ignored: 1.2 = 1.2.0. So is everything after a `+`, as in semantic
+    versioning.
     """
     parts: list[tuple[int, int, str]] = []
     for part in _PARTS.findall(text[:_CHARACTERS_MAX].partition("+")[0].removeprefix("v")):

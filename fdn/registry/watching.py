@@ -51,7 +51,7 @@ class Watch:
         if unread is not None:
             change = Change(unread.before, change.after)
             if change.before == change.after:
-                return  # it is as it was when this was last read
+                return  # the changes since the last read cancel out
         self._unread[key] = change
         self._ready.set()
 
@@ -81,14 +81,14 @@ class Watches:
         return watch
 
     def tell(self, changes: Iterable[Change]) -> None:
-        """Hand changes to those that want them."""
+        """Queue each change at the watches of its service."""
         for watch in self._watches:
             for change in changes:
                 if watch.service in ("", change.instance.service):
                     watch.put(change)
 
     def close(self) -> None:
-        """End them all. Idempotent."""
+        """End all watches. Idempotent."""
         self._closed = True
         for watch in self._watches:
             watch.end()

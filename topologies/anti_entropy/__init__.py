@@ -1,4 +1,7 @@
-"""Anti-entropy: two replicas find out where they differ, and exchange that. Start with `anti_entropy.anti_entropy`."""
+"""Anti-entropy: two replicas find their differences, and exchange the newer entries.
+
+Start with `fdn.topologies.anti_entropy.anti_entropy`.
+"""
 
 from fdn.topologies.anti_entropy.anti_entropy import AntiEntropy
 from fdn.topologies.anti_entropy.interface import (

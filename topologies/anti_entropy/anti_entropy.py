@@ -1,25 +1,26 @@
 """Anti-entropy: replicas repair missed broadcasts by comparing Merkle trees, at a cost that follows their difference.
 
 The problem: gossip and broadcast trees reach almost every node almost always. A node that was cut off, started later or
-lost a message must still get the same data. Copying everything would cost in proportion to the data that is already
-equal. Two replicas compare the digests of their Merkle trees (`tree`) instead, from the root into the parts that
-differ, list the few keys there, and exchange the later versions.
+lost a message must still get the same data. A full copy would mostly transfer data that is already equal. Instead, two
+replicas compare the digests of their Merkle trees (`fdn.topologies.anti_entropy.tree`), and descend from the root into
+the subtrees that differ. They list the few keys there, and exchange the newer versions.
 
-A round has no memory: each message is answered from what it says and what is held now (`Compare` by digests one level
-below or by a `Listing`; a `Listing` by the entries that the other lacks and a `Want` of those that we lack). A lost
-message ends a round and nothing else, rounds with several peers do not disturb one another, and what changes meanwhile
-is found in the next one. How many entries one message can make us send is bounded; a round that met the bound is
-followed by another at once.
+A round is stateless: each reply depends only on the received message and the current entries. The reply to `Compare`
+holds the digests one level down, or a `Listing`. The reply to `Listing` holds the entries that the peer lacks, and a
+`Want` for the entries that this replica lacks. A lost message therefore only ends its round, and concurrent rounds do
+not disturb each other. The next round finds whatever changed meanwhile. The size of a reply is bounded; a round that
+hits the bound is followed by another after `pause_s`.
 
-Invariants: an entry is only ever replaced by one that supersedes it (`messages.supersedes`), which all replicas decide
-alike; so replicas that compare often enough are equal once nothing changes any more, in whatever order they met.
+Invariant: an entry is replaced only by one that supersedes it (`messages.supersedes`), and all replicas decide that
+alike. Once writes stop, the replicas therefore converge, whatever the order of their rounds.
 
 The driver's duties, in order:
 
-1. `LearnEntry` each entry that is written here or comes by another way (a broadcast), `Peers` as members come and go.
-2. `Sync` with a peer that was just met, or that is known to have something (`Missed` of Plumtree).
-3. Carry out the effects in their order; `AntiEntropySend` is bulk. `EntryChanged` is for the user of the data.
-4. Call `handle(Tick(), now)` when `next_deadline()` has come; ask for it again after every input.
+1. Feed `LearnEntry` for each entry that is written locally or arrives by broadcast, and `Peers` when membership
+   changes.
+2. Feed `Sync` for a newly met peer, and for a peer that is known to have a missing entry (`Missed` of Plumtree).
+3. Carry out the effects in their order. `AntiEntropySend` is bulk traffic. `EntryChanged` is for the user of the data.
+4. Call `handle(Tick(), now)` when `next_deadline()` has come; query the deadline again after every input.
 """
 
 import random
@@ -78,17 +79,17 @@ class AntiEntropy:
         self._total_bytes = 0
         self._peers: frozenset[NodeId] = frozenset()
         self._round_at: float | None = None
-        self._again: dict[NodeId, float] = {}  # peers with whom a round did not get to everything
+        self._again: dict[NodeId, float] = {}  # when to follow up each round that hit a size limit
         self.stretch = 1.0
         self._now = 0.0
         self._out: list[AntiEntropyEffect] = []
         self._rounds = self._parts = self._taken = self._given = self._deferred = self._ignored = 0
 
     def handle(self, input: AntiEntropyInput, now: float) -> list[AntiEntropyEffect]:
-        """Take in one input.
+        """Process one input, and return the effects.
 
         Raises:
-            ValueError: An entry to put is too large, or there is no room for another key.
+            ValueError: The entry of a `LearnEntry` is too large, has an invalid version, or would exceed `entries_max`.
         """
         self._now = now
         match input:
@@ -118,15 +119,15 @@ class AntiEntropy:
         return min([*self._again.values()] if self._round_at is None else [self._round_at, *self._again.values()])
 
     def get(self, key: bytes) -> VersionedEntry | None:
-        """What is held of a key."""
+        """Return the entry of a key, or None."""
         return self._entries.get(key)
 
     def entries(self) -> Mapping[bytes, VersionedEntry]:
-        """Everything, as a new map."""
+        """Return a copy of the map of all entries."""
         return dict(self._entries)
 
     def root(self) -> bytes:
-        """The digest of everything: replicas with equal roots hold the same."""
+        """Return the root digest of the Merkle tree. Replicas with equal roots hold equal entries."""
         return self._tree.digest("")
 
     def stats(self) -> AntiEntropyStats:
@@ -194,7 +195,7 @@ class AntiEntropy:
             self._send(sender, Listing(tuple(listed)))
 
     def _on_listing(self, sender: NodeId, parts: tuple[tuple[str, tuple[EntrySummary, ...]], ...]) -> None:
-        """Send the entries that are newer or only here. Ask for the entries that are newer or only at the peer."""
+        """Send the entries that are newer or only here. Request the entries that are newer or only at the peer."""
         give: list[EntrySummary] = []
         want: list[bytes] = []
         for part, theirs in self._bounded(sender, parts):
@@ -221,11 +222,13 @@ class AntiEntropy:
         return self._settings.parts_max * self._settings.list_entries_max
 
     def _bounded(self, sender: NodeId, parts: tuple[_Part, ...]) -> tuple[_Part, ...]:
+        """Return the first `parts_max` subtrees of a message, and schedule a follow-up round if there are more."""
         if len(parts) > self._settings.parts_max:
             self._defer(sender)
         return parts[: self._settings.parts_max]
 
     def _defer(self, peer: NodeId) -> None:
+        """Schedule an early follow-up round with a peer, because the current round hit a size limit."""
         self._deferred += 1
         if peer in self._peers:
             self._again.setdefault(peer, self._now + self._settings.pause_s)
@@ -239,7 +242,8 @@ class AntiEntropy:
         self._hold(entry)
 
     def _take(self, sender: NodeId, entry: VersionedEntry) -> None:
-        if self._entries.get(entry.key) == entry:  # each neighbour passes the same news on
+        """Store an entry from a peer, and emit `EntryChanged`, if the entry is valid, fits and is newer."""
+        if self._entries.get(entry.key) == entry:  # a duplicate: each neighbour forwards the same update
             return
         if self._flaw(entry) is not None or not self.has_room(entry):
             self._ignored += 1
@@ -248,7 +252,7 @@ class AntiEntropy:
             self._out.append(EntryChanged(entry, sender))
 
     def _hold(self, entry: VersionedEntry) -> bool:
-        """Whether this is news."""
+        """Store an entry if it is new or supersedes the stored one. Return whether it was stored."""
         digest = digest_of(entry.value)
         held = self._tree.get(entry.key)
         if held is not None and not supersedes(entry.version, digest, held.version, held.digest):
@@ -265,16 +269,17 @@ class AntiEntropy:
             self._total_bytes -= len(key) + len(held.value)
 
     def has_room(self, entry: VersionedEntry) -> bool:
-        """Whether an entry fits into `total_bytes_max`. An entry that needs no further bytes always fits."""
+        """Return whether an entry fits into `total_bytes_max`. An entry that needs no further bytes always fits."""
         growth = self._growth(entry)
         return growth <= 0 or self._total_bytes + growth <= self._settings.total_bytes_max
 
     def _growth(self, entry: VersionedEntry) -> int:
-        """How many more bytes are held with it."""
+        """Return the change of the stored bytes that this entry would cause."""
         held = self._entries.get(entry.key)
         return len(entry.value) - len(held.value) if held is not None else len(entry.key) + len(entry.value)
 
     def _flaw(self, entry: VersionedEntry) -> str | None:
+        """Return the reason why an entry cannot be stored, or None if it can."""
         settings = self._settings
         size = len(entry.key) + len(entry.value)
         if size > settings.entry_bytes_max:
@@ -289,6 +294,7 @@ class AntiEntropy:
         return None
 
     def _give(self, peer: NodeId, summaries: Iterable[EntrySummary]) -> None:
+        """Send entries to a peer in batches. Defer the rest once `answer_bytes_max` is reached."""
         waiting: list[VersionedEntry] = []
         size = total = 0
         for summary in summaries:

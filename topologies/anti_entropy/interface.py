@@ -25,25 +25,28 @@ __all__ = (
 
 
 class LearnEntry(msgspec.Struct, frozen=True):
-    """We know of this entry, by whatever way. An older version than the one held changes nothing."""
+    """Store an entry that was written locally or arrived by broadcast.
+
+    An older version than the stored one is ignored.
+    """
 
     entry: VersionedEntry
 
 
 class Drop(msgspec.Struct, frozen=True):
-    """Forget a key. A replica that still holds it brings it back, so a deletion stays an entry until all have it."""
+    """Remove a key locally. Any replica that still holds it restores it, so a deletion needs a tombstone entry."""
 
     key: bytes
 
 
 class Peers(msgspec.Struct, frozen=True):
-    """With these replicas are compared from now on."""
+    """Replace the set of peers from which the periodic rounds choose."""
 
     peers: frozenset[NodeId]
 
 
 class Sync(msgspec.Struct, frozen=True):
-    """Begin a round with this peer now: at first contact, or when it has something that did not reach us."""
+    """Start a round with this peer now: at first contact, or when it has an entry that this replica missed."""
 
     peer: NodeId
 
@@ -61,14 +64,14 @@ AntiEntropyInput = LearnEntry | Drop | Peers | Sync | AntiEntropyReceived | Tick
 
 
 class AntiEntropySend(msgspec.Struct, frozen=True):
-    """Send to `peer`, in bulk: it may wait behind everything else, and may be lost."""
+    """Send a message to `peer` as bulk traffic: it may wait behind all other messages, and may be lost."""
 
     peer: NodeId
     message: Message
 
 
 class EntryChanged(msgspec.Struct, frozen=True):
-    """An entry that we did not have, or a later version of one, came from a peer."""
+    """A peer sent a new entry, or a newer version of a stored one."""
 
     entry: VersionedEntry
     sender: NodeId
@@ -79,13 +82,13 @@ AntiEntropyEffect = AntiEntropySend | EntryChanged
 
 @dataclass(frozen=True, slots=True)
 class AntiEntropyStats:
-    """Sizes now, and counters since the start."""
+    """Current sizes, and counters since the start."""
 
     entries: int
     total_bytes: int  # bytes of all keys and values
     rounds: int  # rounds that this node started
-    parts: int  # parts of the hash tree that differed
+    parts: int  # subtrees of the Merkle tree that differed
     taken: int  # entries accepted from peers
     given: int  # entries sent to peers
-    deferred: int  # requests that exceeded the limit of one answer
+    deferred: int  # requests that exceeded the limit of one reply
     ignored: int  # inputs that were invalid, too large, or over the capacity

@@ -1,7 +1,8 @@
 """The messages of anti-entropy, and the limits that received messages must meet.
 
-Messages are MessagePack arrays that begin with their name. Fields are only ever appended, with defaults. A *part* of
-the tree is named by the hexadecimal digits that the BLAKE3 digests of all its keys begin with; the whole tree is `""`.
+Messages are MessagePack arrays that begin with their tag. Fields are only ever appended, with defaults. In these
+messages a *part* is a subtree of the Merkle tree. Its name is the hexadecimal prefix that the BLAKE3 digests of all its
+keys share. The whole tree is `""`.
 """
 
 from typing import Final
@@ -47,25 +48,25 @@ class EntrySummary(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Compare(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The sender's digests of some parts. The receiver descends into the parts that differ."""
+    """The sender's digests of some subtrees. The receiver descends into the subtrees that differ."""
 
     parts: tuple[tuple[str, bytes], ...]
 
 
 class Listing(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A summary of every entry that the sender holds in some parts."""
+    """A summary of every entry that the sender holds in some subtrees."""
 
     parts: tuple[tuple[str, tuple[EntrySummary, ...]], ...]
 
 
 class Want(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Send me these."""
+    """A request for the entries of these keys."""
 
     keys: tuple[bytes, ...]
 
 
 class Entries(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Entries, in answer to `Listing` and `Want`."""
+    """Whole entries, in reply to `Listing` and `Want`."""
 
     entries: tuple[VersionedEntry, ...]
 
@@ -77,15 +78,15 @@ _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
 def encode(message: Message) -> bytes:
-    """The bytes of a message."""
+    """Serialize a message."""
     return _encoder.encode(message)
 
 
 def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> Message:
-    """The message in these bytes.
+    """Parse a message.
 
     Raises:
-        RemoteProtocolError: They hold none.
+        RemoteProtocolError: The bytes are not an anti-entropy message.
     """
     try:
         return _decoder.decode(data)
@@ -96,13 +97,14 @@ def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> Message:
 
 
 def supersedes(version: Version, digest: bytes, held_version: Version, held_digest: bytes) -> bool:
-    """Whether the first replaces the second: later, or of one version (two writers used it) the higher digest.
+    """Return whether an entry replaces the stored one. The higher version wins, and then the higher digest.
 
-    So that all replicas end up with the same one, whatever the order in which they hear of them.
+    The digest breaks the tie when two writers used the same version. All replicas thus keep the same entry, in whatever
+    order they receive the two.
     """
     return (version, digest) > (held_version, held_digest)
 
 
 def is_sane(version: Version) -> bool:
-    """Whether a version may be believed."""
+    """Return whether both components of a version are in range."""
     return 0 <= version[0] <= _PART_MAX and 0 <= version[1] <= _PART_MAX

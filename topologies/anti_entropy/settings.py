@@ -1,4 +1,4 @@
-"""Settings of anti-entropy: units, and what is traded by changing them."""
+"""Settings of anti-entropy, with their units and trade-offs."""
 
 import dataclasses
 
@@ -9,21 +9,24 @@ __all__ = ("AntiEntropySettings",)
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class AntiEntropySettings:
-    """How replicas are compared. All nodes of a cluster should agree.
+    """The intervals and size limits of replica comparison. All nodes of a cluster should agree.
 
     Attributes:
-        interval_s: One round with a random peer this often, jittered by a quarter. Shorter repairs sooner; a round
-            between equal replicas costs one message of some twenty bytes.
-        pause_s: The pause before the next round with a peer when one found more than it could take.
-        parts_max: Parts of the tree in one message; more are not read, and found in the next round. The answer to one
-            message has at most `parts_max * list_entries_max` entries.
-        list_entries_max: A part with at most this many entries is listed instead of being divided again: fewer round
-            trips, more bytes.
-        message_bytes_max: Entries are sent in messages of about this size, 64 KiB as all bulk of the control plane.
-        entry_bytes_max: Larger entries, key and value together, are refused here, and ignored from others.
-        answer_bytes_max: No more bytes of entries are sent for one message; the rest follows in the next round.
-        entries_max: Past it new keys are refused here, and ignored from others.
-        total_bytes_max: Past it what others have is ignored; what is put here has its own bounds.
+        interval_s: Time between rounds with a random peer, jittered by a quarter. A shorter interval repairs sooner. A
+            round between equal replicas costs one message of about twenty bytes.
+        pause_s: Delay before the follow-up round with a peer, when a round hit a size limit.
+        parts_max: Subtrees that are read from one message. The next round finds the rest. The reply to one message has
+            at most `parts_max * list_entries_max` entries.
+        list_entries_max: A subtree with at most this many entries is listed instead of being divided again. A higher
+            value saves round trips, and costs bytes.
+        message_bytes_max: Approximate size of one message of entries. The default is that of all bulk traffic on the
+            control plane.
+        entry_bytes_max: Largest entry, key and value together. A larger local entry is refused, and a peer's is
+            ignored.
+        answer_bytes_max: Bytes of entries sent in reply to one message. The rest follows in the next round.
+        entries_max: Most keys. At this limit a new local key is refused, and a peer's is ignored.
+        total_bytes_max: Entries from peers are ignored if they would exceed this total. Local entries are exempt: their
+            writer bounds them.
     """
 
     interval_s: float = 10.0

@@ -1,11 +1,12 @@
-"""A Merkle tree of keys, versions and digests of values, sixteen children a node. Hashes are BLAKE3.
+"""A Merkle tree of keys, versions and value digests, with sixteen children per node. Hashes are BLAKE3.
 
 Merkle, "A digital signature based on a conventional encryption function" (1987); for replicas first in Dynamo (2007).
-A key's place is decided by the digest of the key, so that any set of keys is spread evenly. Equal digests of a part
-mean equal contents; where they differ, one of the children does. With n keys of which d differ, finding them takes
-about 16 d log16(n) digests.
+The digest of a key selects its leaf, so any set of keys is spread evenly. A subtree (a *part*) is named by a
+hexadecimal prefix of that digest. Equal digests of a subtree mean equal contents; if they differ, so does at least one
+child. With n keys of which d differ, finding them takes about 16 d log16(n) digests.
 
-A put only notes its key. The next question brings the changed paths up to date, from the leaves to the root.
+Digests are computed lazily: `put` only marks its key as dirty. The next query rehashes the changed paths, from the
+leaves to the root.
 """
 
 from collections.abc import Iterator
@@ -17,31 +18,31 @@ from fdn.topologies.anti_entropy.messages import EntrySummary, Version
 
 __all__ = ("DEPTH", "DIGEST_BYTES", "MerkleTree", "digest_of")
 
-DIGEST_BYTES: Final = 16  # by chance two differ and look equal once in 2**64 comparisons of different contents
-DEPTH: Final = 4  # 65,536 leaves: some fifteen keys each, at a million
+DIGEST_BYTES: Final = 16  # a chance collision is expected once in 2**64 comparisons of different contents
+DEPTH: Final = 4  # 65,536 leaves: about fifteen keys each, at a million keys
 _DIGITS: Final = "0123456789abcdef"
 _EMPTY: Final = bytes(DIGEST_BYTES)
-_CHANGED_MAX: Final = 2048  # keys that one update takes at most
-_BUCKET: Final = 2  # the depth of the parts that list their leaves
+_CHANGED_MAX: Final = 2048  # more dirty keys force an update, which bounds its duration
+_BUCKET: Final = 2  # depth of the subtrees by which leaves are grouped
 _SLOTS: Final = {digit: slice(at * DIGEST_BYTES, (at + 1) * DIGEST_BYTES) for at, digit in enumerate(_DIGITS)}
 _NO_CHILDREN: Final = _EMPTY * len(_DIGITS)
 
 
 def digest_of(data: bytes | bytearray) -> bytes:
-    """The digest by which contents are compared."""
+    """Return the truncated BLAKE3 digest by which contents are compared."""
     return blake3.blake3(data).digest(DIGEST_BYTES)
 
 
 class MerkleTree:
-    """What one replica holds, without the values."""
+    """The Merkle tree of one replica: keys, versions and value digests, without the values."""
 
     __slots__ = ("_buckets", "_changed", "_children", "_root", "_summaries")
 
     def __init__(self) -> None:
         self._summaries: dict[bytes, EntrySummary] = {}
-        self._changed: set[bytes] = set()  # the keys that the structures below do not show yet
-        self._buckets: dict[str, dict[str, tuple[bytes, ...]]] = {}  # the sorted keys of each leaf
-        self._children: dict[str, bytearray] = {}  # the digests of the sixteen children of each part that has keys
+        self._changed: set[bytes] = set()  # dirty keys, which the structures below do not reflect yet
+        self._buckets: dict[str, dict[str, tuple[bytes, ...]]] = {}  # bucket -> leaf -> sorted keys
+        self._children: dict[str, bytearray] = {}  # the sixteen child digests of each non-empty subtree
         self._root = _EMPTY
 
     def __len__(self) -> int:
@@ -51,34 +52,34 @@ class MerkleTree:
         return self._summaries.get(key)
 
     def put(self, key: bytes, version: Version, digest: bytes) -> None:
-        """Hold this of a key, in the place of what was held."""
+        """Insert or replace the summary of a key."""
         self._summaries[key] = EntrySummary(key, version, digest)
         self._note(key)
 
     def remove(self, key: bytes) -> None:
-        """Hold nothing of a key. Idempotent."""
+        """Remove a key. Idempotent."""
         if self._summaries.pop(key, None) is not None:
             self._note(key)
 
     def count(self, part: str) -> int:
-        """Keys in a part."""
+        """Return the number of keys in a subtree."""
         return sum(map(len, self._leaves(part).values())) if part else len(self)
 
     def digest(self, part: str) -> bytes:
-        """Of everything in a part; all zeros for an empty one."""
+        """Return the digest of a subtree; all zeros if it is empty."""
         self._update()
         return bytes(self._children.get(part[:-1], _NO_CHILDREN)[_SLOTS[part[-1]]]) if part else self._root
 
     def children(self, part: str) -> list[str]:
-        """The parts of a part that is no leaf."""
+        """Return the names of the children of a subtree that is not a leaf."""
         return [part + digit for digit in _DIGITS]
 
     def summaries(self, part: str) -> Iterator[EntrySummary]:
-        """All that is held in a part, in an order that is the same for equal contents."""
+        """Return the summaries in a subtree, in an order that is the same for equal contents."""
         return iter([self._summaries[key] for _, keys in sorted(self._leaves(part).items()) for key in keys])
 
     def is_part(self, part: str) -> bool:
-        """Whether this names a part of any tree."""
+        """Return whether a string is a valid name of a subtree."""
         return len(part) <= DEPTH and not part.strip(_DIGITS)
 
     def _note(self, key: bytes) -> None:
@@ -96,6 +97,7 @@ class MerkleTree:
         return leaves
 
     def _update(self) -> None:
+        """Rehash the leaves of all dirty keys, and their ancestors."""
         if not self._changed:
             return
         summaries, digests = self._summaries, {}
@@ -112,7 +114,7 @@ class MerkleTree:
         self._root = digests[""]
 
     def _carry_up(self, digests: dict[str, bytes]) -> dict[str, bytes]:
-        """Store the new digests of some parts of one depth, and return those of their parents."""
+        """Store the new digests of some subtrees of one depth, and return the new digests of their parents."""
         parents: dict[str, bytearray] = {}
         for part, digest in digests.items():
             parent = part[:-1]

@@ -10,10 +10,12 @@ from fdn.topologies.identity import NodeId
 
 __all__ = ("AttachedClients",)
 
-_SILENCES_MAX = 3  # in refresh intervals
+_SILENCES_MAX = 3  # refresh intervals without a renewal, after which a client is dropped
 
 
 class _Attachment(msgspec.Struct):
+    """One client's attachment: its id (`place`), and when it expires."""
+
     place: int
     until: float
 
@@ -39,14 +41,14 @@ class AttachedClients:
         return client in self._attached
 
     def let_in(self, client: NodeId, place: int, now: float) -> bool:
-        """Admit a client or renew its place. Return False if the server is full."""
+        """Admit a client, or renew its attachment. Return False if the server is full."""
         if client not in self._attached and len(self._attached) >= self._settings.clients_max:
             return False
         self._attached[client] = _Attachment(place, now + _SILENCES_MAX * self._settings.refresh_s)
         return True
 
     def left(self, client: NodeId, place: int) -> bool:
-        """Remove a client that detaches. Return False if the message is for another stay."""
+        """Remove a client that detaches. Return False if `place` is not the id of its current attachment."""
         attachment = self._attached.get(client)
         if attachment is None or attachment.place != place:
             return False
@@ -54,7 +56,7 @@ class AttachedClients:
         return True
 
     def remove(self, client: NodeId) -> int | None:
-        """It is gone; returns its place if it had one."""
+        """Remove a client, and return its attachment id; None if it was not attached."""
         attachment = self._attached.pop(client, None)
         return None if attachment is None else attachment.place
 

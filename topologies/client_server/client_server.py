@@ -1,16 +1,17 @@
-"""The client-server overlay: servers hold links to one another, and every client to one or two of them.
+"""The client-server overlay: servers link to one another, and every client links to one or two servers.
 
-For clusters in which few members are meant to carry the traffic, and many only use it: n clients cost n links, and a
-client knows two machines. Members with the server tag are servers. There may be several, come and go; clients are
-spread over them by rendezvous hashing, and go to the next one when theirs is lost, refuses them, or is silent.
+It suits clusters in which a few members should carry the traffic for many: n clients cost n links, and a client needs
+to reach only two machines. Members with the server tag are servers, and may join and leave. All other members are
+*clients* here, which is unrelated to `fdn.Client`. The servers that a client is attached to are its *homes*. Rendezvous
+hashing spreads the clients over the servers. A client fails over to the next server when its home is lost, refuses it
+or does not reply.
 
-Invariants: servers are a full mesh. A client has at most `homes` neighbours at rest, all of them servers, and a server
-at most `clients_max` clients. At rest A is B's neighbour where B is A's.
+Invariants: the servers form a full mesh. A server has at most `clients_max` clients. In a steady state, a client has at
+most `homes` neighbours, all of them servers, and the neighbour relation is symmetric.
 
-A client moves in two steps. It is let in at the new server first; then it tells the old one that it goes (`Detach`),
-the last message that it sends there as a client, and closes the link when the old server has confirmed that everything
-before has arrived (`Detached`). A place that a server gave up by itself, since it held the client dead, say, is found
-out when the client renews it.
+A client moves make-before-break. First the new server admits it. Then it sends `Detach` to the old server, as its last
+message there. It closes the link when `Detached` confirms that all earlier messages have arrived. A server may also
+drop an attachment by itself, for example when it believes the client dead. The client's next renewal repairs that.
 
 The driver's duties are those of every overlay (`fdn.topologies.overlay`).
 """
@@ -47,7 +48,7 @@ _LIVE = (Status.ALIVE, Status.SUSPECT)
 
 @dataclass(frozen=True, slots=True)
 class ClientServerStats:
-    """Sizes now, and counters since the start."""
+    """Current sizes, and counters since the start."""
 
     servers: int  # live servers, excluding this node
     homes: int  # servers that this node is attached to
@@ -61,12 +62,12 @@ class ClientServerStats:
 
 
 class ClientServer:
-    """One node's overlay core. An `Overlay`.
+    """One node's core of the client-server overlay. It implements `Overlay`.
 
     Args:
-        me: Our node id.
-        endpoints: Of ourselves, channel name to endpoint.
-        is_server: Whether we carry the server tag.
+        me: This node's id.
+        endpoints: This node's endpoints, by channel name.
+        is_server: Whether this node carries the server tag.
         settings: Limits and timeouts.
         rng: Seeded by the driver; the only source of randomness.
     """
@@ -83,19 +84,19 @@ class ClientServer:
         self._endpoints = endpoints
         self._is_server = is_server
         self._settings = settings
-        self._members: dict[NodeId, MemberClaim] = {}  # those that live
-        self._servers: dict[NodeId, None] = {}  # those of them that are servers
+        self._members: dict[NodeId, MemberClaim] = {}  # live members
+        self._servers: dict[NodeId, None] = {}  # live members with the server tag
         self._homes = Homes(me, settings, rng)
         self._attached = AttachedClients(settings)
-        self._pinned: dict[NodeId, Mapping[str, str] | None] = {}  # None while it is dead
-        self._draining: dict[NodeId, tuple[int, float]] = {}  # the place that was given up, and when its link closes
+        self._pinned: dict[NodeId, Mapping[str, str] | None] = {}  # endpoints; None while the peer is dead
+        self._draining: dict[NodeId, tuple[int, float]] = {}  # id of the ended attachment, and when its link closes
         self._links = HeldLinks()
         self._now = -math.inf
         self._out: list[OverlayEffect | OverlaySend] = []
         self._move_count = self._failed_count = self._refused_count = self._stale_count = self._ignored_count = 0
 
     def handle(self, input: OverlayInput, now: float) -> list[OverlayEffect | OverlaySend]:
-        """Take in one input; see `fdn.topologies.overlay` for what the effects ask."""
+        """Process one input, and return the effects, which `fdn.topologies.overlay` describes."""
         self._now = now
         match input:
             case MemberChanged():
@@ -109,7 +110,7 @@ class ClientServer:
             case Tick():
                 self._on_tick()
             case LinkUp():
-                pass  # what we have to say there has waited for it
+                pass  # the driver has queued this node's messages until the link opened
             case _:
                 assert_never(input)
         if not self._is_server:
@@ -124,7 +125,7 @@ class ClientServer:
         return None if due == math.inf else due
 
     def neighbours(self) -> frozenset[NodeId]:
-        """The other servers and our clients, or our homes; and the pinned peers that live."""
+        """Return a server's fellow servers and clients, or a client's homes. Live pinned peers are included."""
         pinned = (peer for peer, endpoints in self._pinned.items() if endpoints is not None)
         if self._is_server:
             return frozenset((*self._servers, *self._attached, *pinned))
@@ -182,7 +183,7 @@ class ClientServer:
         if self._is_server:
             place = self._attached.remove(peer)
             if place is not None:
-                self._send(peer, Detached(place))  # only our way there may be broken
+                self._send(peer, Detached(place))  # the link may be broken in one direction only
         elif self._homes.failed(peer, self._now):
             self._failed_count += 1
         self._draining.pop(peer, None)
@@ -224,13 +225,13 @@ class ClientServer:
             case Detach(place):
                 if self._attached.left(sender, place):
                     self._send(sender, Detached(place))
-                    self._drain(sender, place)  # until that has gone out
+                    self._drain(sender, place)  # keep the link until `Detached` has gone out
                 else:
                     self._stale_count += 1
             case Refused() | Detached():
                 self._stale_count += 1
             case _:
-                self._ignored_count += 1  # another overlay's: we are being switched, or the peer is
+                self._ignored_count += 1  # another overlay's message: this node or the peer is switching
 
     def _on_attach(self, client: NodeId, place: int, endpoints: Mapping[str, str]) -> None:
         if client == self._me or not is_sane(endpoints):
@@ -249,7 +250,7 @@ class ClientServer:
         if leaving is None:
             self._stale_count += 1
             if server not in self._draining:
-                self._send(server, Detach(place))  # it came too late: there must not be a neighbour on one side only
+                self._send(server, Detach(place))  # a late reply: do not leave a one-sided attachment
             return
         for other in leaving:
             self._move_count += 1
@@ -257,7 +258,7 @@ class ClientServer:
             self._drain(other, place)
             self._send(other, Detach(place))
 
-    # -- what follows
+    # -- actions
 
     def _attach(self, server: NodeId) -> None:
         place = self._homes.place(server)
@@ -267,6 +268,7 @@ class ClientServer:
         self._send(server, Attach(place, self._endpoints))
 
     def _let_down_by(self, server: NodeId, why: str) -> None:
+        """Count a failure of a server, back off from it, and release its link unless it is still needed."""
         self._failed_count += 1
         self._homes.failed(server, self._now)
         self._follow(server, why)
@@ -275,7 +277,7 @@ class ClientServer:
         self._draining[peer] = (place, self._now + self._settings.drain_timeout_s)
 
     def _follow(self, peer: NodeId, why: str) -> None:
-        """Hold the link to this peer if there is a reason for it, else give it up."""
+        """Keep the link to a peer if any state needs it; otherwise drop the link with the reason `why`."""
         member = self._members.get(peer)
         wanted = (
             (self._is_server and peer in self._servers)

@@ -1,8 +1,8 @@
-"""Server selection of a client: which servers it is attached to, and which it tries next.
+"""Server selection in the client-server overlay: which servers a client is attached to, and which it tries next.
 
-Every client orders the servers by a hash of both names (rendezvous hashing; Thaler and Ravishankar, 1998): clients are
-spread evenly without coordination, each knows where to go when its server is lost without asking, and a new server
-takes an equal share from every other while no other client moves.
+Every client ranks the servers by a hash of both node ids (rendezvous hashing; Thaler and Ravishankar, 1998). Clients
+are thus spread evenly without coordination, and each knows its fallback server in advance. A new server takes an equal
+share of clients from every other server, and no other client moves.
 """
 
 import math
@@ -27,60 +27,69 @@ def preference(client: NodeId, server: NodeId) -> int:
 
 
 class _Stay(msgspec.Struct):
+    """A client's attachment to one server: requested, or confirmed if `is_in`. `place` is the attachment id."""
+
     place: int
-    due: float  # to give up asking, or to renew
+    due: float  # timeout of the request, or time of the next renewal
     is_in: bool = False
 
 
 class _Avoided(msgspec.Struct):
+    """The backoff from a failed server: when it ends, and its length before jitter."""
+
     until: float
     pause_s: float
 
 
 class Homes:
-    """The places of one client. What it returns are servers to ask, or to leave; the caller sends the messages.
+    """One client's attachments to its servers (its *homes*).
+
+    The methods return the servers to attach to, renew at or leave. The caller sends the messages.
 
     Args:
-        me: The client.
+        me: The client's node id.
         settings: Limits and timeouts.
-        rng: Chooses moments and the first place.
+        rng: For jitter and the first attachment id.
     """
 
     def __init__(self, me: NodeId, settings: ClientServerSettings, rng: random.Random) -> None:
         self._me = me
         self._settings = settings
         self._rng = rng
-        self._servers: dict[NodeId, int] = {}  # those that live, and how well they suit us
+        self._servers: dict[NodeId, int] = {}  # rendezvous score of each live server
         self._stays: dict[NodeId, _Stay] = {}
-        self._avoided: dict[NodeId, _Avoided] = {}  # only servers that live
-        self._move_at = math.inf  # to a server that suits better
+        self._avoided: dict[NodeId, _Avoided] = {}  # live servers only
+        self._move_at = math.inf  # when to rebalance to servers with higher scores
         self._last_place = rng.getrandbits(52)
 
     @property
     def current(self) -> list[NodeId]:
-        """The servers that have let us in."""
+        """The servers that have admitted this client."""
         return [server for server, stay in self._stays.items() if stay.is_in]
 
     def place(self, server: NodeId) -> int | None:
-        """The number of our stay there, or of our question."""
+        """Return the id of the requested or confirmed attachment to a server; None if there is none."""
         stay = self._stays.get(server)
         return None if stay is None else stay.place
 
     def add(self, server: NodeId, now: float) -> None:
-        """A server lives, or lives again."""
+        """Add a server that has joined or come back, and schedule a rebalancing."""
         self._avoided.pop(server, None)
         self._servers[server] = preference(self._me, server)
         if self._move_at == math.inf:
             self._move_at = now + self._rng.uniform(0.0, self._settings.rebalance_s)
 
     def remove(self, server: NodeId) -> None:
-        """It is gone, and with it our place there."""
+        """Forget a departed server, and the attachment to it."""
         self._servers.pop(server, None)
         self._avoided.pop(server, None)
         self._stays.pop(server, None)
 
     def failed(self, server: NodeId, now: float) -> bool:
-        """Avoid a failed server for a while. Return False if this client neither had nor wanted a place there."""
+        """Back off from a failed server.
+
+        Return False if this client had no attachment there, and had requested none.
+        """
         if self._stays.pop(server, None) is None:
             return False
         if server not in self._servers:
@@ -95,8 +104,9 @@ class Homes:
         return True
 
     def let_in(self, server: NodeId, place: int, now: float) -> list[NodeId] | None:
-        """Record that a server admitted this client. Return the surplus homes, or None if the answer is for an unknown
-        stay.
+        """Record that a server admitted this client, and return the surplus homes to leave.
+
+        Return None if the reply is for an unknown attachment.
         """
         stay = self._stays.get(server)
         if stay is None or stay.place != place:
@@ -108,22 +118,22 @@ class Homes:
         return held[self._settings.homes :]
 
     def leave(self, server: NodeId) -> int:
-        """Give up a place; returns its number."""
+        """End the attachment to a server, and return its id."""
         return self._stays.pop(server).place
 
     def late(self, now: float) -> list[NodeId]:
-        """Servers that did not answer in time."""
+        """Return the servers that did not reply to `Attach` in time."""
         return [server for server, stay in self._stays.items() if not stay.is_in and stay.due <= now]
 
     def to_renew(self, now: float) -> list[NodeId]:
-        """Homes to be told that we are still there."""
+        """Return the homes whose attachment is due for renewal, and schedule their next renewal."""
         due = [server for server, stay in self._stays.items() if stay.is_in and stay.due <= now]
         for server in due:
             self._stays[server].due = now + self._settings.refresh_s * self._rng.uniform(0.75, 1.0)
         return due
 
     def to_ask(self, now: float) -> list[NodeId]:
-        """Return the servers to ask next, and mark them as asked."""
+        """Return the servers to send `Attach` to, and record each request as pending."""
         if len(self._stays) >= self._settings.homes and self._move_at > now:
             return []
         ranked = sorted(self._servers, key=self._servers.__getitem__, reverse=True)
@@ -142,7 +152,7 @@ class Homes:
         return chosen
 
     def next_deadline(self, now: float) -> float:
-        """When something is due; infinite if nothing is."""
+        """Return the time of the next timeout, renewal, retry or rebalancing; infinity if there is none."""
         due = min((stay.due for stay in self._stays.values()), default=math.inf)
         if len(self._stays) < self._settings.homes:
             due = min([due, *(avoided.until for avoided in self._avoided.values() if avoided.until > now)])

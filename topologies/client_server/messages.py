@@ -1,8 +1,8 @@
 """The messages between clients and servers of the client-server overlay.
 
-Messages are MessagePack arrays that begin with their name, and travel inside `switching.messages.Said`. Fields are only
-ever appended, with defaults. A `place` is a number that the client chose for one stay at one server: what is said of an
-earlier stay means nothing to the present.
+Messages are MessagePack arrays that begin with their tag, and travel inside `switching.messages.Said`. Fields are only
+ever appended, with defaults. The field `place` is an attachment id, which the client chooses for each attachment to a
+server. It keeps a late message about an earlier attachment from affecting the current one.
 """
 
 from collections.abc import Mapping
@@ -17,20 +17,20 @@ _ENDPOINT_CHARS_MAX: Final = 2048
 
 
 class Attach(OverlayMessage, frozen=True):
-    """A client's request to attach. The client repeats it to renew its place."""
+    """A client's request to attach. The client repeats it to renew its attachment."""
 
     place: int
     endpoints: Mapping[str, str]  # of the sender, channel name to endpoint
 
 
 class Attached(OverlayMessage, frozen=True):
-    """You are in."""
+    """A server's reply that admits the client, or renews its attachment."""
 
     place: int
 
 
 class Refused(OverlayMessage, frozen=True):
-    """The answer of a node that is full, or is no server."""
+    """The reply of a node that is full, or is not a server."""
 
     place: int
 
@@ -42,7 +42,7 @@ class Detach(OverlayMessage, frozen=True):
 
 
 class Detached(OverlayMessage, frozen=True):
-    """Tells a client that it is detached: all its messages have arrived, or the server has dropped it."""
+    """Notifies a client that it is detached: all its messages have arrived, or the server has dropped it."""
 
     place: int
 
@@ -51,6 +51,6 @@ Message = Attach | Attached | Refused | Detach | Detached
 
 
 def is_sane(endpoints: Mapping[str, str]) -> bool:
-    """Return whether a client's description of itself is valid."""
+    """Return whether the endpoints in an `Attach` are within the size limits."""
     chars = sum(len(channel) + len(endpoint) for channel, endpoint in endpoints.items())
     return len(endpoints) <= _ENDPOINTS_MAX and chars <= _ENDPOINT_CHARS_MAX

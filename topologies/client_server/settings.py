@@ -1,4 +1,4 @@
-"""Settings of the client-server overlay: units, and what is traded by changing them."""
+"""Settings of the client-server overlay, with their units and trade-offs."""
 
 import dataclasses
 
@@ -12,19 +12,18 @@ class ClientServerSettings:
     """How clients find their servers. All nodes of a cluster should agree.
 
     Attributes:
-        server_tag: A member with this tag, whatever its value, is a server; all others are clients.
-        homes: Servers that a client is attached to. With two the loss of one interrupts nothing, at the cost of a
-            second link and of broadcasts that come twice.
-        clients_max: Clients attached to one server. Past it a client is refused, and asks the next server.
-        attach_timeout_s: Dialling a server and being let in may take this long; then the next one is asked.
-        refresh_s: A client renews its places this often, and a server that has heard nothing for three times as long
-            lets it go: this repairs the effect of a lost message. Shorter costs a message to each home every time.
-        rebalance_s: A client that has its homes moves to a server that suits it better, since it has joined or come
-            back, at a random moment up to this late, so that a new server is not overloaded.
-        retry_min_s: A server that failed or was full is left alone this long; doubles each time up to `retry_max_s`.
-        retry_max_s: The longest pause.
-        drain_timeout_s: The link of a place that was given up is closed when the server has confirmed that everything
-            has arrived, or after this long.
+        server_tag: A member with this tag, whatever its value, is a server; all other members are clients.
+        homes: Number of servers that a client attaches to. With two, the loss of one interrupts nothing. That costs a
+            second link, and broadcasts arrive twice.
+        clients_max: Most clients of one server. A further client is refused, and tries the next server.
+        attach_timeout_s: Timeout for dialling a server and being admitted. The client then tries the next server.
+        refresh_s: Interval at which a client renews each attachment, with one message. A server drops a client after
+            three intervals of silence. This repairs the effect of a lost message.
+        rebalance_s: Longest random delay before a client moves to a better-ranked server that has joined or come back.
+            The delay keeps a new server from being overloaded.
+        retry_min_s: First backoff from a server that failed or was full. It doubles up to `retry_max_s`.
+        retry_max_s: Longest backoff.
+        drain_timeout_s: Longest wait for the server to confirm a detachment, before the link is closed.
     """
 
     server_tag: str = "server"

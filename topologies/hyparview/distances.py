@@ -1,7 +1,7 @@
-"""Estimates the distance to each neighbour from the time its link took to open, which is a few round trips.
+"""Estimates of the distance to each neighbour, from the time that its link took to open (a few round trips).
 
-X-BOT (Leitao, Marques, Pereira, Rodrigues, SRDS 2009) exchanges far neighbours for near ones, and keeps some random
-ones, which keep the overlay connected.
+They serve an optimisation after X-BOT (Leitao, Marques, Pereira, Rodrigues, SRDS 2009). X-BOT swaps far neighbours for
+near ones, and keeps a few unbiased neighbours so that the overlay stays connected.
 """
 
 from collections.abc import Iterable
@@ -11,7 +11,7 @@ from fdn.topologies.identity import NodeId
 
 __all__ = ("Distances",)
 
-_NEARER: Final = 0.8  # than the other, to be worth an exchange: measurements scatter
+_NEARER: Final = 0.8  # a swap needs a ratio of distances below this, because measurements are noisy
 
 
 class Distances:
@@ -34,10 +34,10 @@ class Distances:
         self._took_s.pop(node, None)
 
     def farthest(self, neighbours: Iterable[NodeId]) -> NodeId | None:
-        """Return the neighbour to replace with a nearer one."""
+        """Return the farthest neighbour that may be replaced; None if too few distances are known."""
         known = sorted((took_s, node) for node in neighbours if (took_s := self._took_s.get(node)) is not None)
         return known[-1 - self._unbiased_count][1] if len(known) > self._unbiased_count else None
 
     def is_nearer(self, node: NodeId, than: NodeId) -> bool:
-        """Whether an exchange is worth it."""
+        """Return whether `node` is so much nearer than the neighbour `than` that a swap is worthwhile."""
         return self._took_s.get(node, float("inf")) < _NEARER * self._took_s[than]

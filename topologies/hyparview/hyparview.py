@@ -1,36 +1,36 @@
 """HyParView: an overlay in which each node holds a handful of links, and the whole stays connected when most nodes die.
 
 The problem: with n nodes a full mesh costs n - 1 links each. HyParView (Leitao, Pereira, Rodrigues, DSN 2007) gives
-every node two partial views. The *active view* are its neighbours: few, symmetric, each with an open link that detects
-failures as it is used; broadcasts flood it. The *passive view* are peers to try when neighbours fail: many, without
-links, kept fresh by shuffles. A new node joins through any member, whose neighbours announce it on random walks.
+every node two partial views. The *active view* holds its neighbours: few, symmetric, each with an open link that
+detects failures as it is used. Broadcasts flood it. The *passive view* holds peers to try when neighbours fail: many,
+without links, kept fresh by shuffles. A new node joins through any member, whose neighbours announce it on random
+walks.
 
-Invariants: an active view never exceeds its bound. At rest, A is B's neighbour where B is A's. No peer is in both
-views. A link is held for a neighbour, for one that is being asked, for one that drains, for a pinned one, and for no
-other peer.
+Invariants: an active view never exceeds its bound. In a steady state the neighbour relation is symmetric. No peer is in
+both views. A link is held only for a neighbour, the target of a pending request, a draining peer or a pinned peer.
 
 Where we depart from the paper, and why:
 
-- A neighbour is added when both sides know. `Join` and `Neighbor` are answered by `Accept`, and a walk ends with a
-  `Neighbor` that the new node may refuse: its slots are few, and the requester has lost nothing.
-- Each side numbers a neighbourship, and messages about it name the receiver's number: a `Disconnect` of an earlier
-  neighbourship does not end the present one. A node that holds us for a neighbour, and is none of ours, is told so when
-  it walks a message through us; each neighbour is shuffled with in turn, so that this is found out.
-- Demotion has two phases. The demoted neighbour leaves `neighbours()` and is sent `Disconnect`, the last message that
-  it gets as one; its link is closed when its `Drained` says that everything before has arrived.
-- `Disconnect` names the node that took the place, and the demoted node asks that one first. A join that splits the edge
-  C-D thus leaves C-J-D, not an orphan: many nodes that join at the same instant do not end up on islands.
-- A node that has many links to drain demotes no further neighbour; it forwards joiners to one of its neighbours. A
+- A neighbour is added by a handshake: `Accept` replies to `Join` and `Neighbor`. A walk ends with a `Neighbor` request
+  that the new node may refuse, because its slots are few and the requester loses nothing.
+- Each side gives a neighbour relation a *link id*, and messages about the relation carry these ids. A late `Disconnect`
+  of an earlier relation thus cannot end the current one. A peer that wrongly takes this node for its neighbour gets a
+  `Disconnect` when it forwards a walk here. Shuffles go to each neighbour in turn, so every such asymmetry is found.
+- Demotion has two phases. The demoted neighbour leaves `neighbours()`, and gets `Disconnect` as its last message. Its
+  link is closed when its `Drained` confirms that all earlier messages have arrived.
+- `Disconnect` names the node that took the slot, and the demoted node tries that node first. A join that splits the
+  edge C-D thus leaves C-J-D, not an orphan. Many nodes that join at the same instant do not end up on islands.
+- A node that has many links to drain demotes no further neighbour; it redirects joiners to one of its neighbours. A
   cluster that starts at one instant through one node is thus spread over all nodes that have already joined.
-- Nodes trade neighbours now and then, and more of them when members come back: after a partition all views are full, no
-  node lacks a neighbour, and the paper's rules would keep the halves apart for ever. Of a trade both partners drop a
-  neighbour each, and these two are introduced to one another, so that no slot stays empty.
-- Where `optimise_interval_s` says so, far neighbours are traded for near ones, after X-BOT (`distances`). Unlike X-BOT,
+- Nodes *trade* neighbours periodically, and more often when members come back. After a partition all views are full, so
+  the paper's rules would keep the halves apart for ever. In a trade, two nodes link and each drops one neighbour. The
+  two dropped nodes are introduced to each other, so that no slot stays empty.
+- If `optimise_interval_s` is finite, far neighbours are traded for near ones, after X-BOT (`distances`). Unlike X-BOT,
   it does not check whether the two dropped nodes are near each other. That is simpler, and costs a few more trades.
-- While a crowd arrives, every node gets the whole member list and asks random members directly. Walks and trades for
-  each joiner would replace each link many times.
+- During a join storm, every node gets the whole member list, and sends its requests directly to random members. Walks
+  and trades for each joiner would replace each link many times.
 - In a large cluster, a node that keeps most of its neighbours replaces a lost one only after `refill_s`.
-- Membership (SWIM) decides which members are dead or have left: such a peer is dropped from everywhere, and a shuffle
+- Membership (SWIM) decides which members are dead or have left. Such a peer is removed from both views, and a shuffle
   that mentions that incarnation does not bring it back.
 
 The driver's duties are those of every overlay (`fdn.topologies.overlay`).
@@ -83,27 +83,31 @@ from fdn.topologies.swim.messages import MemberClaim, Status
 __all__ = ("HyParView",)
 
 _LIVE = (Status.ALIVE, Status.SUSPECT)
-_CROWD_PATIENCE = 6  # times `request_timeout_s`: a second request would cost a crowd two more connections
-_CONNECTED_MIN = 3  # neighbours of each node, with which a random graph is almost surely connected
+_CROWD_PATIENCE = 6  # multiplies `request_timeout_s` in a join storm, where a retry would cost two more connections
+_CONNECTED_MIN = 3  # with this many neighbours per node, a random graph is almost surely connected
 
 
 class _Why(enum.Enum):
-    """Why a peer is asked to be a neighbour."""
+    """The reason for a neighbour request."""
 
-    JOIN = enum.auto()  # we are alone, and it may take us in
-    FILL = enum.auto()  # we have a free slot
-    WALK = enum.auto()  # it is new, and its walk ended here
-    TRADE = enum.auto()  # for the sake of mixing
-    NEARER = enum.auto()  # as TRADE, if its link opens sooner than that of a neighbour did
+    JOIN = enum.auto()  # this node has no or few neighbours, and joins through a contact
+    FILL = enum.auto()  # this node has a free slot
+    WALK = enum.auto()  # the peer is new, and its walk ended here
+    TRADE = enum.auto()  # to mix the overlay
+    NEARER = enum.auto()  # a trade, if the peer's link opens faster than a neighbour's did
 
 
 class _Neighbor(msgspec.Struct):
+    """An entry of the active view, with the link ids that this node (`mine`) and the peer (`theirs`) chose."""
+
     peer: Peer
-    mine: int  # our number of this neighbourship, which the peer's messages name
+    mine: int
     theirs: int
 
 
 class _Request(msgspec.Struct):
+    """A pending neighbour request. It is sent once the link is up; `is_high` marks high priority."""
+
     peer: Peer
     mine: int
     why: _Why
@@ -113,19 +117,21 @@ class _Request(msgspec.Struct):
 
 
 class _Draining(msgspec.Struct):
+    """A former neighbour whose link stays open until it has drained, or until `close_at`."""
+
     mine: int
     theirs: int
     close_at: float
 
 
 class HyParView:
-    """One node's overlay core. An `Overlay`.
+    """One node's HyParView core. It implements `Overlay`.
 
     Args:
         me: This node, with its advertised endpoints.
         settings: View sizes and timers.
         rng: Seeded by the driver; the only source of randomness.
-        is_crowded: Returns whether many members have arrived recently.
+        is_crowded: Returns whether a join storm is in progress: many members have arrived recently.
     """
 
     __slots__ = (
@@ -173,17 +179,17 @@ class HyParView:
         self._passive = PassiveView(settings.passive_max, rng)
         self._requests: dict[NodeId, _Request] = {}
         self._draining: dict[NodeId, _Draining] = {}
-        self._pinned: dict[NodeId, Mapping[str, str] | None] = {}  # None while it is dead
+        self._pinned: dict[NodeId, Mapping[str, str] | None] = {}  # endpoints; None while the peer is dead
         self._links = HeldLinks()
         self._roster = Roster(settings.contacts_max, settings.gone_max, rng)
         self._search = Search(settings, rng)
-        self._is_joined = False  # whether we ever had a neighbour
+        self._is_joined = False  # whether this node has ever had a neighbour
         optimises = settings.optimise_interval_s < math.inf
         self._distances = Distances(settings.unbiased_count) if optimises else None
         self._shuffle_at = self._mix_at = self._optimise_at = math.inf
         self._shuffle_number = 0
         self._shuffled: tuple[NodeId, ...] = ()  # the peers sent in our last shuffle
-        # Link numbers must differ between restarts. Random ones suffice, because peers remember them only briefly.
+        # Link ids must differ between restarts. Random ones suffice, because peers remember them only briefly.
         self._last_link = rng.getrandbits(52)
         self._neighbours: frozenset[NodeId] | None = None
         self._now = -math.inf
@@ -192,7 +198,7 @@ class HyParView:
         self._demoted_count = self._lost_count = self._stale_count = self._ignored_count = 0
 
     def handle(self, input: OverlayInput, now: float) -> list[OverlayEffect | OverlaySend]:
-        """Take in one input; see `fdn.topologies.overlay` for what the effects ask."""
+        """Process one input, and return the effects, which `fdn.topologies.overlay` describes."""
         self._now = now
         match input:
             case OverlayReceived(sender, message):
@@ -224,14 +230,14 @@ class HyParView:
         return None if due == math.inf else due
 
     def neighbours(self) -> frozenset[NodeId]:
-        """The active view, and the pinned peers that live. The same object until it changes."""
+        """Return the active view and the live pinned peers. The same object is returned until the set changes."""
         if self._neighbours is None:
             pinned = [node for node, endpoints in self._pinned.items() if endpoints is not None]
             self._neighbours = frozenset(self._active).union(pinned)
         return self._neighbours
 
     def active_view(self) -> tuple[NodeId, ...]:
-        """The neighbours that HyParView chose."""
+        """Return the neighbours that HyParView chose itself, which may omit pinned peers."""
         return tuple(self._active)
 
     def passive_view(self) -> tuple[NodeId, ...]:
@@ -282,7 +288,7 @@ class HyParView:
                 else:
                     self._stale_count += 1
             case _:
-                self._ignored_count += 1  # another overlay's: we are being switched, or the peer is
+                self._ignored_count += 1  # another overlay's message: this node or the peer is switching
 
     def _on_join(self, sender: NodeId, link: int, peer: Peer) -> None:
         if not self._is_senders(sender, peer):
@@ -327,11 +333,11 @@ class HyParView:
             self._on_accepted(request, message)
         elif neighbor is not None:
             if neighbor.mine == message.your_link:
-                neighbor.theirs = message.link  # both had asked at the same time
+                neighbor.theirs = message.link  # both nodes sent a request at the same time
             else:
                 self._stale_count += 1
         else:
-            self._stale_count += 1  # it came too late; there must not be a neighbour on one side only
+            self._stale_count += 1  # a late reply: do not leave a one-sided neighbour relation
             self._say(sender, Disconnect(message.link))
 
     def _on_accepted(self, request: _Request, message: Accept) -> None:
@@ -366,7 +372,7 @@ class HyParView:
             self._drain(neighbor.peer, neighbor.mine, neighbor.theirs, None, Drained(neighbor.theirs))
             self._look_for_another(message.instead, but=sender)
         elif draining is not None and draining.mine == message.your_link:
-            self._say(sender, Drained(draining.theirs))  # both had the same idea
+            self._say(sender, Drained(draining.theirs))  # both nodes disconnected at the same time
         else:
             self._stale_count += 1
 
@@ -407,7 +413,8 @@ class HyParView:
         neighbor = self._active.get(node)
         if neighbor is not None:
             self._lose(node, why)
-            # Only our way there may be broken: then it would take us for its neighbour for some time yet.
+            # The link may be broken in one direction only. The peer would then keep this node as a neighbour for a
+            # while.
             self._send(neighbor.peer, Disconnect(neighbor.theirs))
 
     def _on_member_changed(self, change: MemberChanged) -> None:
@@ -419,10 +426,11 @@ class HyParView:
             return
         if after is None or not is_live:
             self._bury(node, after)
-        elif change.before is None or not was_live or change.before.incarnation < after.incarnation:  # not: suspected
+        elif change.before is None or not was_live or change.before.incarnation < after.incarnation:  # not a suspicion
             self._welcome(Peer(node, after.incarnation, after.endpoints), is_back=not was_live)
 
     def _bury(self, node: NodeId, claim: MemberClaim | None) -> None:
+        """Remove a dead, departed or forgotten member from both views, and release its link."""
         why = "forgotten" if claim is None else f"{claim.status.value}: {claim.reason}"
         self._roster.bury(node, None if claim is None else claim.incarnation)
         neighbor = self._active.get(node)
@@ -439,6 +447,7 @@ class HyParView:
         self._release(node, why)
 
     def _welcome(self, peer: Peer, is_back: bool) -> None:
+        """Update the views for a live member that is new or back (`is_back`), or has a higher incarnation."""
         node = peer.node
         self._roster.welcome(peer)
         neighbor = self._active.get(node)
@@ -462,7 +471,7 @@ class HyParView:
             self._search.tried.pop(node, None)
             if not self._active:
                 self._search.restart()
-                if is_crowded:  # all nodes read the same list: choose after its last member
+                if is_crowded:  # all nodes read the same member list: choose only after all of it
                     self._search.retry_at = self._now
             elif not is_crowded and self._rng.random() < self._settings.mix_fan / max(1, self._roster.live_count):
                 self._trade(peer)
@@ -515,22 +524,23 @@ class HyParView:
         )
 
     def _shrink(self) -> None:
-        """Maps keep the size of their busiest time, which ten thousand nodes in one simulator feel."""
+        """Free the unused capacity of the maps, which adds up when one simulator runs ten thousand nodes."""
         self._links.shrink()
         for empty in (self._requests, self._draining):
             if not empty:
                 empty.clear()
 
     def _mix(self) -> None:
+        """Trade with a random contact or passive peer, so that separate halves of the overlay get linked."""
         candidates = {peer.node: peer for peer in self._roster.contacts(but=self._active)}
         candidates.update((peer.node, peer) for peer in self._passive.sample(len(self._passive)))
         if candidates:
             self._trade(self._rng.choice(list(candidates.values())))
 
-    # -- asking
+    # -- neighbour requests
 
     def _fill(self) -> None:
-        """Ask peers to be neighbours until all slots are taken or spoken for."""
+        """Send neighbour requests until each slot is filled or has a pending request."""
         sought = asked_max = self._settings.active_max
         if self._roster.live_count >= self._settings.large_members:
             sought, asked_max = max(sought - 1, min(sought, 3)), 2
@@ -551,12 +561,14 @@ class HyParView:
         return 2 * len(self._active) < self._settings.active_max
 
     def _is_needy(self) -> bool:
-        """Return whether a peer must make room for this node: it has no neighbour, or has few and all other views are
-        full.
+        """Return whether this node's requests are urgent, so that a full peer must demote a neighbour for it.
+
+        They are urgent if it has no neighbour, or has few and many peers have refused it.
         """
         return not self._active or (self._search.is_refused_enough and self._has_few())
 
     def _candidate(self) -> tuple[Peer, _Why] | None:
+        """Choose the next peer for a request: a passive peer if possible, otherwise a contact to join through."""
         if self._passive and (self._is_joined or self._is_crowded()):
             peer = self._passive.choose({*self._requests, *self._search.tried})
             if peer is not None:
@@ -567,7 +579,7 @@ class HyParView:
         return (self._rng.choice(contacts), _Why.JOIN) if contacts else None
 
     def _trade(self, peer: Peer, why: _Why = _Why.TRADE) -> None:
-        """Become this peer's neighbour, at the cost of another if the view is full."""
+        """Start a trade with a peer, unless another trade is pending. A full view gives up a neighbour for it."""
         if not any(request.why in (_Why.TRADE, _Why.NEARER) for request in self._requests.values()):
             self._ask(peer, why)
 
@@ -576,15 +588,20 @@ class HyParView:
         return self._distances is not None and farthest is not None and self._distances.is_nearer(node, farthest)
 
     def _look_for_another(self, instead: Peer | None, but: NodeId) -> None:
-        """We were demoted. Ask the one that was named first, else leave it a moment to ask us."""
+        """Replace the neighbour `but`, which demoted this node.
+
+        Try the suggested peer `instead` first. Otherwise wait briefly for an incoming request, if other neighbours
+        remain.
+        """
         self._search.restart()
-        self._search.tried[but] = None  # it has no room for us
+        self._search.tried[but] = None  # its active view is full
         if instead is not None and self._is_welcome(instead) and instead.node not in self._active:
             self._ask(instead, _Why.FILL)
         elif self._active:
             self._search.wait_a_moment(self._now)
 
     def _ask(self, peer: Peer, why: _Why) -> None:
+        """Start a neighbour request: open the link now, and send the request once the link is up."""
         node = peer.node
         if node in self._active or node in self._requests or len(self._requests) >= 2 * self._settings.active_max:
             return
@@ -594,7 +611,8 @@ class HyParView:
         timeout_s = self._settings.request_timeout_s * (_CROWD_PATIENCE if self._is_crowded() else 1)
         request = _Request(peer, self._next_link(), why, self._now + timeout_s)
         self._requests[node] = request
-        self._hold(node, self._pinned.get(node) or peer.endpoints)  # hearsay must not move the link of a pinned one
+        # endpoints from a third party must not move a pinned link
+        self._hold(node, self._pinned.get(node) or peer.endpoints)
         if self._links.is_up(node):
             self._send_request(request)
 
@@ -616,6 +634,7 @@ class HyParView:
         self._send(request.peer, Neighbor(request.mine, self._me, priority))
 
     def _give_up(self, node: NodeId, why: str) -> None:
+        """Abandon the pending request to a node, and release its link."""
         del self._requests[node]
         self._release(node, why)
         # The concurrent requests went out as LOW, and the HIGH request has failed.
@@ -631,15 +650,18 @@ class HyParView:
         return is_needy and len(self._draining) < self._settings.draining_max
 
     def _refuse(self, peer: Peer, link: int, is_needy: bool) -> None:
+        """Send `Reject`. An urgent requester is redirected to a random neighbour."""
         other = self._any_neighbor(peer.node) if is_needy else None
         self._send(peer, Reject(link, None if other is None else other.peer))
 
     def _take_in(self, peer: Peer, theirs: int, is_trade: bool) -> None:
+        """Accept a requester as a neighbour, and demote another neighbour if the view is full."""
         node = peer.node
         neighbor = self._active.get(node)
         if neighbor is not None:
             if neighbor.theirs != theirs:
-                # It asks again, since it had given up: that our first answer came too late must not end this one.
+                # The peer timed out and retries. A new link id keeps its `Disconnect` for the late first reply from
+                # ending this relation.
                 neighbor.mine, neighbor.theirs = self._next_link(), theirs
             neighbor.peer = peer
             self._send(peer, Accept(neighbor.mine, theirs))
@@ -671,18 +693,19 @@ class HyParView:
         return self._active.pop(node)
 
     def _lose(self, node: NodeId, why: str) -> None:
+        """Remove a neighbour that has failed or restarted, and start the search for a replacement."""
         self._lost_count += 1
         self._remove(node)
         self._release(node, why)
         self._search.restart()
         if self._roster.live_count < self._settings.large_members:
-            self._shuffle_at = self._now  # others may have gone with it, which only shows when their links are used
+            self._shuffle_at = self._now  # other neighbours may be dead too, which shows only when their links are used
         elif len(self._active) >= _CONNECTED_MIN and not self._has_few():
-            # Many nodes may have died. Their news goes first, and spares dials to the dead.
+            # Many nodes may have died. Waiting for those reports avoids dials to dead nodes.
             self._search.retry_at = self._now + self._settings.refill_s * self._rng.uniform(0.5, 1.0)
 
     def _demote_one(self, instead: Peer | None, *, is_farthest: bool) -> Peer:
-        """Make room (dropRandomElementFromActiveView). The link drains before it is closed."""
+        """Evict one neighbour (dropRandomElementFromActiveView), and return it. Its link drains before it is closed."""
         self._demoted_count += 1
         farthest = self._distances.farthest(self._active) if is_farthest and self._distances is not None else None
         neighbor = self._remove(farthest or self._rng.choice(list(self._active)))
@@ -693,7 +716,7 @@ class HyParView:
     def _drain(
         self, peer: Peer, mine: int, theirs: int, instead: Peer | None, last_words: Drained | None = None
     ) -> None:
-        """Say goodbye, and keep the link until that has arrived."""
+        """Send the last message (`last_words`, or else a `Disconnect`), and keep the link open until it has drained."""
         if len(self._draining) >= self._settings.draining_max + 2 * self._settings.active_max:
             self._end_drain(next(iter(self._draining)), "too many are draining")
         self._draining[peer.node] = _Draining(mine, theirs, self._now + self._settings.drain_timeout_s)
@@ -703,10 +726,10 @@ class HyParView:
         del self._draining[node]
         self._release(node, why)
 
-    # -- what follows from them
+    # -- shared steps
 
     def _expect_neighbor(self, sender: NodeId, link: int) -> None:
-        """Tell a peer that takes us for its neighbour, and is none of ours, what it missed."""
+        """Send `Disconnect` to a peer that wrongly takes this node for its neighbour."""
         if sender not in self._active and sender not in self._draining and sender not in self._requests:
             self._stale_count += 1
             self._say(sender, Disconnect(link))
@@ -716,6 +739,7 @@ class HyParView:
         return self._rng.choice(others) if others else None
 
     def _integrate(self, peers: tuple[Peer, ...], rather_forget: tuple[NodeId, ...]) -> None:
+        """Add the peers of a shuffle to the passive view. A full view evicts the peers in `rather_forget` first."""
         for peer in peers[:PEERS_MAX]:
             if peer.node not in self._active and self._is_welcome(peer):
                 self._passive.add(peer, rather_forget)

@@ -7,7 +7,7 @@ __all__ = ("HyParViewStats",)
 
 @dataclass(frozen=True, slots=True)
 class HyParViewStats:
-    """Sizes now, and counters since the start."""
+    """Current sizes, and counters since the start."""
 
     active: int
     passive: int
@@ -16,7 +16,7 @@ class HyParViewStats:
     asked: int  # neighbour requests sent
     refused: int  # neighbour requests that a full peer refused
     failed: int  # neighbour requests that failed or timed out
-    demoted: int  # neighbours that had to make room
+    demoted: int  # neighbours evicted to free a slot
     lost: int  # neighbours whose link or process failed
     stale: int  # messages about a neighbour link that has ended
     ignored: int  # invalid peers, unknown messages

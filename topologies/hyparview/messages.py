@@ -1,9 +1,10 @@
 """The messages of HyParView, and the limits that received messages must meet.
 
-Messages are MessagePack arrays that begin with their name, and travel inside `switching.messages.Said`. Fields are only
-ever appended, with defaults; those that a later version appends are ignored. A `link` is a number that one side chose
-for one neighbourship: each side names the other's, so that a message of an earlier neighbourship cannot be taken for
-one of the present.
+Messages are MessagePack arrays that begin with their tag, and travel inside `switching.messages.Said`. Fields are only
+ever appended, with defaults; fields that a later version appends are ignored.
+
+Each side chooses a link id for each neighbour relation. `link` is the sender's id, and `your_link` is the receiver's. A
+message about an earlier relation thus cannot be mistaken for one about the current relation.
 """
 
 import enum
@@ -32,7 +33,7 @@ __all__ = (
     "is_sane",
 )
 
-PEERS_MAX: Final = 64  # in one message; no honest node sends more, and what is more is not read
+PEERS_MAX: Final = 64  # per message; a correct node sends no more, and the excess is not read
 _ID_MAX: Final = 256
 _ENDPOINTS_MAX: Final = 16
 _ENDPOINT_CHARS_MAX: Final = 2048  # of all endpoints of one peer
@@ -40,7 +41,7 @@ _PART_MAX: Final = 2**53
 
 
 class Peer(msgspec.Struct, frozen=True, array_like=True):
-    """A node as others may reach it: what stands in the views."""
+    """An entry of a view: a node's id, incarnation and endpoints."""
 
     node: NodeId
     incarnation: Incarnation = (0, 0)
@@ -48,11 +49,11 @@ class Peer(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Priority(enum.IntEnum):
-    """How much the sender of a `Neighbor` needs it."""
+    """The urgency of a `Neighbor` request."""
 
     LOW = 0  # accepted where there is a free slot
-    HIGH = 1  # "my active view is empty": always accepted (section 4.3)
-    TRADE = 2  # "I give up a neighbour for you, and so do you": always accepted; ours, see `hyparview`
+    HIGH = 1  # the sender is isolated, or nearly so: a full receiver demotes a neighbour (section 4.3)
+    TRADE = 2  # not in the paper: accepted like HIGH, and each side gives up a neighbour
 
 
 class Join(OverlayMessage, frozen=True):
@@ -65,7 +66,7 @@ class Join(OverlayMessage, frozen=True):
 class ForwardJoin(OverlayMessage, frozen=True):
     """Announces a new node along a random walk. Section 4.2."""
 
-    link: int  # the sender's, at this hop
+    link: int  # the link id of this hop's sender
     peer: Peer
     ttl: int
 
@@ -79,7 +80,7 @@ class Neighbor(OverlayMessage, frozen=True):
 
 
 class Accept(OverlayMessage, frozen=True):
-    """Confirms a neighbourship. Answers `Join` and `Neighbor`."""
+    """Confirms a neighbour relation, in reply to `Join` or `Neighbor`."""
 
     link: int
     your_link: int
@@ -87,29 +88,29 @@ class Accept(OverlayMessage, frozen=True):
 
 
 class Reject(OverlayMessage, frozen=True):
-    """My active view is full. Answers `Neighbor`; and `Join`, while too many links drain."""
+    """Refuses a `Neighbor` because the active view is full. Also refuses a `Join` while too many links are draining."""
 
     your_link: int
-    instead: Peer | None = None  # ask this one
+    instead: Peer | None = None  # a peer to try instead
 
 
 class Disconnect(OverlayMessage, frozen=True):
-    """We are no longer neighbours; this is the last that I send as one. Section 4.2."""
+    """Ends a neighbour relation. It is the sender's last message as a neighbour. Section 4.2."""
 
     your_link: int
-    instead: Peer | None = None  # a node with a free slot: it took the place, or lost one too
+    instead: Peer | None = None  # a node with a free slot: it took the receiver's slot, or lost a neighbour too
 
 
 class Drained(OverlayMessage, frozen=True):
-    """Answers `Disconnect`: all that you sent before it has arrived."""
+    """The reply to `Disconnect`: it confirms that all earlier messages have arrived."""
 
     your_link: int
 
 
 class Shuffle(OverlayMessage, frozen=True):
-    """Let us exchange samples of our views; this walks. Section 4.4."""
+    """A request to exchange samples of the views. It travels on a random walk. Section 4.4."""
 
-    link: int  # the sender's, at this hop
+    link: int  # the link id of this hop's sender
     origin: Peer
     ttl: int
     number: int  # echoed in the reply

@@ -1,4 +1,4 @@
-"""The passive view: peers that are no neighbours, for when neighbours fail. HyParView sections 4.1 and 4.4."""
+"""The passive view: backup peers that replace failed neighbours. HyParView sections 4.1 and 4.4."""
 
 import random
 from collections.abc import Collection, Iterable, Iterator
@@ -10,14 +10,14 @@ __all__ = ("PassiveView",)
 
 
 class PassiveView:
-    """A bounded random sample of the others.
+    """A bounded random sample of the peers that are not neighbours.
 
     Args:
         peers_max: Size limit. Past it, each new peer evicts an old one.
         rng: Chooses the peer to evict.
     """
 
-    # Two lists in step instead of a map: a third of its size, and at this length no slower to search.
+    # Two parallel lists take a third of the memory of a dict, and at this length are no slower to search.
     __slots__ = ("_max", "_nodes", "_peers", "_rng")
 
     def __init__(self, peers_max: int, rng: random.Random) -> None:
@@ -58,7 +58,7 @@ class PassiveView:
             self._peers.append(peer)
 
     def discard(self, node: NodeId) -> Peer | None:
-        """Forget a peer; returns what was known of it."""
+        """Remove a peer and return it; None if it was not in the view."""
         if node not in self._nodes:
             return None
         at = self._nodes.index(node)
@@ -66,11 +66,11 @@ class PassiveView:
         return self._peers.pop(at)
 
     def sample(self, count: int) -> list[Peer]:
-        """Up to `count` peers at random."""
+        """Return up to `count` random peers."""
         return list(self._peers) if count >= len(self._peers) else self._rng.sample(self._peers, count)
 
     def choose(self, but: Collection[NodeId]) -> Peer | None:
-        """One peer at random that is not in `but`, None if there is none."""
+        """Return a random peer that is not in `but`; None if there is none."""
         candidates = [peer for peer in self._peers if peer.node not in but]
         return self._rng.choice(candidates) if candidates else None
 

@@ -1,4 +1,4 @@
-"""The overlay's bounded copy of membership: the departed members, and contacts to join through."""
+"""HyParView's bounded excerpt of the member list: the departed members, and contacts to join through."""
 
 import random
 from collections.abc import Collection
@@ -27,7 +27,7 @@ class Roster:
         self._contacts: dict[NodeId, Peer] = {}
         self._gone: dict[NodeId, Incarnation] = {}
         self._seen = 0  # members ever offered to the sample
-        self.live_count = 0  # members alive or suspect, ourselves excluded
+        self.live_count = 0  # members that are alive or suspect, excluding this node
 
     def contacts(self, but: Collection[NodeId] = ()) -> list[Peer]:
         return [peer for node, peer in self._contacts.items() if node not in but]
@@ -38,9 +38,7 @@ class Roster:
         return gone is not None and peer.incarnation <= gone
 
     def welcome(self, peer: Peer) -> None:
-        """Record a live member. Reservoir sampling: each member ever heard of is a contact with the same
-        probability.
-        """
+        """Record a live member. Reservoir sampling makes each member ever seen a contact with equal probability."""
         self._gone.pop(peer.node, None)
         if peer.node not in self._contacts:
             self._seen += 1

@@ -1,4 +1,4 @@
-"""Back-off for the search for neighbours: which peers were asked in vain, and when to ask again."""
+"""Backoff for HyParView's search for neighbours: which peers have been tried, and when to retry."""
 
 import random
 
@@ -9,11 +9,11 @@ __all__ = ("Search",)
 
 
 class Search:
-    """Rounds of asking, with pauses between them that grow while nothing comes of it.
+    """Rounds of neighbour requests, with exponential backoff between unsuccessful rounds.
 
     Attributes:
-        tried: The peers asked in this round.
-        retry_at: When the next round begins, None while one is on.
+        tried: The peers that were tried in this round.
+        retry_at: When the next round begins; None during a round.
     """
 
     __slots__ = ("_pause_s", "_refusals", "_rng", "_settings", "retry_at", "tried")
@@ -23,7 +23,7 @@ class Search:
         self._rng = rng
         self._refusals = 0
         self._pause_s = settings.retry_min_s
-        self.tried: dict[NodeId, None] = {}  # empty, a fourth of the size of a set
+        self.tried: dict[NodeId, None] = {}  # an empty dict takes a quarter of the memory of an empty set
         self.retry_at: float | None = None
 
     @property
@@ -35,20 +35,20 @@ class Search:
         self._refusals += 1
 
     def succeeded(self) -> None:
-        """The next pause is short again."""
+        """Reset the backoff to its minimum."""
         self._pause_s = self._settings.retry_min_s
 
     def pause(self, now: float) -> None:
-        """This round found too little: wait, longer each time."""
+        """End an unsuccessful round: wait for the jittered backoff, and double the next backoff."""
         self.retry_at = now + self._pause_s * self._rng.uniform(0.5, 1.0)
         self._pause_s = min(2 * self._pause_s, self._settings.retry_max_s)
 
     def wait_a_moment(self, now: float) -> None:
-        """Delay the search briefly, because a peer may be about to ask this node."""
+        """Delay the search briefly, because a peer may be about to send this node a request."""
         self.retry_at = now + self._settings.retry_min_s * self._rng.uniform(0.5, 1.0)
 
     def restart(self) -> None:
-        """Start a new round at once, in which every peer may be asked again."""
+        """Start a new round at once, in which every peer may be tried again."""
         self.succeeded()
         self._next_round()
 

@@ -1,4 +1,4 @@
-"""Settings of HyParView: units, where the defaults come from, and what is traded by changing them."""
+"""Settings of HyParView, with their units, their trade-offs and the sources of their defaults."""
 
 import dataclasses
 import math
@@ -12,46 +12,46 @@ _MAY_BE_NEVER = ("mix_interval_s", "optimise_interval_s")
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class HyParViewSettings:
-    """How a node keeps its views. All nodes of a cluster should agree.
+    """The view sizes and timers of HyParView. All nodes of a cluster should agree.
 
-    Defaults are the paper's (HyParView, section 5.1) where nothing else is said.
+    Defaults are the paper's (HyParView, section 5.1) unless stated otherwise.
 
     Attributes:
-        active_max: Neighbours, fan-out plus one; log10(n) + 1 at 10,000 nodes. More of them survive more failures at
-            once and cost links, and copies of every flooded message. Past it a neighbour is demoted for each new one.
-        passive_max: Peers remembered for when neighbours fail; 6 (log10(n) + 1). More of them survive larger
-            failures and cost memory. Past it one of them is forgotten for each new one.
+        active_max: Size of the active view: the fan-out plus one, or log10(n) + 1 at 10,000 nodes. A larger view
+            survives more simultaneous failures, and costs links and duplicates of every flooded message. In a full
+            view, each new neighbour demotes another.
+        passive_max: Size of the passive view: 6 (log10(n) + 1). A larger view survives larger failures, and costs
+            memory. In a full view, each new peer evicts another.
         arwl: Active random walk length: hops that a `ForwardJoin` walks.
-        prwl: Passive random walk length: hops before its end at which the new node enters a passive view.
-        shuffle_walk: Hops that a `Shuffle` walks. The paper names no figure; arwl is usual.
+        prwl: Passive random walk length: hops before the walk's end at which the new node enters a passive view.
+        shuffle_walk: Hops that a `Shuffle` walks. The paper gives no figure; `arwl` is usual.
         shuffle_active_count: Neighbours in a `Shuffle` (ka).
         shuffle_passive_count: Passive peers in a `Shuffle` (kp).
-        shuffle_interval_s: One shuffle is started this often, jittered by a quarter (the paper's cycle). Shorter
-            refreshes passive views sooner, at about 14 messages a node and interval.
-        request_timeout_s: Dialling a peer and asking it to be a neighbour may take this long.
-        refusals_max: Refused this often, a node that has neighbours stops asking for more until the next retry: the
+        shuffle_interval_s: Time between shuffles, jittered by a quarter (the paper's cycle). A shorter time refreshes
+            passive views sooner. Each interval costs about 14 messages per node.
+        request_timeout_s: Timeout for dialling a peer and getting its reply to a neighbour request.
+        refusals_max: After this many refusals, a node that has neighbours stops its requests until the next retry. The
             refusing peers have full views, so the overlay is dense enough. An isolated node is not refused.
-        retry_min_s: The first pause before asking again; doubles up to `retry_max_s` while nothing comes of it.
-        retry_max_s: The longest pause. Shorter fills the last slots sooner and dials more.
-        drain_timeout_s: A demoted neighbour's link is closed when it has confirmed that all has arrived, or after this
-            long.
-        draining_max: Demoted neighbours whose links still drain. Past it no neighbour is demoted, and joiners are
-            forwarded to another node. Peers that demote this node, and late answers, may add twice active_max; past
-            that the oldest link is closed at once.
-        mix_interval_s: A node with a full view trades one neighbour for a random peer this often, jittered by half,
-            so that two halves of an overlay that know each other, and have no reason to link, do. Costs about four
-            link changes in the cluster each time. Infinite for never, as in the paper.
-        mix_fan: Of a member that comes back to life, or is new, about this many nodes ask at random to become
-            neighbours: the links that join the sides of a healed partition.
-        optimise_interval_s: This often a node dials a member that it remembers, jittered by half, and takes it for its
-            neighbour in the place of a farther one. For clusters over several sites: there it shortens links, and what
-            travels along them. Infinite for never.
+        retry_min_s: First backoff between rounds of requests. It doubles up to `retry_max_s` while the rounds fail.
+        retry_max_s: Longest backoff. A shorter one fills the last slots sooner, and dials more.
+        drain_timeout_s: Longest wait for a demoted neighbour's `Drained`, before its link is closed.
+        draining_max: Draining links at which no further neighbour is demoted, and joiners are redirected. Peers that
+            demote this node, and late replies, may add twice `active_max`. Past that, the oldest link is closed at
+            once.
+        mix_interval_s: Time between trades of one neighbour for a random peer, jittered by half. Trades link two halves
+            of an overlay whose views are all full. Each costs about four link changes in the cluster. Infinity disables
+            them, as in the paper.
+        mix_fan: Approximate number of nodes that start a trade with a new or revived member. These links join the sides
+            of a healed partition.
+        optimise_interval_s: Time between attempts to replace a far neighbour with a nearer passive peer, jittered by
+            half. In a cluster over several sites, this lowers the latency of links and broadcasts. Infinity disables
+            it.
         unbiased_count: Number of farthest neighbours that are never traded. They hold the sites together.
-        large_members: Members from which a node fills all slots but one, and asks two peers at a time. Joiners and
-            nodes that have lost a neighbour then find a free slot with few dials.
-        refill_s: From `large_members` on, a node that keeps three neighbours, and half of `active_max`, waits between
-            half of this time and all of it before it replaces a lost neighbour.
-        contacts_max: Members remembered to join through, a random sample of all; kept when dialling them fails.
+        large_members: Cluster size from which a node leaves one slot free, and has at most two requests pending.
+            Joiners and nodes that have lost a neighbour then find a free slot with few dials.
+        refill_s: Longest delay before a lost neighbour is replaced; the shortest is half of it. It applies from
+            `large_members` on, to a node that keeps three neighbours and half of `active_max`.
+        contacts_max: Size of the random sample of members to join through. A contact is kept when dialling it fails.
         gone_max: Dead and left members remembered, so that shuffles do not bring them back. Past it the oldest is
             forgotten, and may be dialled in vain once more by each node.
     """

@@ -45,13 +45,13 @@ class NeighborUp(msgspec.Struct, frozen=True):
 
 
 class NeighborDown(msgspec.Struct, frozen=True):
-    """A peer is no neighbour any more."""
+    """A peer has stopped being a neighbour."""
 
     peer: NodeId
 
 
 class Learned(msgspec.Struct, frozen=True):
-    """This message, and what it says, came by another way (anti-entropy): do not ask for it, do not deliver it."""
+    """A broadcast's content arrived by another route (anti-entropy). Plumtree must neither request nor deliver it."""
 
     id: BroadcastId
 
@@ -69,7 +69,7 @@ class PlumtreeSend(msgspec.Struct, frozen=True):
 
 
 class Delivered(msgspec.Struct, frozen=True):
-    """A broadcast is here, our own included; once for each. Messages of one root may overtake one another."""
+    """A broadcast is delivered, once; this node's own are included. Messages of one root may arrive out of order."""
 
     id: BroadcastId
     payload: bytes
@@ -91,7 +91,7 @@ PlumtreeEffect = PlumtreeSend | Delivered | Missed
 
 @dataclass(frozen=True, slots=True)
 class PlumtreeStats:
-    """Sizes now, and counters since the start."""
+    """Current sizes, and counters since the start."""
 
     neighbours: int
     eager_push_peers: int  # eager peers on the shared tree

@@ -1,8 +1,9 @@
 """The messages of Plumtree, and the limits that received messages must meet.
 
-Messages are MessagePack arrays that begin with their name, with their version before them (`fdn.topologies.versions`).
-Fields are only ever appended, with defaults; those that a later version appends are ignored. `tree` is the root of the
-tree that a message travels on, empty for the tree that all roots share.
+Messages are MessagePack arrays that begin with their tag, preceded by their version (`fdn.topologies.versions`). Fields
+are only ever appended, with defaults; fields that a later version appends are ignored. The *root* of a broadcast is the
+node that started it. `tree` is the root of the tree that a message travels on, or `SHARED` for the tree that all roots
+share.
 """
 
 from typing import Final, NamedTuple
@@ -41,12 +42,12 @@ class BroadcastId(NamedTuple):
     """Identifies a broadcast. Each root numbers its broadcasts from 1 in each boot generation."""
 
     root: NodeId
-    generation: int  # of the root's boot
+    generation: int  # the root's boot generation
     number: int
 
 
 class HeldBroadcast(NamedTuple):
-    """One message that the sender holds."""
+    """One announcement in an `IHave`: a broadcast that the sender holds."""
 
     id: BroadcastId
     round: int  # hops from the root if the sender were to push it, as in `Gossip`
@@ -54,7 +55,7 @@ class HeldBroadcast(NamedTuple):
 
 
 class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Eager push: a message. Plumtree section 3.3."""
+    """Eager push: a broadcast with its payload. Plumtree section 3.3."""
 
     id: BroadcastId
     round: int  # hops from the root to the receiver
@@ -69,14 +70,17 @@ class IHave(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Graft(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Push to me from now on, and send me this one if I name it. Section 3.5."""
+    """Requests eager push on `tree` from now on, and the broadcast `id` if one is given. Section 3.5."""
 
     tree: NodeId
     id: BroadcastId | None = None
 
 
 class Prune(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """I have it from elsewhere: only announce to me from now on. Section 3.4."""
+    """Requests lazy push on `tree` from now on, because the sender gets its broadcasts from another peer.
+
+    Section 3.4.
+    """
 
     tree: NodeId
 
@@ -87,15 +91,15 @@ _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
 def encode(message: Message) -> bytes:
-    """The bytes of a message."""
+    """Serialize a message."""
     return pack(VERSION, message)
 
 
 def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> Message:
-    """The message in these bytes.
+    """Parse a message.
 
     Raises:
-        RemoteProtocolError: They hold none.
+        RemoteProtocolError: The bytes are not a Plumtree message.
     """
     try:
         return _decoder.decode(unpack(data, VERSION))
@@ -104,7 +108,7 @@ def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> Message:
 
 
 def is_sane(id: BroadcastId, round: int, tree: NodeId) -> bool:
-    """Whether what a peer says of a message may be believed."""
+    """Return whether the id, round and tree of a received broadcast or announcement are valid."""
     root, generation, number = id
     return (
         0 < len(root) <= ID_MAX

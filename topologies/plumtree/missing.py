@@ -1,4 +1,4 @@
-"""Tracks announced messages that have not arrived: which announcer to ask, and when. Plumtree section 3.5."""
+"""Announced broadcasts that have not arrived, and when to request each from which announcer. Plumtree section 3.5."""
 
 import heapq
 import math
@@ -12,16 +12,18 @@ __all__ = ("Missing",)
 
 
 class _Wanted(msgspec.Struct):
+    """One missing broadcast: when its timer expires, its untried announcers, and the announcers already tried."""
+
     due: float
-    announcements: dict[NodeId, HeldBroadcast]  # in the order in which they came
+    announcements: dict[NodeId, HeldBroadcast]  # in order of arrival
     asked: list[NodeId]
 
 
 class Missing:
-    """The timers of announced messages.
+    """The graft timers of the announced broadcasts that have not arrived.
 
     Args:
-        count_max: Past it no further message is waited for.
+        count_max: Most broadcasts to track. Announcements of further ones are refused.
     """
 
     __slots__ = ("_max", "_timers", "_wanted")
@@ -29,7 +31,7 @@ class Missing:
     def __init__(self, count_max: int) -> None:
         self._max = count_max
         self._wanted: dict[BroadcastId, _Wanted] = {}
-        self._timers: list[tuple[float, BroadcastId]] = []  # may hold some that are over; `_wanted` knows
+        self._timers: list[tuple[float, BroadcastId]] = []  # a heap; entries that disagree with `_wanted` are stale
 
     def __len__(self) -> int:
         return len(self._wanted)
@@ -38,9 +40,7 @@ class Missing:
         return id in self._wanted
 
     def announced(self, by: NodeId, announcement: HeldBroadcast, due: float) -> bool:
-        """Record an announcement, and start the message's timer unless it runs. Return False if the limit
-        is reached.
-        """
+        """Record an announcement, and start the broadcast's timer unless it runs. Return False at the size limit."""
         wanted = self._wanted.get(announcement.id)
         if wanted is None:
             if len(self._wanted) >= self._max:
@@ -51,17 +51,17 @@ class Missing:
         return True
 
     def arrived(self, id: BroadcastId) -> dict[NodeId, HeldBroadcast]:
-        """Record that the message has arrived. Return its other announcers."""
+        """Stop waiting for a broadcast, and return the announcements of its untried announcers."""
         wanted = self._wanted.pop(id, None)
         return {} if wanted is None else wanted.announcements
 
     def forget(self, peer: NodeId) -> None:
-        """This peer cannot be asked any more."""
+        """Drop all announcements of a peer that cannot be sent requests any more."""
         for wanted in self._wanted.values():
             wanted.announcements.pop(peer, None)
 
     def next_deadline(self) -> float:
-        """When the next timer ends; infinite without one."""
+        """Return when the next timer expires; infinity if there is none."""
         while self._timers:
             due, id = self._timers[0]
             wanted = self._wanted.get(id)
@@ -71,9 +71,9 @@ class Missing:
         return math.inf
 
     def next_to_ask(self, now: float, retry_s: float) -> tuple[BroadcastId, NodeId, HeldBroadcast] | None:
-        """Return the next announcer to ask for a message that is due; None if no message is due.
+        """Return the next announcer to request a due broadcast from; None if no broadcast is due.
 
-        Call `given_up` first, to remove the messages that have no announcer left.
+        Call `given_up` first, to remove the broadcasts that have no announcer left.
         """
         if self.next_deadline() > now:
             return None
@@ -87,7 +87,7 @@ class Missing:
         return id, by, announcement
 
     def given_up(self, now: float) -> tuple[BroadcastId, tuple[NodeId, ...]] | None:
-        """Remove and return a due message that has no announcer left to ask."""
+        """Remove a due broadcast that has no announcer left to try. Return its id and the announcers tried."""
         if self.next_deadline() > now:
             return None
         _, id = self._timers[0]

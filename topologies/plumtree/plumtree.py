@@ -1,32 +1,33 @@
-"""Plumtree: broadcasts that cost one message a node, and survive what breaks the tree.
+"""Plumtree: broadcast that costs one message per node, and repairs its tree after failures.
 
-The problem: flooding an overlay is reliable and sends each message several times to every node; a tree sends it once
-and breaks with each node. Plumtree (Leitao, Pereira, Rodrigues, SRDS 2007, "Epidemic Broadcast Trees") grows a tree
-inside a gossip overlay: a message is pushed to the *eager* neighbours, and only announced to the *lazy* ones. A node
-that gets a message twice prunes the later sender, so that after the first messages the eager links are a tree; a node
-that is told of a message that does not come grafts the announcer back in. The flood's other links repair the tree.
+The problem: flooding an overlay is reliable, but sends each message several times to every node. A tree sends it once,
+but breaks with each failed node. Plumtree (Leitao, Pereira, Rodrigues, SRDS 2007, "Epidemic Broadcast Trees") grows a
+tree inside a gossip overlay. A message is pushed to the *eager* neighbours, and only announced to the *lazy* ones. A
+node that gets a message twice prunes the later sender, so the eager links soon form a tree. A node that gets an
+announcement, but not the message, grafts the announcer back in. The lazy links thus repair the tree.
 
 Invariants: each message is delivered once. A neighbour is either eager or lazy on each tree. A node that has delivered
-a message pushes or announces it to every neighbour but the one it came from.
+a message pushes or announces it to every neighbour except its sender.
 
 Where we depart from the paper, and why:
 
-- Trees of single roots beside the shared one. A shared tree is short for the root that formed it and long for the
-  others, which the paper counts as the price of many senders. A root that sends often has its own, which begins as a
-  copy of the shared one (a tree reaches every node from any root), and is shortened for it by the optimisation of
-  section 3.8. Their number is bounded. All others stay with the shared one, which their messages keep in shape: a tree
-  that nothing travels on grows a link with each new neighbour, until it is a flood, and so would its copies.
-- Announcements are collected for a moment (the paper allows it and measures without). One that comes after the message
-  itself may still show a shorter way, so the rounds are compared then, too.
-- Ids are (root, generation of the root, number), so that what was seen takes a floor per root instead of a list.
+- A *root* (the origin of a broadcast) that sends often gets its own tree. A shared tree is shallow for the root that
+  formed it and deep for the others, which the paper accepts. A root's own tree begins as a copy of the shared tree,
+  which reaches every node from any root. The optimisation of section 3.8 then shortens it. The number of such trees is
+  bounded.
+- All other roots use the shared tree, and their traffic keeps it pruned. An unused tree gains an eager link with each
+  new neighbour until it floods, and so would its copies.
+- Announcements are batched briefly (the paper allows it, and measures without). An announcement that arrives after its
+  message may still reveal a shorter path, so the rounds are compared then, too.
+- An id is (root, boot generation, number), so deduplication needs a low-water mark per root instead of a list of ids.
 - An announced message that no peer sends is `Missed`. Anti-entropy fetches it, and reports it with `Learned`. It also
   fetches messages that were never announced, for example while the node had no neighbours.
 
 The driver's duties, in order:
 
-1. `NeighborUp` and `NeighborDown` as `neighbours()` of the overlay changes.
+1. Feed `NeighborUp` and `NeighborDown` as `neighbours()` of the overlay changes.
 2. Carry out the effects in their order. `PlumtreeSend` never waits and may fail.
-3. Call `handle(Tick(), now)` when `next_deadline()` has come; ask for it again after every input.
+3. Call `handle(Tick(), now)` when `next_deadline()` has come; query the deadline again after every input.
 """
 
 import math
@@ -107,8 +108,8 @@ class Plumtree:
         self._me = me
         self._generation = generation
         self._settings = settings
-        self._number = 0  # of our last broadcast
-        self._row = 0  # of our broadcasts without a long pause
+        self._number = 0  # sequence number of this node's last broadcast
+        self._row = 0  # own broadcasts since the last gap longer than `own_tree_idle_s`
         self._row_ends_at = -math.inf
         self._trees = Trees(settings.trees_max, settings.own_tree_idle_s)
         self._received = ReceivedIds(settings.received_window, settings.roots_max)
@@ -122,7 +123,7 @@ class Plumtree:
         self._ignored_count = self._missed_count = self._optimisation_count = self._prune_count = 0
 
     def handle(self, input: PlumtreeInput, now: float) -> list[PlumtreeEffect]:
-        """Take in one input.
+        """Process one input, and return the effects.
 
         Raises:
             ValueError: A payload to broadcast is too large.
@@ -180,7 +181,7 @@ class Plumtree:
             ignored=self._ignored_count,
         )
 
-    # -- what happens
+    # -- inputs
 
     def _on_broadcast(self, payload: bytes) -> None:
         if len(payload) > self._settings.payload_bytes_max:
@@ -258,10 +259,10 @@ class Plumtree:
             id, peer, announcement = ask
             self._graft(announcement.tree, peer, id)
 
-    # -- what follows from it
+    # -- actions
 
     def _accept(self, id: BroadcastId, stored: Stored) -> None:
-        """Deliver a message that is new, and send it on (EagerPush, LazyPush)."""
+        """Deliver a new message, and forward it (EagerPush, LazyPush)."""
         self._delivered_count += 1
         self._store.put(id, stored)
         self._trees.use(stored.tree, self._now)
@@ -293,7 +294,7 @@ class Plumtree:
         self._to_announce.clear()
 
     def _optimise(self, peer: NodeId, announcement: HeldBroadcast, stored: Stored) -> None:
-        """Take a shorter way into the tree, in the place of the longer (section 3.8)."""
+        """Replace the parent with an announcer whose path from the root is sufficiently shorter (section 3.8)."""
         settings, tree = self._settings, stored.tree
         threshold = settings.shared_threshold if tree == SHARED else settings.threshold
         parent = stored.parent

@@ -1,4 +1,4 @@
-"""Deduplication of broadcasts. For each root it keeps a floor and the numbers seen above it."""
+"""Deduplication of broadcasts. For each root it keeps a low-water mark (the floor), and the numbers seen above it."""
 
 from collections import OrderedDict
 
@@ -13,16 +13,16 @@ class _Seen:
 
     def __init__(self, generation: int, floor: int) -> None:
         self.generation = generation
-        self.floor = floor  # all up to this one count as seen
+        self.floor = floor  # all numbers up to this one count as seen
         self.above: set[int] = set()
 
 
 class ReceivedIds:
-    """A set of message ids in bounded memory.
+    """A set of broadcast ids in bounded memory.
 
     Args:
-        window: Numbers of one root that are told apart below its highest.
-        roots_max: Past it the root that was silent for longest is forgotten.
+        window: Size of the sliding window below each root's highest number. Older numbers count as seen.
+        roots_max: Most roots to track. Past it, the root that has been silent for longest is forgotten.
     """
 
     __slots__ = ("_roots", "_roots_max", "_window")
@@ -46,7 +46,7 @@ class ReceivedIds:
         if seen is None or id.generation > seen.generation:
             if seen is None and len(self._roots) >= self._roots_max:
                 self._roots.popitem(last=False)
-            # A root that is new to us may have messages on their way that this one has overtaken.
+            # This message may have overtaken earlier ones of a new root, so leave a whole window open below it.
             seen = self._roots[id.root] = _Seen(id.generation, max(0, id.number - self._window))
         self._roots.move_to_end(id.root)
         seen.above.add(id.number)

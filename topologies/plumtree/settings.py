@@ -1,4 +1,4 @@
-"""Settings of Plumtree: units, where the defaults come from, and what is traded by changing them."""
+"""Settings of Plumtree, with their units, their trade-offs and the sources of their defaults."""
 
 import dataclasses
 
@@ -9,33 +9,34 @@ __all__ = ("PlumtreeSettings",)
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class PlumtreeSettings:
-    """How a node broadcasts. All nodes of a cluster should agree.
+    """The timers and limits of broadcasting. All nodes of a cluster should agree.
 
     Attributes:
-        graft_timeout_s: How long an announced message may be on its way by the tree before it is asked for (T1). The
-            paper wants it above the overlay's delivery time. Longer repairs later; shorter asks for what is coming.
-        graft_retry_s: How long one announcer may take to answer before the next is asked (T2), about one round trip.
-        ihave_interval_s: Announcements are collected this long, so that one message carries many; 0 sends each input's
-            at once. Longer saves messages and delays repair.
-        ihave_batch_max: Past this many for one peer they go out at once.
-        threshold: A lazy neighbour whose way to the root is this many hops shorter takes the place of the eager one
-            on that root's own tree (the paper's figure for one sender).
-        shared_threshold: The `threshold` of the shared tree. It is higher, since what is short for one is long for
-            another (the paper's figure for many senders).
-        own_tree_after: A root has its messages travel on a tree of its own after this many of them; it begins as the
-            shared tree, so that nothing is flooded. Fewer gives shorter ways to rare senders and costs state.
-        own_tree_idle_s: A root that is silent for longer counts anew, and its tree may be forgotten for another's.
-        trees_max: Trees of single roots remembered; about 100 bytes each and lazy neighbour. Past it the one that was
-            unused for longest begins anew; a root that finds all in use stays with the shared one.
-        received_window: Of each root, numbers below its highest that are told apart. A message that comes later than
-            this many others of its root is taken for one that was seen.
-        roots_max: Roots whose numbers are remembered, past it the one that was silent for longest is forgotten: a
-            late copy of one of its messages would be delivered once more.
-        store_max: Messages kept to answer grafts.
-        store_bytes_max: Payload bytes kept to answer grafts. Past either limit the oldest messages go, and a peer that
-            lacks them needs anti-entropy.
-        missing_max: Announced messages waited for. Past it announcements of others are ignored and counted.
-        payload_bytes_max: Larger payloads are refused here, and ignored from others.
+        graft_timeout_s: Time to wait for an announced message before requesting it (T1). The paper sets it above the
+            overlay's delivery time. A longer time repairs later; a shorter one requests messages that are still in
+            flight.
+        graft_retry_s: Time to wait for one announcer before trying the next (T2), about one round trip.
+        ihave_interval_s: Time for which announcements are batched; 0 sends them after each input. A longer time saves
+            messages, and delays repair.
+        ihave_batch_max: A batch of this many announcements for one peer is sent at once.
+        threshold: On a root's own tree, a lazy neighbour replaces the parent if its path is this many hops shorter (the
+            paper's figure for one sender).
+        shared_threshold: The `threshold` of the shared tree (the paper's figure for many senders). It is higher,
+            because a path that is short for one root is long for another.
+        own_tree_after: Broadcasts after which a root gets its own tree. That tree begins as a copy of the shared one,
+            so nothing is flooded. A lower number gives rare senders shorter paths, and costs state.
+        own_tree_idle_s: Silence after which a root's count of broadcasts restarts, and its tree may be evicted.
+        trees_max: Most per-root trees; each takes about 100 bytes per lazy neighbour. Past it, the least recently used
+            tree is evicted. A root that finds all trees in use keeps to the shared one.
+        received_window: Size of each root's deduplication window. A message that is overtaken by this many others of
+            its root counts as a duplicate.
+        roots_max: Most roots whose numbers are remembered. Past it, the root that has been silent for longest is
+            forgotten; a late duplicate of its messages would be delivered again.
+        store_max: Messages kept to serve grafts.
+        store_bytes_max: Payload bytes kept to serve grafts. Past either limit the oldest messages are evicted, and a
+            peer that lacks them needs anti-entropy.
+        missing_max: Most announced messages to wait for. Announcements of further messages are ignored and counted.
+        payload_bytes_max: Largest payload. A larger local payload is refused, and a peer's is ignored.
     """
 
     graft_timeout_s: float = 0.5

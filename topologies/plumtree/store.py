@@ -1,4 +1,4 @@
-"""The cache of recent broadcasts, which answers grafts. It also records the path by which each one arrived."""
+"""The cache of recent broadcasts, which serves grafts. It also records the path by which each one arrived."""
 
 from collections import OrderedDict
 
@@ -11,10 +11,10 @@ __all__ = ("BroadcastCache", "Stored")
 
 
 class Stored(msgspec.Struct):
-    """One message."""
+    """A cached broadcast: its payload, and the path by which it arrived."""
 
     payload: bytes
-    round: int  # hops that it took to us
+    round: int  # hops from the root to this node
     parent: NodeId | None  # the neighbour that pushed it; None for our own
     tree: NodeId
 

@@ -10,12 +10,12 @@ __all__ = ("Trees",)
 
 
 class Trees:
-    """The neighbours, and which of them are lazy on the shared tree and on those of single roots.
+    """The neighbours, and which of them are lazy on the shared tree and on each per-root tree.
 
     Args:
-        trees_max: Trees of single roots; past it the one that was unused for longest is forgotten, and begins anew as
-            the shared tree, which reaches every node.
-        idle_s: A tree on which nothing has come for this time may be forgotten for another.
+        trees_max: Most per-root trees. Past it, the least recently used tree is evicted. If it is needed again, it
+            restarts as a copy of the shared tree, which reaches every node.
+        idle_s: A tree that has carried no message for this time may be evicted for another root's tree.
     """
 
     __slots__ = ("_idle_s", "_lazy", "_max", "_neighbors", "_shared", "_used_at")
@@ -23,13 +23,13 @@ class Trees:
     def __init__(self, trees_max: int, idle_s: float) -> None:
         self._max = trees_max
         self._idle_s = idle_s
-        self._neighbors: dict[NodeId, None] = {}  # in the order in which they came: sets of strings have none
+        self._neighbors: dict[NodeId, None] = {}  # an ordered set: the order of a `set` of strings is not repeatable
         self._shared: set[NodeId] = set()
         self._lazy: OrderedDict[NodeId, set[NodeId]] = OrderedDict()
-        self._used_at: dict[NodeId, float] = {}  # when a message came on it; empty for one that is only spoken of
+        self._used_at: dict[NodeId, float] = {}  # time of each tree's last message; absent if it has carried none
 
     def __contains__(self, peer: NodeId) -> bool:
-        """Whether a peer is a neighbour."""
+        """Return whether a peer is a neighbour."""
         return peer in self._neighbors
 
     @property
@@ -38,11 +38,11 @@ class Trees:
 
     @property
     def root_count(self) -> int:
-        """Trees of single roots."""
+        """The number of per-root trees."""
         return len(self._lazy)
 
     def add(self, peer: NodeId) -> None:
-        """A new neighbour is eager everywhere, until it turns out that it need not be."""
+        """Add a neighbour. It is eager on every tree until it is pruned."""
         self._neighbors[peer] = None
 
     def remove(self, peer: NodeId) -> None:
@@ -52,13 +52,13 @@ class Trees:
             lazy.discard(peer)
 
     def has_room(self, root: NodeId, now: float) -> bool:
-        """Whether a tree of this root would be remembered, at no other's cost that is in use."""
+        """Return whether a root can have its own tree without evicting a tree that is in use."""
         if root in self._lazy or len(self._lazy) < self._max:
             return True
         return now - self._used_at.get(next(iter(self._lazy)), -math.inf) > self._idle_s
 
     def use(self, tree: NodeId, now: float) -> None:
-        """A message is here, on this tree."""
+        """Record that a message has travelled on a tree."""
         if tree != SHARED:
             self._tree(tree)
             self._used_at[tree] = now
@@ -75,15 +75,17 @@ class Trees:
         return peer in self._neighbors and peer not in self._tree(tree)
 
     def make_eager(self, tree: NodeId, peer: NodeId) -> None:
-        """A peer that is no neighbour changes nothing, here as below."""
+        """Make a neighbour eager on a tree. A peer that is not a neighbour is ignored."""
         if peer in self._neighbors:
             self._tree(tree).discard(peer)
 
     def make_lazy(self, tree: NodeId, peer: NodeId) -> None:
+        """Make a neighbour lazy on a tree. A peer that is not a neighbour is ignored."""
         if peer in self._neighbors:
             self._tree(tree).add(peer)
 
     def _tree(self, tree: NodeId) -> set[NodeId]:
+        """Return a tree's set of lazy neighbours. An unknown tree is created as a copy of the shared one."""
         if tree == SHARED:
             return self._shared
         lazy = self._lazy.get(tree)

@@ -1,4 +1,4 @@
-"""Measures the direct route to one member with probes: the median of recent round trips, and the losses since."""
+"""Measurement of the direct route to one member: the median round trip of recent probes, and consecutive losses."""
 
 import collections
 from collections.abc import Iterable
@@ -11,10 +11,10 @@ _WORST_SAMPLES: Final = 10  # a link that loses a fifth of its packets rarely ha
 
 
 class Direct:
-    """The measured way to one member.
+    """The probe statistics of the direct route to one member.
 
     Attributes:
-        missed: Probes lost in a row.
+        missed: Consecutive lost probes.
     """
 
     def __init__(self) -> None:
@@ -24,7 +24,7 @@ class Direct:
 
     @property
     def rtt_s(self) -> float | None:
-        """Median round trip in seconds, None until there was one."""
+        """The median round trip in seconds; None before the first sample."""
         return median(list(self._samples)[-_SAMPLES:]) if self._samples else None
 
     @property
@@ -33,11 +33,11 @@ class Direct:
         return max(self._samples, default=None)
 
     def on_sent(self, seq: int, now: float) -> None:
-        """A probe has left."""
+        """Record that a probe was sent."""
         self._sent[seq] = now
 
     def on_echo(self, seq: int, now: float) -> bool:
-        """An answer came. Returns whether it was awaited."""
+        """Record the reply to a probe. Return False if no such probe was pending."""
         sent = self._sent.pop(seq, None)
         if sent is None:
             return False
@@ -46,14 +46,14 @@ class Direct:
         return True
 
     def expire(self, now: float, timeout_s: float) -> None:
-        """Count what was not answered in time; it took at least that long."""
+        """Count each overdue probe as lost, and as a sample of `timeout_s`."""
         for seq in [seq for seq, sent in self._sent.items() if now - sent >= timeout_s]:
             del self._sent[seq]
             self._samples.append(timeout_s)
             self.missed += 1
 
     def forget(self) -> None:
-        """The link was made anew: what was measured on the former says nothing of it."""
+        """Discard all measurements, for example because they belong to a link that has been replaced."""
         self._samples.clear()
         self._sent.clear()
         self.missed = 0

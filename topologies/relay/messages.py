@@ -1,4 +1,4 @@
-"""The messages of relay routing. They are MessagePack arrays that begin with their name; fields are only appended.
+"""The messages of relay routing. They are MessagePack arrays that begin with their tag; fields are only appended.
 
 Wire format: `docs/spec/0002-members.md`, section 4.13.
 """
@@ -26,28 +26,29 @@ class Probe(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Echo(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The answer to a Probe."""
+    """The reply to a `Probe`."""
 
     seq: _Seq
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Asks a neighbour for its path to `target`."""
+    """A request for a neighbour's path to `target`."""
 
     seq: _Seq
     target: _Node
-    ttl: Annotated[int, msgspec.Meta(ge=1, le=RELAYS_MAX)]  # relays that the path may have, the one asked included
-    avoid: _Relays = ()  # nodes that ask already, and so must not be on the path
+    ttl: Annotated[int, msgspec.Meta(ge=1, le=RELAYS_MAX)]  # most relays on the path, including the receiver
+    avoid: _Relays = ()  # earlier requesters in the chain, which must not be on the path
 
 
 class Path(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The answer to an Ask."""
+    """The reply to `Ask`. `reached` is False if the sender has no usable path to `target`."""
 
     seq: _Seq
     target: _Node
     reached: bool
-    relays: _Relays = ()  # between the one that answers and `target`, in order; empty: directly
-    rtt_us: Annotated[int, msgspec.Meta(ge=0, le=_RTT_US_MAX)] = 0  # measured round trip over them; 0: not measured yet
+    relays: _Relays = ()  # between the sender and `target`, in order; empty for a direct link
+    # measured round trip of the path; 0 if not measured yet
+    rtt_us: Annotated[int, msgspec.Meta(ge=0, le=_RTT_US_MAX)] = 0
 
 
 RelayMessage = Probe | Echo | Ask | Path
@@ -57,15 +58,15 @@ _decoder: msgspec.msgpack.Decoder[RelayMessage] = msgspec.msgpack.Decoder(RelayM
 
 
 def encode(message: RelayMessage) -> bytes:
-    """The bytes of a message."""
+    """Serialize a message."""
     return _encoder.encode(message)
 
 
 def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> RelayMessage:
-    """The message in these bytes.
+    """Parse a message.
 
     Raises:
-        RemoteProtocolError: They hold none.
+        RemoteProtocolError: The bytes are not a relay message.
     """
     try:
         return _decoder.decode(data)

@@ -1,16 +1,19 @@
-"""The routing core: one node's choice of a direct or relayed route to each member. The package docstring has the
-theory.
+"""The routing core: one node's choice of a direct or relayed route to each member.
+
+The docstring of `fdn.topologies.relay` explains the protocol. A *target* is a member whose route is tracked, because
+this node sends to it or a neighbour has requested a path to it. An *offer* is a path to a target that a neighbour has
+reported.
 
 The driver's duties, in order:
 
-1. `LinksUp` whenever the set of members changes to which our links are open and which speak relaying, or of those whose
-   links are down; `PeerGone` when a member is dead, has left or is forgotten.
-2. `InUse` when the set of members changes that messages are sent to, or whether a direct connection for messages to
-   one of them has failed. While a route is not direct, it tries the direct connection now and then, and tells.
-3. `Adopt` when a member has reached us over relays: its answers go back that way. `Undeliverable` when a relay says
-   that it could not pass on.
-4. Carry out the effects; `RelaySend` never waits and may fail. `RouteChanged`: send that way from now on.
-5. Call `handle(Tick(), now)` when `next_deadline()` has come; ask for it again after every input.
+1. Feed `LinksUp` whenever the set of open links to members that support relaying changes, or the set of failed links.
+   Feed `PeerGone` when a member is dead, has left or is forgotten.
+2. Feed `InUse` when the set of members that this node sends to changes, or a direct connection to one fails or
+   recovers. While a route is relayed, retry the direct connection periodically, and report the result.
+3. Feed `Adopt` when a member has reached this node over relays, so that replies take the same route back. Feed
+   `Undeliverable` when a relay reports that it could not forward a message.
+4. Carry out the effects. `RelaySend` never waits and may fail. After `RouteChanged`, send over the new route.
+5. Call `handle(Tick(), now)` when `next_deadline()` has come; query the deadline again after every input.
 """
 
 import random
@@ -43,10 +46,11 @@ __all__ = (
 )
 
 Route = tuple[NodeId, ...]
-"""The relays to a member, in order; empty is the direct way."""
+"""The relays to a member, in order; empty for the direct route."""
 
 _DIRECT: Final[Route] = ()
-_PATIENCE_ROUND_TRIPS: Final = 10  # of a path, for which the direct route must be down before the path replaces it
+# round trips of a path, for which the direct route must be down before that path replaces it
+_PATIENCE_ROUND_TRIPS: Final = 10
 _REST_INTERVALS: Final = 5
 
 # -- inputs
@@ -60,7 +64,7 @@ class LinksUp(msgspec.Struct, frozen=True):
     """
 
     peers: frozenset[NodeId]
-    down: frozenset[NodeId] | None = None  # None: all others
+    down: frozenset[NodeId] | None = None  # None means all members that are not in `peers`
 
 
 class InUse(msgspec.Struct, frozen=True):
@@ -70,27 +74,27 @@ class InUse(msgspec.Struct, frozen=True):
 
 
 class Adopt(msgspec.Struct, frozen=True):
-    """A member has reached us over these relays (in the order in which we would use them)."""
+    """An input: a member has reached this node over relays. `relays` is ordered from this node to `target`."""
 
     target: NodeId
     relays: Route
 
 
 class Undeliverable(msgspec.Struct, frozen=True):
-    """These relays do not pass on to `target`."""
+    """An input: these relays failed to forward a message to `target`."""
 
     target: NodeId
     relays: Route
 
 
 class PeerGone(msgspec.Struct, frozen=True):
-    """It is dead, has left, or is forgotten."""
+    """An input: a member is dead, has left, or was forgotten."""
 
     peer: NodeId
 
 
 class Received(msgspec.Struct, frozen=True):
-    """A message came in from a living member."""
+    """An input: a message arrived from a live member."""
 
     sender: NodeId
     message: RelayMessage
@@ -102,14 +106,14 @@ RelayInput = LinksUp | InUse | Adopt | Undeliverable | PeerGone | Received | Tic
 
 
 class RelaySend(msgspec.Struct, frozen=True):
-    """Send to `peer`, directly, if there is a way; may be lost."""
+    """An effect: send a message to `peer` directly, if it is reachable. The message may be lost."""
 
     peer: NodeId
     message: RelayMessage
 
 
 class RouteChanged(msgspec.Struct, frozen=True):
-    """Messages to `target` take this way from now on."""
+    """An effect: messages to `target` take the route `after` from now on."""
 
     target: NodeId
     before: Route
@@ -127,43 +131,57 @@ class RelayStats:
     in_use: int  # members whose direct route is measured
     relayed: int  # members reached through relays
     changes: int  # route changes
-    asked: int  # route requests answered
-    ignored: int  # answers that were unsolicited or gave no route
+    asked: int  # path requests received
+    ignored: int  # replies that were unsolicited or invalid
 
 
 class _Offer(msgspec.Struct):
+    """A path to a target that a neighbour has reported. That neighbour is the first relay."""
+
     relays: Route
-    rtt_s: float | None  # the worst recent round trips of its links, added up; None: not measured yet
+    rtt_s: float | None  # sum of the worst recent round trips of its links; None if not measured yet
 
 
 class _Target:
+    """The routing state for one member.
+
+    Attributes:
+        direct: The measurements of the direct route.
+        used: Whether this node itself sends to the member.
+        asked_until: Until when the member is tracked because of a neighbour's path request.
+        avoid: The requesting nodes, which must not be on the path.
+        questions: The pending path requests by sequence number: the neighbour, and the time of sending.
+        rests_until: In a large cluster, a healthy direct route is not probed before this time.
+        why: The reason for the current route, for people.
+    """
+
     def __init__(self) -> None:
         self.direct = Direct()
         self.used = False
-        self.connects = True  # as far as is known
+        self.connects = True  # False after a direct connection has failed
         self.asked_until = 0.0
-        self.ttl = 0  # how long a path we look for
+        self.ttl = 0  # most relays on a path that is searched for
         self.avoid: Route = ()
-        self.offers: dict[NodeId, _Offer] = {}  # by the neighbour that told
+        self.offers: dict[NodeId, _Offer] = {}  # by the neighbour that reported the path
         self.questions: dict[int, tuple[NodeId, float]] = {}
         self.route = _DIRECT
-        self.since: float | None = None  # for so long another way has been better
+        self.since: float | None = None  # since when another route has been better
         self.down_since: float | None = None
         self.rests_until = 0.0
-        self.relays_from = 0.0  # when our link to it may be part of a path again, after it was down
+        self.relays_from = 0.0  # when the link to this member may relay again, after it was down
         self.why = "no problem was detected"
 
 
 class RelayRoutes:
-    """One node's routes.
+    """One node's routing table, and the probes and path requests that maintain it.
 
     Args:
-        me: Our node id.
+        me: This node's id.
         settings: Timers and thresholds.
-        rng: Chooses the neighbours to ask, and the first sequence number.
-        is_large: Returns whether the cluster is large. A direct way that works is then measured less often.
-        is_patient: Returns whether all members are slow. Only a lost link then starts a search for a path, because
-            each search makes more members slow.
+        rng: Chooses the neighbours to query, and the first sequence number.
+        is_large: Returns whether the cluster is large. A working direct route is then probed less often.
+        is_patient: Returns whether all members are slow. Only a lost link then starts a search for a path, because each
+            search makes more members slow.
     """
 
     def __init__(
@@ -188,11 +206,11 @@ class RelayRoutes:
         self._n_changes = self._n_asked = self._n_ignored = 0
 
     def routes(self) -> dict[NodeId, Route]:
-        """All routes that are not direct."""
+        """Return all routes that are not direct."""
         return {node: target.route for node, target in self._targets.items() if target.route}
 
     def explain(self, node: NodeId) -> str:
-        """Why messages to a member take the way that they take, for people."""
+        """Describe the route to a member, its reason and its alternatives, for people."""
         target = self._targets.get(node)
         if target is None:
             return "direct: not in use"
@@ -210,7 +228,7 @@ class RelayRoutes:
         return RelayStats(len(self._targets), len(self.routes()), self._n_changes, self._n_asked, self._n_ignored)
 
     def handle(self, input: RelayInput, now: float) -> list[RelayEffect]:
-        """Take in one input; returns what to do, in this order."""
+        """Process one input, and return the effects in the order in which to carry them out."""
         match input:
             case LinksUp(peers, down):
                 self._on_links(peers, down, now)
@@ -245,7 +263,7 @@ class RelayRoutes:
         for node, target in self._targets.items():
             if (node in peers) != (node in former) or self._is_cut(node) != (node in cut):
                 target.direct.forget()
-                if node in cut:  # a network that heals brings the other links back, too
+                if node in cut:  # when a network heals, the other links come back too
                     target.relays_from = now + self._settings.hold_s
                 self._look(node, target, now)
             for gone in target.offers.keys() - peers:
@@ -271,7 +289,7 @@ class RelayRoutes:
         target = self._want(node, now)
         if target is None or target.route or not self._makes_path(node, relays, self._settings.ttl):
             return
-        target.used = True  # until the driver says otherwise
+        target.used = True  # until the next `InUse`
         target.ttl = max(target.ttl, self._settings.ttl)
         target.offers.setdefault(relays[0], _Offer(relays, None))
         self._take(node, target, relays, "the peer uses this route to reach this node", now)
@@ -324,7 +342,7 @@ class RelayRoutes:
             return
         target.asked_until = now + self._settings.asked_s
         if not target.used:
-            # As many as ask already cannot be on the path; nobody reads a question that names more.
+            # `avoid` grows by one at each hop, and receivers reject a request that names more than `RELAYS_MAX` nodes.
             target.ttl, target.avoid = min(ask.ttl - 1, RELAYS_MAX - len(ask.avoid)), (*ask.avoid, sender)
         if self._may_relay(node, now) and not self._is_down(node, target):
             self._send(sender, Path(ask.seq, node, True, (), _us(target.direct.worst_s)))
@@ -372,16 +390,20 @@ class RelayRoutes:
             if is_quiet and (is_patient or (is_large and now < target.rests_until)):
                 continue
             target.rests_until = now + _REST_INTERVALS * self._settings.interval_s
-            # Where links are few, a relayed member may have none: only a probe can open the way back.
+            # Under a partial overlay a relayed member may have no link. Only a probe can then restore the direct route.
             if node in self._up or (target.route and not self._is_cut(node)):
                 self._seq += 1
                 target.direct.on_sent(self._seq, now)
                 self._send(node, Probe(self._seq))
             self._look(node, target, now)
 
-    # -- what follows from them
+    # -- route selection
 
     def _want(self, node: NodeId, now: float) -> _Target | None:
+        """Return a member's routing state, and create it if needed.
+
+        Return None for this node, or if the table is full.
+        """
         target = self._targets.get(node)
         if target is None and node != self._me and len(self._targets) < self._settings.targets_max:
             if not self._targets:
@@ -403,15 +425,19 @@ class RelayRoutes:
             self._out.append(RouteChanged(node, target.route, _DIRECT, "not in use any more"))
 
     def _is_down(self, node: NodeId, target: _Target) -> bool:
+        """Return whether the direct route is unusable: its link is cut, a connection has failed, or probes are lost.
+
+        While all members are slow, only a cut link counts against a direct route that is in use.
+        """
         is_silent = not target.connects or target.direct.missed >= self._settings.missed_max
         return self._is_cut(node) or (is_silent and (bool(target.route) or not self._is_patient()))
 
     def _is_cut(self, node: NodeId) -> bool:
-        """Whether there should be a link to it, and is none."""
+        """Return whether a link to this member should be open, but is not."""
         return node not in self._up and (self._cut is None or node in self._cut)
 
     def _look(self, node: NodeId, target: _Target, now: float) -> None:
-        """Choose a route from the known paths. If the direct route is poor, ask neighbours for more."""
+        """Choose a route from the known paths. If the direct route is poor, request more paths from neighbours."""
         self._decide(node, target, now)
         rtt_s = target.direct.rtt_s
         bad = self._is_down(node, target) or (rtt_s is not None and rtt_s > self._settings.gain_s)
@@ -426,7 +452,7 @@ class RelayRoutes:
             self._send(peer, Ask(self._seq, node, target.ttl, target.avoid))
 
     def _candidates(self, node: NodeId, target: _Target) -> list[NodeId]:
-        """Return the neighbours to ask: the relay in use, the best known relay, and random others."""
+        """Return the neighbours to query: the relay in use, the best known relay, and random others."""
         known = sorted(target.offers.values(), key=_rank)
         chosen = dict.fromkeys([*target.route[:1], *(offer.relays[0] for offer in known[:1])])
         others = sorted(self._up - {node, *target.avoid} - chosen.keys())
@@ -436,9 +462,14 @@ class RelayRoutes:
         return [peer for peer in chosen if peer in self._up]
 
     def _makes_path(self, node: NodeId, relays: Route, ttl: int) -> bool:
+        """Return whether these relays form a loop-free path to `node`, with at most `ttl` relays."""
         return 0 < len(relays) <= ttl and len({self._me, node, *relays}) == len(relays) + 2
 
     def _decide(self, node: NodeId, target: _Target, now: float) -> None:
+        """Choose a target's route from its offers.
+
+        Replace a broken route at once, and a working one with hysteresis.
+        """
         target.offers = {via: offer for via, offer in target.offers.items() if self._may_relay(via, now)}
         best = min(target.offers.values(), key=_rank, default=None)
         down = self._is_down(node, target)
@@ -459,14 +490,14 @@ class RelayRoutes:
             self._weigh(node, target, current, best, down, now)
 
     def _may_relay(self, neighbour: NodeId, now: float) -> bool:
-        """Whether our link to this neighbour may be part of a path: it must be direct, and not only just back."""
+        """Return whether the link to a neighbour may be part of a path: it is direct, and has not just recovered."""
         known = self._targets.get(neighbour)
         return known is None or (not known.route and now >= known.relays_from)
 
     def _has_waited_for(self, target: _Target, offer: _Offer, now: float) -> bool:
-        """Whether the direct route has been down for long enough to take this path.
+        """Return whether the direct route has been down for long enough to take this path.
 
-        Where every link loses packets, every link falls silent at times, and a path over two links does so more often.
+        On a lossy network every link falls silent at times, and a path over two links does so more often.
         """
         if target.down_since is None:
             return False
@@ -499,15 +530,17 @@ class RelayRoutes:
         return one_s * self._settings.factor <= other_s and other_s - one_s >= self._settings.gain_s
 
     def _is_good(self, direct_s: float | None, relayed_s: float | None) -> bool:
-        """Whether the direct way would not be left again at once."""
+        """Return whether the direct route is fast enough that it would not be abandoned again at once."""
         return direct_s is not None and (relayed_s is None or direct_s <= max(relayed_s, self._settings.gain_s))
 
     def _complaint(self, node: NodeId, target: _Target) -> str:
+        """Return the reason why the direct route counts as down."""
         if self._is_cut(node):
             return "the direct link is down"
         return "it cannot be connected to directly" if not target.connects else "it does not answer directly"
 
     def _take(self, node: NodeId, target: _Target, route: Route, why: str, now: float) -> None:
+        """Set a target's route, and reconsider the routes whose first relay is that target."""
         target.since = None
         if route == target.route:
             return
@@ -523,7 +556,7 @@ class RelayRoutes:
 
 
 def _rank(offer: _Offer) -> tuple[bool, float, int, Route]:
-    """The fastest first; what was not measured last."""
+    """Return the sort key of an offer: the fastest first, and unmeasured offers last."""
     return offer.rtt_s is None, offer.rtt_s or 0.0, len(offer.relays), offer.relays
 
 

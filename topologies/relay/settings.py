@@ -1,4 +1,4 @@
-"""Settings of relaying: units, and what is traded by changing them."""
+"""Settings of relay routing, with their units and trade-offs."""
 
 import dataclasses
 
@@ -10,21 +10,22 @@ __all__ = ("RouteSettings",)
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RouteSettings:
-    """When a node talks to another over a third.
+    """When and how a node sends to a member through other members.
 
     Attributes:
-        candidates: Neighbours that are asked for a path at a time (best of k). More find better paths, and cost two
-            messages each in an interval, while a direct way is bad.
-        ttl: Relays on one path at most. 1 finds paths over a common neighbour only.
-        interval_s: Each member in use is probed this often, and neighbours are asked. Shorter notices sooner.
-        timeout_s: A probe or question that is not answered by then is lost.
-        missed_max: Probes lost in a row after which a direct way counts as down, though its link is still open.
+        candidates: Neighbours that are queried for a path at a time (best of k). More find better paths. Each costs two
+            messages per interval while a direct route is bad.
+        ttl: Most relays on one path. 1 finds paths over a common neighbour only.
+        interval_s: Time between probes of each member in use, and between path requests. A shorter time detects changes
+            sooner.
+        timeout_s: Time after which an unanswered probe or path request counts as lost.
+        missed_max: Consecutive lost probes after which a direct route counts as down, though its link is still open.
         factor: Least speed-up for which a path replaces a working direct route.
         gain_s: Least time that a path must save to replace a working direct route.
         hold_s: Time for which `factor` and `gain_s` must hold. The direct route returns after it has been good for as
             long.
-        asked_s: A member that others asked about is measured for this time after the last question.
-        targets_max: Members that are measured at once; past it further ones have no path.
+        asked_s: Time for which a member is still measured after a neighbour's last request for a path to it.
+        targets_max: Most members that are measured at once. Further members get no relayed route.
     """
 
     candidates: int = 3

@@ -1,13 +1,15 @@
 """Local health awareness: a node that is itself slow waits longer before it suspects others. Lifeguard section IV-A.
 
-A member that gets no answers may be the one at fault: it runs late, or its own network is bad. What it sees of that
-moves a score, and the score stretches its probes, so that it accuses later, and less. A success takes one off. A failed
-probe adds one for each helper that ought to have said "no answer from there either" (`Nack`) and did not, as such
-silence is more likely ours; without helpers it adds one. Having to refute adds one: another member did not hear this
-node.
+A node that gets no replies may itself be at fault: it runs late, or its own network is bad. A health score counts the
+signs of that, and multiplies the probe timers, so that the node accuses later and less often.
 
-Beyond the paper: a node that sees from its own clock that it runs late needs no failed probe to know that it is slow.
-It takes at once the score with which its timeouts are longer by as much as it was late.
+- A successful probe subtracts one.
+- A failed probe adds one for each helper that sent no `Nack`, because that silence suggests a local fault. Without
+  helpers it adds one.
+- A refutation adds one, because another member could not reach this node.
+
+Beyond the paper: a node that sees on its own clock that it runs late needs no failed probe. It raises the score at
+once, so that its timeouts grow by about that lag.
 """
 
 import math
@@ -15,15 +17,16 @@ from typing import Final
 
 __all__ = ("Awareness",)
 
-_SCORE_LATE_MAX: Final = 3  # a long pause is over when it is noticed, and must not make us blind for long
-_ON_TIME: Final = 0.25  # of an acknowledgement timeout
+# cap for a lag: a long stall is over once it is noticed, and must not slow detection for long
+_SCORE_LATE_MAX: Final = 3
+_ON_TIME: Final = 0.25  # tolerated lag, as a fraction of the acknowledgement timeout
 
 
 class Awareness:
-    """The local health score, from 0 (well) to `score_max`.
+    """The local health score, from 0 (healthy) to `score_max`.
 
     Args:
-        score_max: The worst; timers are stretched by up to this plus one.
+        score_max: The worst score. Timers are multiplied by at most this plus one.
     """
 
     __slots__ = ("_max", "score")
@@ -34,11 +37,11 @@ class Awareness:
 
     @property
     def stretch(self) -> int:
-        """By how much the probe interval and the acknowledgement timeout are multiplied."""
+        """The multiplier of the probe interval and the acknowledgement timeout."""
         return self.score + 1
 
     def answered(self) -> None:
-        """A probe of ours was answered."""
+        """Count a successful probe."""
         self.score = max(0, self.score - 1)
 
     def unanswered(self, nacks_expected: int, nacks_heard: int) -> None:
@@ -46,7 +49,7 @@ class Awareness:
         self._worsen(nacks_expected - nacks_heard if nacks_expected else 1)
 
     def accused(self) -> None:
-        """We had to refute."""
+        """Count an accusation that this node had to refute."""
         self._worsen(1)
 
     def late(self, timeouts: float) -> None:

@@ -1,7 +1,10 @@
-"""Overload protection for a crowd: many members that start, restart or return from a partition at the same time.
+"""Overload protection for a join storm: many members start, restart or return from a partition at the same time.
 
-A crowd makes every member slow. A failure detector that accuses the slow members creates more news for all of them.
-`Crowd` tells the detector when to wait, and `Admission` turns the news of many joiners into one snapshot.
+A join storm makes every member slow. If the failure detector accuses the slow members, it creates still more gossip for
+all of them. `Crowd` detects a storm, so that the failure detector extends its timeouts. `Admission` batches the joiners
+at a seed, so that one snapshot replaces an update for each joiner.
+
+A machine is *starved* while it is short of processor time. Constants that end in `_INTERVALS` count probe intervals.
 """
 
 import math
@@ -14,36 +17,37 @@ from fdn.topologies.swim.settings import SwimSettings
 
 __all__ = ("BATCHES_FROM", "PREVIEW_S_MAX", "Admission", "Crowd")
 
-BATCHES_FROM: Final = 12  # other members, from which joiners may have to wait
-_BUSY_INTERVALS: Final = 10.0  # for which a seed's announcement of a crowd, or an overloaded machine, counts
+BATCHES_FROM: Final = 12  # from this many other members, joiners may have to wait for a batch
+_BUSY_INTERVALS: Final = 10.0  # how long a seed's announcement of a storm, or a report of starvation, stays in effect
 _ANNOUNCE_INTERVALS: Final = 7.0
-_ARRIVAL_INTERVALS: Final = 0.25  # the unrest that one arrival adds
-_CALM_INTERVALS: Final = 2.0  # unrest up to this level, eight arrivals, is normal
-_UNBATCHED_MAX: Final = 3  # joiners in a row that get their answer immediately
-_QUIET_INTERVALS: Final = 0.5  # without a new joiner, after which a batch is admitted
+_ARRIVAL_INTERVALS: Final = 0.25  # added to the leaky bucket for each arrival
+_CALM_INTERVALS: Final = 2.0  # a bucket level up to this, eight arrivals, is normal
+_UNBATCHED_MAX: Final = 3  # consecutive joiners that are admitted immediately
+_QUIET_INTERVALS: Final = 0.5  # time without a new joiner, after which a batch is admitted
 _HOLD_INTERVALS: Final = 3.0
 _HOLD_S_MAX: Final = 3.0  # well below the default `join_timeout_s`
-_RECOVERY_S: Final = 1.5  # after an overloaded moment; the driver looks at the load once a probe interval
-_STARVED_QUIET_S: Final = 8.0  # without a new joiner, after which the load is not the crowd's
-_STRAGGLER_S: Final = 1.0  # without a new joiner, once the load has fallen
-_UNREADY_S: Final = 5.0  # after an overloaded moment, while a joiner must redial: a second batch would wait far longer
+_RECOVERY_S: Final = 1.5  # wait after a report of starvation; the driver checks the load once per probe interval
+_STARVED_QUIET_S: Final = 8.0  # after this time without a new joiner, the load is not due to the storm
+_STRAGGLER_S: Final = 1.0  # wait for a further joiner, once the load has fallen
+_UNREADY_S: Final = 5.0  # replaces `_STRAGGLER_S` while a joiner must redial: a second batch would wait far longer
 _STARVED_HOLD_S: Final = 120.0
 _READING_LOOK_S: Final = 0.5
-_READERS: Final = 20  # that get their preview at one look
+_READERS: Final = 20  # joiners that get their preview at each check of the load
 _READERS_OVERLOADED: Final = 4
-_CALM_LOOKS: Final = 3  # in a row that must find free processors
+_CALM_LOOKS: Final = 3  # consecutive checks that must find free processors
 _READING_S_MAX: Final = 150.0
-PREVIEW_S_MAX: Final = _READING_S_MAX + 30  # after which a joiner with a preview asks another member for its list
-_LARGE_BATCH: Final = 40  # joiners, from which a batch waits for as long as others keep coming
-_QUIET_S_EACH: Final = 0.0125  # without a new joiner, for each joiner of a large batch
+PREVIEW_S_MAX: Final = _READING_S_MAX + 30  # a joiner with a preview then requests another member's list
+_LARGE_BATCH: Final = 40  # from this many joiners, a batch stays open for as long as more keep coming
+_QUIET_S_EACH: Final = 0.0125  # quiet time that a large batch waits for, per joiner
 
 
 class Crowd:
-    """The signs of a crowd: waiting joiners, a seed's announcement, many arrivals, and a machine without processors.
+    """Detects a join storm from waiting joiners, a seed's announcement, a high arrival rate or CPU starvation.
 
     Attributes:
-        announce_at: When this node announces a crowd next, if joiners wait.
-        announced_until: Until when a seed's announcement counts.
+        admission: The joiners that wait at this node.
+        announce_at: When this node next announces a storm, if joiners are waiting.
+        announced_until: Until when a seed's announcement is in effect.
     """
 
     def __init__(self, settings: SwimSettings) -> None:
@@ -59,38 +63,42 @@ class Crowd:
         self._calm_at = min(max(self._calm_at, now) + _ARRIVAL_INTERVALS * self._interval_s, now + self._unrest_s_max)
 
     def on_announcing(self, now: float) -> None:
-        """This node has announced a crowd."""
+        """Record that this node has announced a storm."""
         self.announce_at = now + _ANNOUNCE_INTERVALS * self._interval_s
 
     def on_announced(self, now: float) -> None:
-        """A seed has announced a crowd."""
+        """Record that a seed has announced a storm."""
         self.announced_until = now + _BUSY_INTERVALS * self._interval_s
 
     def is_present(self, members: int, now: float) -> bool:
-        """Whether a node that knows `members` living others must expect all of them to be slow."""
+        """Return whether a join storm is in progress, so that all members may be slow.
+
+        `members` is the number of other live members.
+        """
         if now < self.announced_until or self.admission.claims:
             return True
         has_unrest = self._calm_at - now > _CALM_INTERVALS * self._interval_s
         return members >= self._members_min and (has_unrest or self.is_starved(now))
 
     def is_starved(self, now: float) -> bool:
-        """Whether this machine has lacked processors recently."""
+        """Return whether this machine has been short of processor time recently."""
         return now < self.admission.starved_at + _BUSY_INTERVALS * self._interval_s
 
 
 class Admission:
-    """The joiners that wait at this member for the member list. They are no members until they get it.
+    """Batches the joiners that wait at this node for the member list. They become members when they get it.
 
-    The first few joiners wait for nothing. Further joiners form a batch, which closes when no other joiner follows and
-    the machine has processors to spare.
+    The first few joiners are admitted at once. Further joiners form a batch, which closes when no other joiner follows
+    and the machine has processors to spare. A joiner is *ready* once it has requested the member list.
 
-    On a starved machine, a huge batch first gets a preview of itself, and goes on waiting while it reads that. A member
-    dials others, and one that has yet to read its list would fetch the list again from each of them.
+    On a starved machine, the joiners of a huge batch first get a *preview*: the claims of that batch. They keep waiting
+    while they process it. Admitted joiners dial other members, and a joiner that had not processed its list yet would
+    fetch it again from each of them.
 
     Attributes:
         claims: The waiting joiners, the earliest first.
-        starved_at: When this machine last lacked processors.
-        previewed: The joiners that get the claims of their batch, a few at a time.
+        starved_at: When this machine was last short of processor time.
+        previewed: The joiners of the batch that is being previewed. They get the preview a few at a time.
     """
 
     def __init__(self, settings: SwimSettings) -> None:
@@ -119,7 +127,7 @@ class Admission:
             due_at = min(due_at, self._last_at + self._quiet_s)
         # Each batch keeps all members busy, and the joiners that have yet to start need those processors.
         starved_until = min(self.starved_at + _RECOVERY_S, self._last_at + _STARVED_QUIET_S)
-        if self.starved_at > self._first_at:  # the last few starters are too few to show in the load
+        if self.starved_at > self._first_at:  # the last few starting processes do not show in the load
             quiet_s = _STRAGGLER_S if is_ready else _UNREADY_S
             starved_until = max(starved_until, min(self._last_at + quiet_s, self.starved_at + _STARVED_QUIET_S))
         return max(due_at, min(starved_until, self._first_at + _STARVED_HOLD_S))
@@ -136,7 +144,7 @@ class Admission:
         return True
 
     def on_ready(self, peer: NodeId) -> None:
-        """A waiting joiner has asked for the member list, so its record has arrived."""
+        """Mark a waiting joiner as ready: it has requested the member list, so its record has arrived."""
         self._ready.add(peer)
 
     def forget(self, peer: NodeId) -> None:
@@ -145,7 +153,7 @@ class Admission:
         self._ready.discard(peer)
 
     def preview(self, now: float, *, is_overloaded: bool) -> tuple[NodeId, ...]:
-        """Return the joiners whose turn it is to get the preview. If all read at once, their links would time out."""
+        """Return the next joiners to get the preview. If all processed it at once, their links would time out."""
         if not self.previewed and len(self.claims) > HUGE_MEMBERS and self.starved_at > self._first_at:
             self.previewed = self._unserved = tuple(self.claims)
             self._read_by = now + _READING_S_MAX
@@ -156,12 +164,16 @@ class Admission:
         return readers
 
     def is_reading(self, now: float, *, is_overloaded: bool) -> bool:
-        """Look at the load, and return whether the joiners are still busy with their preview."""
+        """Record one check of the load, and return whether the joiners are still busy with their preview."""
         self._calm_looks, self._look_at = 0 if is_overloaded else self._calm_looks + 1, now + _READING_LOOK_S
         return self._calm_looks < _CALM_LOOKS and now < self._read_by
 
     def take(self, now: float) -> list[MemberClaim]:
-        """Remove and return the joiners that are ready. Return all if none is, or if the machine has been starved."""
+        """Close the batch, and return its joiners.
+
+        After a preview, the batch holds the previewed joiners. Otherwise it holds the ready joiners; or all joiners, if
+        none is ready or the machine has been starved.
+        """
         ready = [claim for peer, claim in self.claims.items() if peer in self._ready]
         batch = ready if ready and self.starved_at <= self._first_at else list(self.claims.values())
         if self.previewed:

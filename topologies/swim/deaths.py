@@ -1,4 +1,10 @@
-"""Notices many deaths at once in a large overlay of few links. They tear the links that must carry their news."""
+"""Detection of mass failures in a large partial overlay.
+
+Many simultaneous deaths break the links that must carry the reports of those deaths. Some members also die together
+with all their neighbours, so that no node probes them. While a mass failure lasts, `Swim` probes its ring successor
+(`fdn.topologies.swim.strangers`), and compares member lists afterwards. A death is *proven* if the member's endpoint
+refused a connection. Proven deaths are repeated to peers that may have missed them.
+"""
 
 import collections
 import math
@@ -11,25 +17,25 @@ from fdn.topologies.swim.settings import SwimSettings
 
 __all__ = ("REFUSED", "Deaths")
 
-REFUSED: Final = "connection refused"  # begins the reason of an accusation that needs no witnesses
-_MANY: Final = 3  # accusations, from which some members may have died with all their neighbours
+REFUSED: Final = "connection refused"  # prefix of the reason of an accusation that needs no confirmation
+_MANY: Final = 3  # this many accusations in a short time indicate a mass failure
 _AT_ONCE_INTERVALS: Final = 5.0
-_MANY_INTERVALS: Final = 3.0  # after the latest of these accusations, or after this node ran late
+_MANY_INTERVALS: Final = 3.0  # how long a mass failure lasts after its latest accusation; also how long a lag counts
 _RECENT_INTERVALS: Final = 30.0
 
 
 class Deaths:
-    """The recent accusations and verdicts, as one node has heard them.
+    """The recent accusations and proven deaths that one node has learned of.
 
     Attributes:
-        many_until: Until when many members count as dying at once.
+        many_until: Until when a mass failure is assumed.
         late_at: When this node last ran late.
     """
 
     def __init__(self, settings: SwimSettings) -> None:
         self._interval_s = settings.probe_interval_s
         self._accused_at: collections.deque[float] = collections.deque(maxlen=_MANY)
-        self._proven: dict[NodeId, tuple[float, MemberClaim]] = {}  # verdicts after a refusal, the oldest first
+        self._proven: dict[NodeId, tuple[float, MemberClaim]] = {}  # proven deaths, the oldest first
         self.many_until = self.late_at = -math.inf
 
     def on_changed(self, change: MemberChanged) -> None:
@@ -48,7 +54,10 @@ class Deaths:
             self._proven.clear()  # a firewall has refused the connections, and the other verdicts may be wrong too
 
     def is_moot(self, claim: MemberClaim, now: float) -> bool:
-        """Whether the accuser's verdict will come before this suspicion can reach its subject and be refuted."""
+        """Return whether gossiping a suspicion is pointless, because its verdict will come before any refutation can.
+
+        That holds for a refused connection, during a mass failure in which this node runs late.
+        """
         is_swamped = now < min(self.many_until, self.late_at + _MANY_INTERVALS * self._interval_s)
         return is_swamped and claim.status is Status.SUSPECT and claim.reason.startswith(REFUSED)
 

@@ -1,7 +1,8 @@
 """The gossip queue: the claims that still have to be piggybacked, and how often. SWIM section 4.1.
 
-Each claim is sent retransmit_multiplier * ceil(log10(n + 1)) times, riding on messages that go out anyway; those
-sent least often go first, so that fresh news is not held up by old.
+Each claim is piggybacked `retransmit_multiplier * ceil(log10(n + 1))` times. The claims that were sent least often go
+first, so that old updates do not delay new ones. Under a partial overlay, `Flood` replaces this queue; both have the
+same methods.
 """
 
 import itertools
@@ -15,33 +16,34 @@ __all__ = ("Dissemination", "transmissions_max")
 
 
 def transmissions_max(retransmit_multiplier: int, member_count: int) -> int:
-    """How often a claim is sent in a cluster of this size."""
+    """Return how often a claim is sent in a cluster of this size."""
     return retransmit_multiplier * max(1, math.ceil(math.log10(member_count + 1)))
 
 
 class _News:
-    """A claim on its way. Two are never equal, so that it costs nothing to look one up."""
+    """A queued claim with its transmission count. It is hashed by identity, so that lookups are cheap."""
 
     __slots__ = ("claim", "sent")
 
     def __init__(self, claim: MemberClaim) -> None:
         self.claim = claim
-        self.sent = 0  # how often
+        self.sent = 0
 
 
 class Dissemination:
     """The bounded queue of claims to piggyback.
 
     Args:
-        subjects_max: Members that may be in the queue. Past it what was sent most often is dropped: it is known to
-            most by now, and push-pull tells the rest.
+        subjects_max: Most members with queued claims. Past it the claim that was sent most often is dropped. Most
+            members know it already, and push-pull reaches the rest.
     """
 
     def __init__(self, subjects_max: int) -> None:
         self._max = subjects_max
-        # Of one subject only the latest claim, and for a suspicion those of further accusers, which confirm it.
-        self._news: dict[NodeId, dict[NodeId, _News]] = {}  # subject -> accuser -> what it says
-        # The same claims, grouped by how often each was sent, the latest last. Half the cluster may be news at once.
+        # For each subject only the latest claim is queued, and for a suspicion also the confirmations of further
+        # accusers.
+        self._news: dict[NodeId, dict[NodeId, _News]] = {}  # subject -> origin of the claim -> queued claim
+        # The same claims by transmission count, the latest last. Half the cluster may have queued claims at once.
         self._waiting: list[dict[_News, None]] = [{}]
 
     def __bool__(self) -> bool:
@@ -51,14 +53,14 @@ class Dissemination:
         return sum(map(len, self._news.values()))
 
     def put(self, claim: MemberClaim) -> None:
-        """Spread a claim that has just won. It replaces the queued claims about its subject."""
+        """Queue a claim that has just been accepted. It replaces the queued claims about its subject."""
         self.forget(claim.subject)
         if len(self._news) >= self._max:
             self.forget(next(news.claim.subject for level in reversed(self._waiting) for news in level))
         self._put(claim)
 
     def put_confirmation(self, claim: MemberClaim) -> None:
-        """Spread a further accuser's suspicion beside the first one. The caller limits their number."""
+        """Queue a further accuser's suspicion beside the first one. The caller limits their number."""
         if claim.by not in self._news.get(claim.subject, ()):
             self._put(claim)
 
@@ -67,14 +69,14 @@ class Dissemination:
             del self._waiting[news.sent][news]
 
     def claims(self) -> list[MemberClaim]:
-        """All that is on its way."""
+        """Return all queued claims."""
         return [news.claim for said in self._news.values() for news in said.values()]
 
     def follow(self, peers: Collection[NodeId]) -> None:
-        """Ignore the neighbours, as the methods below do: gossip targets are chosen at random."""
+        """Do nothing: random gossip chooses its targets without regard to neighbours."""
 
     def waiting_for(self, peer: NodeId) -> MutableMapping[NodeId, object]:
-        """Return nothing: random gossip keeps no claims for a particular peer."""
+        """Return an empty map: random gossip keeps no claims for a particular peer."""
         return {}
 
     def behind(self, linked: list[NodeId]) -> list[NodeId]:
@@ -82,7 +84,10 @@ class Dissemination:
         return linked
 
     def pick(self, peer: NodeId, count_max: int, sent_max: int) -> list[MemberClaim]:
-        """Up to `count_max` claims for one message, least sent first, then latest; each counts as sent once more."""
+        """Return up to `count_max` claims for one message: the least sent first, and among those the latest.
+
+        Each counts as sent once more, and leaves the queue after `sent_max` transmissions.
+        """
         if not self._news:
             return []
         picked: list[MemberClaim] = []

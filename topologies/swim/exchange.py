@@ -11,14 +11,14 @@ from fdn.topologies.swim.settings import SwimSettings
 
 __all__ = ("STRETCH_ABOVE", "Exchange")
 
-STRETCH_ABOVE: Final = 32  # members; memberlist's pushPullScale
+STRETCH_ABOVE: Final = 32  # above this many members the interval grows; memberlist's pushPullScale
 
 
 class Exchange:
     """One node's side of push-pull.
 
     Attributes:
-        due_at: When this node compares its list with a random member's next.
+        due_at: When this node next compares its list with a random member's.
     """
 
     def __init__(self, membership: Membership, settings: SwimSettings, rng: random.Random) -> None:
@@ -34,23 +34,27 @@ class Exchange:
         self.due_at = now + self._settings.push_pull_interval_s * (1 + doublings) * self._rng.uniform(0.75, 1.25)
 
     def compare(self, peer: NodeId) -> Send:
-        """Send a summary. The list grows with the cluster, and two lists seldom differ."""
+        """Return a `Send` with a digest of the member list. The whole list is large, and two lists seldom differ."""
         return Send(peer, Compare(self._membership.summary(), (self._membership.me,)))
 
     def push(self, *peers: NodeId, now: float, reply: bool) -> list[Send]:
-        """Send each peer the whole list. `reply` asks for the peer's list."""
+        """Return the `Send`s that give each peer the whole list. If `reply`, they request the peer's list in return."""
         claims, size = self._membership.claims(now), self._settings.push_pull_claims_max
         parts = [PushPull(tuple(claims[at : at + size]), reply and at == 0) for at in range(0, len(claims), size)]
         self._sent_at |= dict.fromkeys(peers, now)
         return [Send(peer, part) for part in parts for peer in peers]
 
     def answer(self, peer: NodeId, now: float, *, reply: bool) -> list[Send]:
-        """Send the list at most once a probe interval: both sides of a meeting ask, and a hostile peer asks often."""
+        """Reply with the whole list, at most once per probe interval.
+
+        The limit exists because both sides of a new connection request the list, and a hostile peer may request it
+        often.
+        """
         sent_at = self._sent_at.get(peer)
         if sent_at is not None and now - sent_at < self._settings.probe_interval_s:
             return []
         return self.push(peer, now=now, reply=reply)
 
     def forget(self, peer: NodeId) -> None:
-        """The peer has died, left, restarted or lost its link, so it may lack what it was sent."""
+        """Lift the rate limit for a peer that died, left, restarted or lost its link: it may lack what it was sent."""
         self._sent_at.pop(peer, None)

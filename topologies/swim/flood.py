@@ -1,9 +1,9 @@
-"""Flooding of membership claims on a sparse overlay. Each neighbour gets each claim once, unless it sent that claim.
+"""Flooding of membership claims on a partial overlay. Each neighbour gets each claim once, unless it sent that claim.
 
-Random gossip (`dissemination`) sends a claim about log n times, to reach the members that chance leaves out. With a few
-fixed neighbours, that would send the claim to each of them several times. A flood reaches every node, and other links
-make up for one link's loss. A node hears a claim at most about once per neighbour. When half the cluster changes at
-once, as after a partition, redundant claims are the largest cost.
+Random gossip (`dissemination`) sends a claim about log n times, to reach the members that random choice misses. With a
+few fixed neighbours, that would send the claim to each of them several times. A flood reaches every node, and other
+links make up for one link's loss. A node receives a claim at most about once per neighbour. When half the cluster
+changes at once, as after a partition, redundant claims are the largest cost.
 """
 
 import itertools
@@ -18,11 +18,14 @@ __all__ = ("Flood",)
 _NOBODY: Final = NodeId("")
 _Waiting = dict[
     NodeId, tuple[MemberClaim, ...]
-]  # subject -> the latest claim, and those of further accusers; latest last
+]  # subject -> the latest claim and its confirmations; the latest subject last
 
 
 class Flood:
-    """The claims that each neighbour still needs. They are about remembered members only, which bounds their number."""
+    """A queue of unsent claims for each neighbour. The size of the member table bounds each queue.
+
+    While there is no neighbour, claims are queued under the key `_NOBODY`.
+    """
 
     def __init__(self) -> None:
         self._waiting: dict[NodeId, _Waiting] = {_NOBODY: {}}
@@ -31,26 +34,24 @@ class Flood:
         return any(self._waiting.values())
 
     def follow(self, peers: Collection[NodeId]) -> None:
-        """Set the neighbours. A new one gets the claims that another still needs, or that arrived while
-        there was none.
-        """
+        """Set the neighbours. A new neighbour starts with a copy of the longest queue."""
         if self._waiting.keys() != set(peers):
             most = self._most()
             self._waiting = {peer: self._waiting.get(peer, dict(most)) for peer in peers or (_NOBODY,)}
 
     def claims(self) -> list[MemberClaim]:
-        """Return the claims that any neighbour still needs."""
+        """Return the claims of the longest queue."""
         return [claim for claims in self._most().values() for claim in claims]
 
     def put(self, claim: MemberClaim) -> None:
-        """Spread a claim that has just won. It replaces the queued claims about its subject."""
+        """Queue a claim that has just been accepted. It replaces the queued claims about its subject."""
         subject, claims = claim.subject, (claim,)
         for waiting in self._waiting.values():
             waiting.pop(subject, None)
             waiting[subject] = claims
 
     def put_confirmation(self, claim: MemberClaim) -> None:
-        """Spread a further accuser's suspicion beside the first one. The caller limits their number."""
+        """Queue a further accuser's suspicion beside the first one. The caller limits their number."""
         for waiting in self._waiting.values():
             waiting[claim.subject] = (*waiting.get(claim.subject, ()), claim)
 
@@ -59,7 +60,7 @@ class Flood:
             waiting.pop(subject, None)
 
     def waiting_for(self, peer: NodeId) -> MutableMapping[NodeId, tuple[MemberClaim, ...]]:
-        """What a neighbour has still to be told, by subject: the caller takes out what it knows."""
+        """Return a neighbour's queue, by subject. The caller removes the claims that the neighbour already knows."""
         return self._waiting.get(peer, {})
 
     def behind(self, linked: list[NodeId]) -> list[NodeId]:
@@ -67,10 +68,9 @@ class Flood:
         return [peer for peer in linked if self._waiting.get(peer)]
 
     def pick(self, peer: NodeId, count_max: int, sent_max: int) -> list[MemberClaim]:
-        """Return up to `count_max` claims for one message, latest first. A non-neighbour gets the claims that
-        neighbours need.
+        """Return up to `count_max` claims for one message, the latest first.
 
-        `sent_max` applies only to random gossip.
+        A non-neighbour gets claims from the longest queue, which keeps them. `sent_max` applies only to random gossip.
         """
         waiting = self._waiting.get(peer)
         if waiting is None:

@@ -31,11 +31,11 @@ __all__ = (
 
 
 class EvidenceKind(enum.Enum):
-    """What a connection tells about the process behind it."""
+    """The kinds of connection failure, each of which is evidence about the peer's process."""
 
-    CLOSED = "closed"  # it ended: the process may be gone, or the network, or a restart is under way
+    CLOSED = "closed"  # the connection ended: the process or the network failed, or the peer is restarting
     REFUSED = "refused"  # a redial found no listener at the member's endpoint: the process is gone
-    UNREACHABLE = "unreachable"  # no answer to dialling: the member or the path to it
+    UNREACHABLE = "unreachable"  # a dial got no reply: the member or the path to it has failed
 
 
 # -- inputs
@@ -49,14 +49,14 @@ class Received(msgspec.Struct, frozen=True):
 
 
 class Met(msgspec.Struct, frozen=True):
-    """A handshake told us that this peer is alive: `claim` is ALIVE, with the identity from HELLO or WELCOME."""
+    """A handshake showed that a peer is alive: `claim` is ALIVE, with the identity from HELLO or WELCOME."""
 
     claim: MemberClaim
-    is_newcomer: bool = False  # it has dialled us, knows no cluster, and can wait for a batch
+    is_newcomer: bool = False  # the peer dialled this node, knows no cluster yet, and can wait for a batch
 
 
 class Evidence(msgspec.Struct, frozen=True):
-    """A connection to `peer` told us something."""
+    """A connection to `peer` ended, was refused, or could not be made."""
 
     peer: NodeId
     kind: EvidenceKind
@@ -64,7 +64,7 @@ class Evidence(msgspec.Struct, frozen=True):
 
 
 class LeaveCluster(msgspec.Struct, frozen=True):
-    """We are about to leave for good."""
+    """This node is about to leave the cluster for good."""
 
     reason: str = ""
 
@@ -74,7 +74,7 @@ class Tick(msgspec.Struct, frozen=True):
 
 
 class Neighbours(msgspec.Struct, frozen=True):
-    """An input: this node's neighbours under a sparse overlay. None restores the full mesh.
+    """An input: this node's neighbours under a partial overlay. None restores the full mesh.
 
     SWIM then probes, gossips and exchanges lists only with these peers, so that it opens no further link.
     """
@@ -83,19 +83,19 @@ class Neighbours(msgspec.Struct, frozen=True):
 
 
 class Told(msgspec.Struct, frozen=True):
-    """Claims that arrived by a broadcast to all members. They are applied like others, and not gossiped on."""
+    """Claims arrived by a broadcast to all members. They are applied like other claims, but not gossiped further."""
 
     claims: tuple[MemberClaim, ...]
 
 
 class Late(msgspec.Struct, frozen=True):
-    """This node has just run late by this much: it was stopped, or lacks processor time."""
+    """This node has just run late by `lag_s`: it was stopped, or is short of processor time."""
 
     lag_s: float
 
 
 class Starved(msgspec.Struct, frozen=True):
-    """This node's machine has far too few processors just now. Members that share it answer late."""
+    """This node's machine is very short of processor time. Members on the same machine reply late."""
 
 
 Input = Received | Met | Evidence | LeaveCluster | Tick | Neighbours | Told | Late | Starved
@@ -104,16 +104,16 @@ Input = Received | Met | Evidence | LeaveCluster | Tick | Neighbours | Told | La
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send to `peer` if there is a way to it; may be lost."""
+    """Send a message to `peer` if there is a route to it. The message may be lost."""
 
     peer: NodeId
     message: Message
 
 
 class MemberChanged(msgspec.Struct, frozen=True, gc=False):
-    """What we believe of another member changed. Accuser and reason are in `after`.
+    """The member table's claim about another member changed. `after` holds the accuser and the reason.
 
-    `before` is None for one never heard of, `after` is None for one that is forgotten.
+    `before` is None for a new member, and `after` is None for a forgotten one.
     """
 
     subject: NodeId
@@ -135,10 +135,10 @@ class Refuted(msgspec.Struct, frozen=True):
 
 
 class Admitted(msgspec.Struct, frozen=True):
-    """These joiners have waited, and are sent the member list next. The driver tells the other members about them."""
+    """A batch of joiners is admitted, and gets the member list next. The driver notifies the other members."""
 
     joiners: tuple[NodeId, ...]
-    changes: tuple[MemberChanged, ...]  # that make them members; no effects of their own
+    changes: tuple[MemberChanged, ...]  # the changes that make them members; not emitted as separate effects
 
 
 class Previewed(msgspec.Struct, frozen=True):
@@ -165,6 +165,6 @@ class SwimStats:
     deaths: int
     refutations: int
     claims_ignored: int  # membership claims that were invalid, or over the message or table limit
-    health_score: int  # local health: 0 is healthy; higher means missed answers and slower probing
+    health_score: int  # local health: 0 is healthy; higher means missed replies and slower probing
     acks_unexpected: int  # late or unsolicited acknowledgements
     pauses: int  # times when this node itself had not run

@@ -1,17 +1,17 @@
 """The SWIM member table, and the precedence of claims about a member.
 
-SWIM section 4.2 orders claims about one member by incarnation, then by how bad the news is; only the member itself
-raises its incarnation. That makes claims a join-semilattice: whatever the order in which they arrive, all nodes end
-up believing the same one. Departures from the paper:
+A *claim* is one statement about a member's status. SWIM section 4.2 orders the claims about a member by incarnation,
+then by the severity of the status. Only the member itself raises its incarnation. Claims thus form a join-semilattice:
+all nodes end up with the same claim, whatever the order of arrival. Departures from the paper:
 
-- The paper's *confirm* is final. Here DEAD yields to a newer incarnation, which is how a healed partition heals; what
-  is final for its incarnation is LEFT. A SUSPECT of a newer incarnation outranks DEAD too: it proves that this
-  incarnation exists.
-- A claim carries the identity (name, endpoints, tags) of its incarnation. News of the same incarnation never replaces
-  it, so an accuser cannot move a member to another address.
-- Dead and left members stay in the table as tombstones ("graves") for `forget_dead_s`, so that late news of their past
-  is known to be old. Graves travel with their age: a node that learns of one keeps it for the rest of its time, not for
-  a full term, or two nodes would hand each other the same grave for ever.
+- The paper's *confirm* is final. Here DEAD yields to a newer incarnation, so that members return after a network
+  partition. Only LEFT is final for its incarnation. A SUSPECT of a newer incarnation outranks DEAD too: it proves that
+  this incarnation exists.
+- A claim carries the identity (name, endpoints, tags) of its incarnation. A later claim of the same incarnation never
+  replaces the identity, so an accuser cannot move a member to another address.
+- Dead and left members stay in the table as tombstones for `forget_dead_s`, so that late claims about them are
+  recognised as stale. A tombstone travels with its age, and a receiver keeps it only for the remaining time. Otherwise
+  two nodes would hand each other the same tombstone for ever.
 """
 
 import heapq
@@ -36,10 +36,10 @@ __all__ = ("Membership", "outranks")
 _SUMMARY_BYTES: Final = 8
 _Compare = Callable[[Incarnation, Incarnation], bool]
 
-# (what we hold, what we hear) -> how the heard incarnation must compare for the news to win.
+# (held status, received status) -> how the received incarnation must compare for the received claim to win.
 _OVERRIDES: Final[Mapping[tuple[Status, Status], _Compare]] = {
     (Status.ALIVE, Status.ALIVE): operator.gt,
-    (Status.ALIVE, Status.SUSPECT): operator.ge,  # bad news wins a tie
+    (Status.ALIVE, Status.SUSPECT): operator.ge,  # the worse status wins a tie
     (Status.ALIVE, Status.DEAD): operator.ge,
     (Status.ALIVE, Status.LEFT): operator.ge,
     (Status.SUSPECT, Status.ALIVE): operator.gt,  # only a newer incarnation refutes
@@ -59,25 +59,28 @@ _LIVE: Final = (Status.ALIVE, Status.SUSPECT)
 
 
 def outranks(heard: MemberClaim, held: MemberClaim) -> bool:
-    """Whether `heard` replaces `held`; both about one member."""
+    """Return whether the received claim `heard` replaces `held`. Both are about the same member."""
     return _OVERRIDES[held.status, heard.status](heard.incarnation, held.incarnation)
 
 
 def _shares_identity(claim: MemberClaim, held: MemberClaim) -> bool:
-    """Whether one was made from the other, and not read from a message: then there is nothing to keep of `held`."""
+    """Return whether `claim` shares the identity objects of `held`, so that they need not be copied over.
+
+    That is so if `claim` was derived from `held`, rather than decoded from a message.
+    """
     return claim.endpoints is held.endpoints and claim.tags is held.tags and claim.name is held.name
 
 
 class Membership:
-    """The table of claims: one for each member that we believe in or remember, and our own.
+    """The member table: the winning claim about each live or remembered member, and this node's own claim.
 
     Args:
-        me: Our claim about ourselves, ALIVE.
+        me: This node's claim about itself, ALIVE.
         settings: For the bounds.
 
     Attributes:
-        me: Replaced as our incarnation rises.
-        table: What we hold about the others; for reading.
+        me: This node's current claim. It is replaced when the incarnation rises.
+        table: The claims about the other members. Callers only read it.
         refused_count: Claims about new members that found the table full.
     """
 
@@ -86,16 +89,16 @@ class Membership:
         self.refused_count = 0
         self._settings = settings
         self.table: dict[NodeId, MemberClaim] = {}
-        self._order: list[NodeId] | None = None  # of all subjects, until there are others
-        self._graves: dict[NodeId, float] = {}  # dead and left members: when to forget them
-        self._graves_heap: list[tuple[float, NodeId]] = []  # may hold entries that are no longer in `_graves`
+        self._order: list[NodeId] | None = None  # cache of the sorted subjects, for `summary`
+        self._graves: dict[NodeId, float] = {}  # dead and left members -> when to forget them
+        self._graves_heap: list[tuple[float, NodeId]] = []  # may hold stale entries, which disagree with `_graves`
 
     def get(self, subject: NodeId) -> MemberClaim | None:
-        """What we hold about another member."""
+        """Return the claim about another member, or None."""
         return self.table.get(subject)
 
     def live(self) -> list[NodeId]:
-        """The others that are alive or suspect, in a stable order."""
+        """Return the other members that are alive or suspect, in a stable order."""
         graves = self._graves
         return [subject for subject in self.table if subject not in graves] if graves else list(self.table)
 
@@ -108,7 +111,7 @@ class Membership:
         return len(self._graves)
 
     def claims(self, now: float) -> list[MemberClaim]:
-        """Everything we believe: ourselves first, graves with their age."""
+        """Return all claims, this node's own first. Tombstones carry their current age."""
         return [self.me, *(self.dated(claim, now) for claim in self.table.values())]
 
     def summary(self) -> bytes:
@@ -121,14 +124,17 @@ class Membership:
         return blake2b(msgspec.msgpack.encode(believed), digest_size=_SUMMARY_BYTES).digest()
 
     def dated(self, claim: MemberClaim, now: float) -> MemberClaim:
-        """A held claim as it should be sent now."""
+        """Return a held claim ready for sending: a tombstone gets its current age."""
         forget_at = self._graves.get(claim.subject)
         if forget_at is None:
             return claim
         return msgspec.structs.replace(claim, age_s=max(0.0, now - forget_at + self._settings.forget_dead_s))
 
     def on_claim(self, claim: MemberClaim, now: float) -> list[MemberChanged]:
-        """Take in a claim about another member. Returns what changed: the subject if the claim won, last."""
+        """Apply a claim about another member, and return the changes.
+
+        If the claim wins, its change comes last, after that of any evicted tombstone.
+        """
         held = self.table.get(claim.subject)
         changes = []
         if held is None:
@@ -150,7 +156,7 @@ class Membership:
         return [*changes, MemberChanged(claim.subject, held, claim, at=now)]
 
     def rise_above(self, heard: Incarnation) -> bool:
-        """Raise our incarnation above one that was heard. False if that is as high as they go."""
+        """Raise this node's incarnation above a received one. Return False if no higher incarnation exists."""
         generation, counter = max(heard, self.me.incarnation)
         if counter < COUNTER_MAX:
             counter += 1
@@ -162,11 +168,11 @@ class Membership:
         return True
 
     def leave(self, reason: str) -> None:
-        """Say of ourselves that we left."""
+        """Set this node's own status to LEFT."""
         self.me = msgspec.structs.replace(self.me, status=Status.LEFT, by=self.me.subject, reason=reason)
 
     def forget_due(self, now: float) -> list[MemberChanged]:
-        """Forget the graves whose time has come."""
+        """Remove the expired tombstones, and return the changes."""
         changes = []
         while (deadline := self.next_deadline()) is not None and deadline <= now:
             changes.append(self._forget_oldest(now))
@@ -183,13 +189,16 @@ class Membership:
         return claim.status in _LIVE or claim.age_s <= self._settings.forget_dead_s / 2
 
     def _evict(self, newcomer: MemberClaim, now: float) -> MemberChanged | None:
-        """Make room. A tombstone is evicted for a live member, but not for another tombstone."""
+        """Evict the oldest tombstone for a live member, but not for another tombstone.
+
+        Return None if none is evicted.
+        """
         if newcomer.status not in _LIVE or self.next_deadline() is None:
             return None
         return self._forget_oldest(now)
 
     def _forget_oldest(self, now: float) -> MemberChanged:
-        """Forget the grave on top of the heap, which `next_deadline` has just cleaned."""
+        """Remove the tombstone on top of the heap. The caller has just cleaned the heap with `next_deadline`."""
         _, subject = heapq.heappop(self._graves_heap)
         del self._graves[subject]
         self._order = None

@@ -1,6 +1,6 @@
 """The messages of SWIM, and the limits that received messages must meet.
 
-Messages are MessagePack arrays that begin with their name. Fields are only ever appended, with defaults.
+Messages are MessagePack arrays that begin with their tag. Fields are only ever appended, with defaults.
 """
 
 import enum
@@ -34,7 +34,7 @@ __all__ = (
     "flaw",
 )
 
-# What no honest node exceeds; past these a claim is ignored and counted, so that one peer cannot fill our memory.
+# No correct node exceeds these limits. A claim beyond them is ignored and counted, so one peer cannot fill memory.
 CLAIMS_MAX: Final = 1024  # in one message
 NEIGHBOURS_MAX: Final = 32  # in one Ack
 GENERATION_MAX: Final = 2**32
@@ -50,27 +50,27 @@ _AGE_MAX_S: Final = 10 * 365 * 86400.0
 
 
 class Status(enum.StrEnum):
-    """What is believed of a member, from best to worst news."""
+    """A member's status, in order of increasing severity."""
 
     ALIVE = "alive"
-    SUSPECT = "suspect"  # did not answer; has `suspicion` time to refute
+    SUSPECT = "suspect"  # did not reply; must refute within the suspicion timeout
     DEAD = "dead"  # did not refute; comes back with a higher incarnation
-    LEFT = "left"  # said goodbye; final for its incarnation
+    LEFT = "left"  # announced its departure; final for its incarnation
 
 
 class MemberClaim(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One statement about one member. SWIM section 4.2; carries the whole identity, so that it stands alone.
+    """One statement about one member's status. SWIM section 4.2. It carries the whole identity, so it stands alone.
 
     Attributes:
-        subject: The member spoken of.
+        subject: The member that the claim is about.
         incarnation: The subject's incarnation; only the subject raises it.
-        status: What is said.
+        status: The claimed status.
         name: The subject's name for people.
         endpoints: Channel name to endpoint.
         tags: The subject's own labels.
         by: The claim's origin: the accuser of a SUSPECT or DEAD, else the subject.
-        reason: Why, for people.
-        age_s: Of DEAD and LEFT, how long ago the sender held it to have happened.
+        reason: The reason for the status, for people.
+        age_s: For DEAD and LEFT: the age of the sender's tombstone.
     """
 
     subject: NodeId
@@ -100,17 +100,17 @@ class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The answer to a probe, from its target or through a helper."""
+    """The reply to a probe, from its target or through a helper."""
 
     seq: int
     claims: tuple[MemberClaim, ...] = ()
-    neighbours: tuple[NodeId, ...] = ()  # the sender's neighbours on a sparse overlay, which can probe it for others
+    neighbours: tuple[NodeId, ...] = ()  # the sender's neighbours in a partial overlay, which can probe it for others
 
 
 class Nack(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A helper's report that the probe's target has not answered it either. Lifeguard section IV-A."""
+    """A helper's report that the probe's target has not replied to it either. Lifeguard section IV-A."""
 
-    seq: int  # the requester's
+    seq: int  # from the `PingReq`
     claims: tuple[MemberClaim, ...] = ()
 
 
@@ -118,15 +118,15 @@ class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=True, omit_defaul
     """Claims that are sent on their own, without waiting for a Ping."""
 
     claims: tuple[MemberClaim, ...]
-    is_told: bool = False  # the sender tells every member, so the receiver does not pass it on
-    is_busy: bool = False  # a crowd waits at the sender, which will answer late
+    is_told: bool = False  # the sender notifies every member, so the receiver does not forward the claims
+    is_busy: bool = False  # announces a join storm: joiners wait at the sender, which will reply late
 
 
 class PushPull(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A part of everything that the sender believes."""
+    """The sender's whole member list, or one chunk of it."""
 
     claims: tuple[MemberClaim, ...]
-    reply: bool = False  # wanted: everything that the receiver believes
+    reply: bool = False  # whether the sender requests the receiver's list
 
 
 class Compare(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -143,15 +143,15 @@ _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
 def encode(message: Message) -> bytes:
-    """The bytes of a message."""
+    """Serialize a message."""
     return _encoder.encode(message)
 
 
 def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> Message:
-    """The message in these bytes.
+    """Parse a message.
 
     Raises:
-        RemoteProtocolError: They hold none.
+        RemoteProtocolError: The bytes are not a SWIM message.
     """
     try:
         return _decoder.decode(data)
@@ -165,7 +165,7 @@ def flaw(claim: MemberClaim, held: MemberClaim | None = None) -> str | None:
     """Return why a claim is invalid, or None if it is valid.
 
     Args:
-        claim: As it came.
+        claim: The received claim.
         held: The current claim about that member. Its identity is already validated.
     """
     generation, counter = claim.incarnation

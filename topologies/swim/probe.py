@@ -1,22 +1,24 @@
 """The probe schedule of the failure detector, and the outcome of each probe. SWIM sections 3.1 and 4.3.
 
-Every probe interval the next member of a shuffled list is sent a Ping. If no Ack comes within `ack_timeout_s`, a few
-helpers are sent a PingReq; if none of them brings an Ack by the end of the interval, the probe has failed. The list is
-gone through round robin and shuffled anew after each round, and a new member is inserted at a random place: each member
-is probed at least once in 2n - 1 intervals, and the mean first detection by anyone takes e / (e - 1) intervals.
+In every probe interval, the next member of a shuffled list gets a Ping. If no Ack comes within `ack_timeout_s`, a few
+*helpers* get a PingReq (an indirect probe). If no Ack has come by the end of the interval, the probe has failed. The
+list is traversed round robin and reshuffled after each round, and a new member is inserted at a random position. Each
+member is thus probed at least once in 2n - 1 intervals. The first detection by any node takes e / (e - 1) intervals on
+average.
 
-Two neighbours in a large overlay *share* their probes: a Ping shows its receiver as much as the Ack shows its sender.
-Each side probes when the other has been silent for one round, and the side that was probed last goes first. Such a
-round leaves out one interval, which finds a death as soon as unshared probes do, with a quarter fewer messages.
+Two neighbours in a large overlay *share* their probes, because a Ping proves its sender alive just as an Ack does. Each
+side probes when the other has been silent for one round, and the side that was probed last goes first. Such a round is
+one interval shorter. It detects a death as soon as unshared probes do, with a quarter fewer messages.
 
-All times are stretched by our own health (`awareness`). A probe that is given more time for that reason asks again
-every interval: one that began while the network was parted would else accuse a living member long after that. A helper
-whose Ping is not answered in time says so (`Nack`), so that the requester can tell silence of the target from a fault
-of its own network.
+The local health score (`awareness`) multiplies all timers. A probe that is prolonged for that reason is repeated every
+interval. Otherwise a probe that began during a network partition would accuse a live member long after the partition. A
+helper whose Ping gets no timely Ack sends a `Nack`, so that the requester can tell a silent target from a fault of its
+own network.
 
-A peer may be the slow one, too: it shares its processor, or was stopped and has much to catch up with. That it lives is
-known when its answer comes after all, or when it refutes. Its next probes take as much longer as its last answer did,
-until it answers at once again: on a busy machine all would else accuse each other, refute, and be busy with the news.
+The peer may also be the slow side: it shares its processor, or was stopped and has a backlog. A late Ack or a
+refutation shows that it is alive. Its next probes then get a *grace period* as long as its last reply took, until it
+replies promptly again. Without that, the members on a busy machine would accuse each other, refute, and add the load of
+that gossip.
 """
 
 import collections
@@ -32,14 +34,14 @@ from fdn.topologies.swim.settings import SwimSettings
 __all__ = ("AskHelpers", "ForwardAck", "PingPeer", "ProbeEvent", "ProbeFailed", "Prober", "TellRequester")
 
 _RELAYS_MAX = 1024
-_FAILED_MAX = 256  # probes whose answer may still come
+_FAILED_MAX = 256  # failed probes that are remembered, because their Ack may still come
 _FAILED_S_MAX = 600.0
-_PATIENCE_INTERVALS = 3.0  # longest extra wait for a peer that answers late
+_PATIENCE_INTERVALS = 3.0  # longest grace period for a peer that replies late
 _DIAL_ROUND_TRIPS = 16  # a non-neighbour needs a new connection each way: about 8 round trips, doubled for jitter
 _RECENT_ANSWERS = 5
-_CONGESTION_FACTOR = 16  # on a saturated machine, the slowest answers take many times the median
-_CONGESTION_INTERVALS = 30.0  # at most
-_SHARING_MAX = 16  # watched peers; each input looks at the turns of all
+_CONGESTION_FACTOR = 16  # on a saturated machine, the slowest replies take many times the median
+_CONGESTION_INTERVALS = 30.0  # longest extension for congestion
+_SHARING_MAX = 16  # most watched peers for shared probes; each input scans all their turns
 _RTT_GAIN = 1 / 8  # RFC 6298
 
 
@@ -59,7 +61,7 @@ class AskHelpers(msgspec.Struct, frozen=True):
 
 
 class ProbeFailed(msgspec.Struct, frozen=True):
-    """Neither the peer nor a helper answered in time."""
+    """No Ack came in time, directly or through a helper."""
 
     peer: NodeId
     waited_s: float
@@ -67,7 +69,7 @@ class ProbeFailed(msgspec.Struct, frozen=True):
 
 
 class TellRequester(msgspec.Struct, frozen=True):
-    """Send a Nack: the member that this node pinged for `requester` has not answered yet."""
+    """Send a Nack: the member that this node pinged for `requester` has not replied yet."""
 
     requester: NodeId
     seq: int
@@ -77,35 +79,37 @@ ProbeEvent = PingPeer | AskHelpers | ProbeFailed | TellRequester
 
 
 class ForwardAck(msgspec.Struct, frozen=True):
-    """The Ack that came is for `requester`, who knows it as `seq`."""
+    """An indirect probe that this node makes as a helper. The target's Ack goes to `requester`, numbered `seq`."""
 
     requester: NodeId
     seq: int
     target: NodeId
-    nack_at: float  # infinite once it was sent
+    nack_at: float  # when to send a Nack; infinite once it was sent
     expires: float
 
 
 class _Probe(msgspec.Struct):
+    """A probe in flight. At `ask_at` helpers are asked (`asked`), and at `fail_at` it fails."""
+
     peer: NodeId
     started: float
     ask_at: float
     fail_at: float
     again_at: float = math.inf  # when the Ping after a lost link is repeated
     asked: bool = False
-    is_extended: bool = False  # then it gets a second Ping before it can fail
+    is_extended: bool = False  # an extended probe gets a second Ping before it can fail
     helpers: tuple[NodeId, ...] = ()
     nacked: set[NodeId] = msgspec.field(default_factory=set)
 
 
 class Prober:
-    """The probes of one node.
+    """Schedules one node's probes, and tracks the probes in flight.
 
     Args:
         settings: Intervals and counts.
-        awareness: Our health; moved by what comes of the probes.
-        rng: Order, helpers and the first sequence number: random at each start, so that an Ack meant for an earlier
-            process matches no probe.
+        awareness: The local health score, which the outcomes of probes update.
+        rng: Chooses the probe order, the helpers and the first sequence number. That number is random at each start, so
+            that an Ack meant for an earlier process matches no probe.
 
     Attributes:
         is_large: Whether the cluster is so large that false suspicions can overload it; see `congestion_s`.
@@ -119,14 +123,14 @@ class Prober:
         self._seq = rng.getrandbits(32)
         self._round: list[NodeId] = []
         self._position = 0
-        self._watched: dict[NodeId, float | None] = {}  # smoothed round trip, seconds
+        self._watched: dict[NodeId, float | None] = {}  # peer -> smoothed round trip in seconds
         self._least_s: dict[NodeId, float] = {}
-        # The other neighbours of each watched peer, if it names them.
+        # The neighbours of each watched peer, if its Acks name them.
         self._linked: dict[NodeId, tuple[NodeId, ...]] = {}
         self._probes: dict[int, _Probe] = {}
-        self._probed: dict[NodeId, int] = {}  # the probe under way for a peer
-        self._failed: dict[int, tuple[NodeId, float]] = {}  # probes given up: whose, and when they began
-        self._patience_s: dict[NodeId, float] = {}  # extra time for peers that answer late
+        self._probed: dict[NodeId, int] = {}  # peer -> sequence number of its probe in flight
+        self._failed: dict[int, tuple[NodeId, float]] = {}  # abandoned probes: their peer and start time
+        self._patience_s: dict[NodeId, float] = {}  # grace periods of peers that reply late
         self._relays: dict[int, ForwardAck] = {}
         self._next_at = 0.0  # no turn begins earlier
         self._shared_at: dict[NodeId, float] | None = None  # each peer's next turn, while probes are shared
@@ -135,19 +139,19 @@ class Prober:
         self.probes_count = self.failed_count = self.indirect_count = self.unexpected_count = 0
 
     def watch(self, peer: NodeId, now: float) -> None:
-        """Probe this peer from now on. Idempotent."""
+        """Add a peer to the probe rotation. Idempotent."""
         if peer in self._watched:
             return
         if not self._watched:
             self._next_at = now + self._rng.uniform(0.0, self._settings.probe_interval_s)
         self._watched[peer] = None
-        # Only among those still to come: an insertion before the position would have to move it.
+        # Insert only in the rest of the round: an earlier insertion would have to shift `_position`.
         self._round.insert(self._rng.randint(self._position, len(self._round)), peer)
         if self._shared_at is not None:
             self._shared_at[peer] = now + self._rng.uniform(0.0, self._round_s(peer))
 
     def share(self, is_wanted: bool, now: float) -> None:
-        """Say whether the watched peers are neighbours that also watch this node. Only a few can share their probes."""
+        """Turn shared probes on or off. They need a few watched peers that also watch this node."""
         if not is_wanted or len(self._watched) > _SHARING_MAX:
             self._shared_at = None
         elif self._shared_at is None:
@@ -156,16 +160,17 @@ class Prober:
     def on_ping(self, sender: NodeId, now: float) -> None:
         """Count a neighbour's probe as this node's turn, once its round trip and its helpers are known."""
         if self._shared_at is not None and sender in self._linked:
-            self._shared_at[sender] = now + self._round_s(sender) - self._settings.ack_timeout_s / 2  # goes first
+            # probe before it does
+            self._shared_at[sender] = now + self._round_s(sender) - self._settings.ack_timeout_s / 2
 
     def unwatch(self, peer: NodeId) -> None:
-        """Probe it no more, and forget a probe under way. Idempotent."""
+        """Remove a peer from the rotation, and cancel its probe in flight. Idempotent."""
         self.leave_out(peer)
         self.forget(peer)
         self._patience_s.pop(peer, None)
 
     def leave_out(self, *peers: NodeId) -> None:
-        """Probe them no more in turn; a probe under way goes on. Idempotent."""
+        """Remove peers from the rotation, but let their probes in flight finish. Idempotent."""
         if not (gone := {peer for peer in peers if peer in self._watched}):
             return
         self._position -= len(gone.intersection(self._round[: self._position]))
@@ -178,7 +183,7 @@ class Prober:
                 del self._shared_at[peer]
 
     def excuse(self, peer: NodeId) -> None:
-        """Forget a probe, unless it has asked helpers or follows a lost link."""
+        """Cancel a peer's probe, unless it has already asked helpers or follows a lost link."""
         probe = self._probes.get(self._probed.get(peer, -1))
         if probe is not None and not probe.asked and probe.again_at == math.inf:
             self.forget(peer)
@@ -202,19 +207,19 @@ class Prober:
         return self._least_s.get(peer)
 
     def congestion_s(self) -> float:
-        """Return the extra seconds for every probe. They are 0 unless most recent answers were slow."""
+        """Return the extra seconds for every probe. They are 0 unless most recent replies were slow."""
         if not self.is_large or self.is_plain or not self._answers_s:
             return 0.0
         median_s, interval_s = sorted(self._answers_s)[len(self._answers_s) // 2], self._settings.probe_interval_s
         return max(0.0, min(_CONGESTION_FACTOR * median_s - interval_s, _CONGESTION_INTERVALS * interval_s))
 
     def probe_now(self, peer: NodeId, now: float) -> list[ProbeEvent]:
-        """Probe out of turn, watched or not; a probe under way sends its Ping again, which may have been lost."""
+        """Probe any peer out of turn. If a probe is in flight, repeat its Ping, which may have been lost."""
         seq = self._probed.get(peer)
         return [self._start(peer, now) if seq is None else PingPeer(peer, seq)]
 
     def on_link_lost(self, peer: NodeId, now: float) -> list[ProbeEvent]:
-        """Probe at once, and repeat the Ping at doubling pauses until helpers are asked.
+        """Probe at once, and repeat the Ping with exponential backoff until helpers are asked.
 
         A dying process may accept the first dial and then drop it. Only a further dial meets the refusal.
         """
@@ -224,7 +229,10 @@ class Prober:
         return events
 
     def heard(self, peer: NodeId, now: float) -> None:
-        """End an extended probe of a peer that has spoken. A seed, for one, answers no Ping of a waiting joiner."""
+        """End an extended probe of a peer that has sent any message.
+
+        A live peer may never send the Ack: a seed, for example, ignores the Pings of a waiting joiner.
+        """
         probe = self._probes.get(self._probed.get(peer, -1))
         if probe is not None and probe.is_extended and now - probe.started > self._settings.probe_interval_s:
             self._give_up(self._probed[peer], now)
@@ -235,25 +243,25 @@ class Prober:
             probe.again_at, probe.is_extended = math.inf, False
 
     def direct_failed(self, peer: NodeId, now: float) -> list[ProbeEvent]:
-        """A Ping would not get through: ask the helpers at once."""
+        """Ask the helpers at once, because a direct Ping would not get through."""
         if peer not in self._probed:
             self._start(peer, now)
         probe = self._probes[self._probed[peer]]
         return self._ask(self._probed[peer], probe, now) if not probe.asked else []
 
     def help(self, requester: NodeId, seq: int, target: NodeId, now: float) -> list[ProbeEvent]:
-        """A PingReq came: ping its target for the requester."""
+        """Act as a helper for a PingReq: ping its target for the requester."""
         if len(self._relays) >= _RELAYS_MAX:
             return []
         self._seq += 1
         settings = self._settings
-        # The requester, who began an ack timeout ago, waits for the rest of its interval: half of that is for the Ack.
+        # The requester began one ack timeout ago, and waits for the rest of its interval. Allow the Ack half of that.
         nack_at = now + (settings.probe_interval_s - settings.ack_timeout_s) / 2
         self._relays[self._seq] = ForwardAck(requester, seq, target, nack_at, now + settings.probe_interval_s)
         return [PingPeer(target, self._seq)]
 
     def on_ack(self, sender: NodeId, seq: int, now: float) -> ForwardAck | None:
-        """An Ack came. Returns where it must be passed on to, if it was asked for on another's behalf."""
+        """Process an Ack. If this node was a helper, return the indirect probe whose requester must get the Ack."""
         relay = self._relays.get(seq)
         if relay is not None and relay.target == sender:
             del self._relays[seq]
@@ -276,7 +284,7 @@ class Prober:
         return None
 
     def on_nack(self, sender: NodeId, seq: int) -> None:
-        """A helper has had no answer either."""
+        """Record that a helper has got no Ack either."""
         probe = self._probes.get(seq)
         if probe is None or sender not in probe.helpers:
             self.unexpected_count += 1
@@ -284,11 +292,11 @@ class Prober:
             probe.nacked.add(sender)
 
     def wronged(self, peer: NodeId) -> None:
-        """Record that a peer has refuted an accusation. It is slow, and may stay so for a while."""
+        """Record that a peer has refuted an accusation. It is slow, so lengthen its grace period."""
         self._bear_with(peer, max(self._settings.probe_interval_s, 2.0 * self._patience_s.get(peer, 0.0)))
 
     def tick(self, now: float) -> list[ProbeEvent]:
-        """What is due."""
+        """Advance all timers, and return the events that are due."""
         events: list[ProbeEvent] = []
         for seq, probe in list(self._probes.items()):
             late_s = now - probe.ask_at
@@ -298,7 +306,7 @@ class Prober:
                 events.append(PingPeer(probe.peer, seq))
             elif late_s >= 0.0 and not probe.asked and (asked := self._ask(seq, probe, now)):
                 events += asked
-                probe.fail_at += late_s  # that we look late is not the helpers' fault
+                probe.fail_at += late_s  # this node's own lag must not count against the helpers
             elif now >= probe.fail_at:
                 self.failed_count += 1
                 self._awareness.unanswered(len(probe.helpers), len(probe.nacked))
@@ -325,13 +333,13 @@ class Prober:
         due = self._turn_at()
         for probe in self._probes.values():
             due = min(due, probe.ask_at, probe.fail_at, probe.again_at)
-        if self._relays:  # all have the same time, so that the first is due first
+        if self._relays:  # all have the same timeouts, so the oldest is due first
             nack_at = next((it.nack_at for it in self._relays.values() if it.nack_at != math.inf), math.inf)
             due = min(due, next(iter(self._relays.values())).expires, nack_at)
         return None if due == math.inf else due
 
     def begin_again(self, now: float) -> list[ProbeEvent]:
-        """Drop the open probes after a long pause of this node. They were lost with the links that carried them."""
+        """Restart the probes in flight after a long stall of this node. Their messages were lost with the links."""
         peers = list(self._probed)
         self._probes.clear()
         self._probed.clear()
@@ -374,7 +382,7 @@ class Prober:
             return peer
         interval_s = self._settings.probe_interval_s * self._awareness.stretch
         self._next_at += interval_s
-        if self._next_at <= now:  # beats that were missed are not made up for
+        if self._next_at <= now:  # missed intervals are not made up for
             self._next_at = now + interval_s
         return self._next_peer()
 
@@ -387,7 +395,7 @@ class Prober:
         if self._position >= len(self._round):
             last = self._round[-1]
             self._rng.shuffle(self._round)
-            if self._round[0] == last:  # never the same twice in a row: with two peers they simply take turns
+            if self._round[0] == last:  # never probe one peer twice in a row; two peers simply alternate
                 self._round[0], self._round[-1] = self._round[-1], self._round[0]
             self._position = 0
         self._position += 1
@@ -401,7 +409,7 @@ class Prober:
         return PingPeer(peer, self._seq)
 
     def _deadlines(self, peer: NodeId, now: float) -> tuple[float, float]:
-        """Return when a Ping of this moment needs helpers, and when it has failed."""
+        """Return when a Ping that is sent now needs helpers, and when it has failed."""
         settings, stretch = self._settings, self._awareness.stretch
         patience_s = self._patience_s.get(peer, 0.0)
         if peer not in self._watched and not self.is_plain:
@@ -411,7 +419,7 @@ class Prober:
         return from_at + settings.ack_timeout_s * stretch, from_at + settings.probe_interval_s * stretch
 
     def _ask(self, seq: int, probe: _Probe, now: float) -> list[ProbeEvent]:
-        """Ask helpers; the same ones each time."""
+        """Start or repeat the indirect probe. The helpers are chosen once."""
         probe.ask_at = now + self._settings.probe_interval_s if not self.is_plain else math.inf
         probe.again_at = math.inf
         if not probe.asked:
@@ -429,7 +437,7 @@ class Prober:
         self._watched[peer] = sample_s if smoothed is None else smoothed + _RTT_GAIN * (sample_s - smoothed)
 
     def _bear_with(self, peer: NodeId, took_s: float) -> None:
-        """Extend a peer's next probe by the duration of its last answer. The extension shrinks as the peer recovers."""
+        """Set a peer's grace period to the duration of its last reply. As the peer recovers, the period halves."""
         patience_s = max(took_s, self._patience_s.get(peer, 0.0) / 2)
         if self.is_plain or patience_s < self._settings.ack_timeout_s / 2:
             self._patience_s.pop(peer, None)
@@ -437,6 +445,7 @@ class Prober:
             self._patience_s[peer] = min(patience_s, _PATIENCE_INTERVALS * self._settings.probe_interval_s)
 
     def _give_up(self, seq: int, now: float) -> None:
+        """End a probe, and remember it so that a late Ack can still be matched."""
         probe = self._probes[seq]
         self.forget(probe.peer)
         self._forget_failed(now)
@@ -450,7 +459,7 @@ class Prober:
             del self._failed[seq]
 
     def forget(self, peer: NodeId) -> None:
-        """Forget the probe under way, if there is one."""
+        """Cancel a peer's probe in flight, if there is one."""
         seq = self._probed.pop(peer, None)
         if seq is not None:
             del self._probes[seq]

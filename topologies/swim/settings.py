@@ -1,4 +1,4 @@
-"""Settings of SWIM: units, where the defaults come from, and what is traded by changing them."""
+"""Settings of SWIM, with their units, their trade-offs and the sources of their defaults."""
 
 import dataclasses
 
@@ -11,48 +11,51 @@ __all__ = ("SwimSettings",)
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SwimSettings:
-    """How a node watches the others. All nodes of a cluster should agree.
+    """The timers and limits of failure detection and gossip. All nodes of a cluster should agree.
 
-    Defaults are `lan()`, which are memberlist's DefaultLANConfig where nothing else is said.
+    The defaults are `lan()`. They follow memberlist's DefaultLANConfig unless stated otherwise.
 
     Attributes:
         probe_interval_s: One member is probed each interval (SWIM's protocol period). Raising it costs detection time
             and saves messages: the load is about 2 messages per member and interval, whatever the cluster's size.
-        ack_timeout_s: When helpers are asked. Raising it saves PingReqs on slow networks and leaves the helpers less of
-            the interval; keep it above the 99th percentile of the round trip.
-        indirect_count: Helpers asked (k of the paper). More of them see through more loss and cost more messages.
-        stranger_intervals: Under an overlay of few links, a member that is no neighbour is probed once in this many
-            probe intervals, jittered by half. It finds members that died together with all their neighbours, each after
-            about this many intervals. From `crowd_members_min` members on it is six times as rare, because several
-            deaths at once make each member probe its successor.
-        suspicion_multiplier: Least time to refute, in probe intervals times max(1, log10 of the cluster's size).
-            Raising it lowers false positives and delays every death not proved by a refused connection. Minus 2, it is
-            the number of confirmations that bring the time down from its highest to its least (Lifeguard's k).
-        suspicion_max_multiplier: Most time to refute, in least times (Lifeguard's beta), without confirmations.
-        health_score_max: How much a node that gets no answers doubts itself (Lifeguard's S, less one): its probes take
-            up to this plus one times as long. Raising it spares the others when we are slow, and lets us find fewer of
-            their deaths meanwhile; others find them. 0 for never.
+        ack_timeout_s: Time to wait for a direct Ack before helpers are asked. Raising it saves PingReqs on slow
+            networks, and leaves the helpers less of the interval. Keep it above the 99th percentile of the round trip.
+        indirect_count: Helpers of an indirect probe (k of the paper). More tolerate more loss, and cost more messages.
+        stranger_intervals: Under a partial overlay, the probe intervals between two probes of a random non-neighbour,
+            jittered by half. These probes find a member that died together with all its neighbours, after about this
+            time. From `crowd_members_min` members on they are six times rarer, because a mass failure makes each member
+            probe its ring successor.
+        suspicion_multiplier: Least suspicion timeout, in probe intervals times max(1, log10 of the cluster's size).
+            Raising it lowers false positives, and delays every death that no refused connection proves. This value
+            minus 2 is the number of confirmations that shorten the longest timeout to the least (Lifeguard's k).
+        suspicion_max_multiplier: Suspicion timeout without confirmations, as a multiple of the least (Lifeguard's
+            beta).
+        health_score_max: Highest local health score (Lifeguard's S, less one); 0 disables the score. The probes of an
+            unhealthy node take up to this plus one times as long. Raising it means fewer false accusations by a slow
+            node, which leaves more detection to the other members.
         tells_suspects: Piggyback a suspicion on every message to the suspect (Lifeguard's buddy system), so that it can
             refute at once. Turn it off only to measure its benefit.
-        retransmit_multiplier: Each claim is sent this often times ceil(log10(n + 1)). Raising it makes news surer and
-            messages longer.
-        gossip_interval_s: News that has not been sent often enough goes out on its own this often. Nothing is sent
-            when there is no news.
-        gossip_fan: Members told each time.
-        push_pull_interval_s: Views are compared with one random member this often, jittered by a quarter and stretched
-            above 32 members, and exchanged whole where they differ. It repairs what gossip lost; shorter costs bytes in
-            proportion to the cluster while members come and go.
-        crowd_members_min: Members from which a cluster treats many arrivals in a short time as a crowd (`crowd`).
-        crowd_intervals_max: Longest time, in probe intervals, for which a crowd extends a probe or a suspicion. A
+        retransmit_multiplier: Each claim is sent this number times ceil(log10(n + 1)). Raising it makes dissemination
+            more reliable, and messages longer.
+        gossip_interval_s: Time between gossip rounds, which send queued claims without waiting for a probe. Nothing is
+            sent while the queue is empty.
+        gossip_fan: Members that each gossip round sends to.
+        push_pull_interval_s: Time between comparisons of the member list with a random member's, jittered by a quarter,
+            and longer above 32 members. Lists that differ are exchanged whole, which repairs lost gossip. While members
+            come and go, a shorter time costs bytes in proportion to the cluster's size.
+        crowd_members_min: Cluster size from which many arrivals in a short time count as a join storm
+            (`fdn.topologies.swim.crowd`).
+        crowd_intervals_max: Longest time, in probe intervals, for which a join storm extends a probe or a suspicion. A
             refused connection counts immediately. 0 turns off this extension and the admission in batches.
         statements_max: Recent claims about one member that are kept for diagnosis. About 150 bytes each.
-        claims_per_message_max: Longer messages are split, or wait. A claim takes about 200 bytes.
-        push_pull_claims_max: Claims in one message of such an exchange. Longer ones are for a driver that sends large
-            messages in pieces; shorter ones go out all at once.
-        forget_dead_s: Dead and left members are remembered this long: for dialling after a partition, and so that old
-            news about them is known to be old. Serf's reconnect timeout. Costs memory; bounded by `members_max`.
-        members_max: Members remembered, dead and left included. Past it the longest dead go first, then news of new
-            members is refused and counted.
+        claims_per_message_max: Most claims in one message; further claims go into another, or wait. A claim takes about
+            200 bytes.
+        push_pull_claims_max: Most claims in one push-pull message. Larger messages suit a driver that sends them in
+            chunks; smaller ones all go out at once.
+        forget_dead_s: Time for which dead and left members are remembered (Serf's reconnect timeout). They are dialled
+            after a partition, and stale claims about them are recognised. It costs memory, which `members_max` bounds.
+        members_max: Size of the member table, including dead and left members. Past it the oldest tombstones are
+            evicted; then claims about new members are refused and counted.
     """
 
     probe_interval_s: float = 1.0
@@ -88,7 +91,7 @@ class SwimSettings:
 
     @classmethod
     def local(cls) -> "SwimSettings":
-        """Loopback: a round trip takes well under a millisecond, so silence of 100 ms means something."""
+        """Return the settings for loopback, where round trips are far below a millisecond and timeouts can be short."""
         return cls(
             probe_interval_s=0.25,
             ack_timeout_s=0.1,
@@ -99,12 +102,12 @@ class SwimSettings:
 
     @classmethod
     def lan(cls) -> "SwimSettings":
-        """One site."""
+        """Return the settings for one site."""
         return cls()
 
     @classmethod
     def wan(cls) -> "SwimSettings":
-        """Several sites (memberlist's DefaultWANConfig)."""
+        """Return the settings for several sites (memberlist's DefaultWANConfig)."""
         return cls(
             probe_interval_s=5.0,
             ack_timeout_s=3.0,

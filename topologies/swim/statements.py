@@ -13,38 +13,39 @@ __all__ = ("Statement", "Statements")
 
 
 class Statement(msgspec.Struct, frozen=True):
-    """One thing that was said, and believed."""
+    """One accepted claim in a member's history."""
 
-    at: float  # when we heard it, monotonic seconds
+    at: float  # time of receipt, in monotonic seconds
     status: Status
     incarnation: Incarnation
     by: NodeId  # the accuser, else the member itself
     reason: str
     from_whom: NodeId  # the sender; this node if it detected the failure itself
-    confirms: bool = False  # an accusation beside one that stood already
+    confirms: bool = False  # whether it confirms an existing suspicion
 
 
 class Statements:
-    """The last statements about each member.
+    """The last few accepted claims about each member.
 
     Args:
-        each_max: About one member; past it the oldest goes.
+        each_max: Most claims kept about one member. Past it the oldest is dropped.
     """
 
     __slots__ = ("_each_max", "_said")
 
     def __init__(self, each_max: int) -> None:
         self._each_max = each_max
-        # Tuples, since most members were never accused; of what a Statement is made of, since few are ever asked for.
+        # Tuples save memory, because most members are never accused. Each holds the fields of a `Statement`, which is
+        # built only on demand.
         self._said: dict[NodeId, tuple[tuple[float, Status, Incarnation, NodeId, str, NodeId, bool], ...]] = {}
 
     def add(self, claim: MemberClaim, from_whom: NodeId, now: float, *, confirms: bool = False) -> None:
-        """Remember what was just believed."""
+        """Record a claim that has just been accepted."""
         new = (now, claim.status, claim.incarnation, claim.by, claim.reason, from_whom, confirms)
         self._said[claim.subject] = (*self._said.get(claim.subject, ()), new)[-self._each_max :]
 
     def about(self, member: NodeId) -> tuple[Statement, ...]:
-        """Oldest first; empty if nothing was said."""
+        """Return a member's history, the oldest first; empty if there is none."""
         return tuple(Statement(*said) for said in self._said.get(member, ()))
 
     def forget(self, member: NodeId) -> None:

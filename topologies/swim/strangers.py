@@ -1,7 +1,7 @@
-"""Chooses the probes of members that are no neighbours. They find a member that died together with all its neighbours.
+"""Probes of members that are not neighbours. They find a member that died together with all its neighbours.
 
-A node probes a random member now and then. After many deaths at once, it also probes its successor in a ring of
-all ids, so that one probe reaches each member.
+Under a partial overlay, a node periodically probes a random non-neighbour. During a mass failure, it also probes its
+successor in a ring of all ids, so that one probe reaches each member.
 """
 
 import math
@@ -16,11 +16,11 @@ from fdn.topologies.swim.settings import SwimSettings
 
 __all__ = ("Strangers",)
 
-_LARGE_RARER: Final = 6  # times; a large cluster relies on the successors
+_LARGE_RARER: Final = 6  # multiplies the interval in a large cluster, which relies on the successor probes
 
 
 class Strangers:
-    """The probes outside an overlay of few links. A full mesh has none.
+    """Chooses the non-neighbours to probe under a partial overlay. Under a full mesh it is idle.
 
     Attributes:
         due_at: When a random member is probed next.
@@ -31,7 +31,7 @@ class Strangers:
         self._settings = settings
         self._rng = rng
         self._neighbours: Collection[NodeId] | None = None
-        self._successor: NodeId | None = None  # the latest that was probed
+        self._successor: NodeId | None = None  # the successor that was probed last
         self.due_at = math.inf
 
     def on_neighbours(self, peers: Collection[NodeId] | None, now: float) -> None:
@@ -43,7 +43,7 @@ class Strangers:
             self.due_at = now + self._pause_s()
 
     def take_successor(self, *, are_dying: bool) -> NodeId | None:
-        """While many members are dying, return the next living member in the ring, unless it had its probe."""
+        """During a mass failure (`are_dying`), return the next live member in the ring, unless it was probed."""
         if not are_dying:
             self._successor = None
             return None
@@ -56,7 +56,7 @@ class Strangers:
         return self._successor
 
     def take_random(self, now: float, *, is_crowded: bool) -> NodeId | None:
-        """Return a random member that is no neighbour, if its probe is due. A crowd skips this probe."""
+        """Return a random non-neighbour, if such a probe is due. During a join storm the probe is skipped."""
         if now < self.due_at:
             return None
         self.due_at = now + self._pause_s()
@@ -65,7 +65,7 @@ class Strangers:
 
     @property
     def is_large(self) -> bool:
-        """Whether this is a large overlay of few links."""
+        """Whether the overlay is partial and the cluster is large."""
         return self._neighbours is not None and self._membership.live_count >= self._settings.crowd_members_min
 
     def _pause_s(self) -> float:
@@ -74,5 +74,8 @@ class Strangers:
 
 
 def _place(node: NodeId) -> str:
-    """Order ids by their random ends. Members with similar names often share a machine, and die together."""
+    """Return a node's ring position: its id reversed, so that the random suffix decides the order.
+
+    Members with similar names often share a machine, and die together.
+    """
     return node[::-1]

@@ -1,7 +1,7 @@
 """The suspicion timeout: how long a suspect has to refute. Lifeguard section IV-B (memberlist's `suspicion.go`).
 
-A lone accuser may itself be the one that is slow, so a single accusation gives the suspect `max`. Each independent
-confirmation makes that less likely and shortens the time, the first ones most, down to `min`:
+A lone accuser may itself be the slow node, so a single accusation gives the suspect `max`. Each independent
+confirmation makes that less likely, and shortens the timeout towards `min`. The first confirmations shorten it most:
 
     timeout = max - ln(c + 1) / ln(k + 1) * (max - min)        c confirmations of k wanted
 """
@@ -17,18 +17,21 @@ __all__ = ("Suspicion", "Suspicions", "confirmations_wanted", "timeout_min_s", "
 
 
 def timeout_min_s(settings: SwimSettings, member_count: int) -> float:
-    """The least time to refute in a cluster of this size, seconds: news takes about log n periods to reach all."""
+    """Return the least suspicion timeout for this cluster size.
+
+    Gossip takes about log n periods to reach all members.
+    """
     return settings.suspicion_multiplier * max(1.0, math.log10(max(1, member_count))) * settings.probe_interval_s
 
 
 def confirmations_wanted(settings: SwimSettings, member_count: int) -> int:
-    """Lifeguard's k; 0 where there are not that many others who could confirm."""
+    """Return Lifeguard's k; 0 if the cluster has too few other members to confirm that often."""
     wanted = max(0, settings.suspicion_multiplier - 2)
     return wanted if member_count - 2 >= wanted else 0
 
 
 def timeout_s(confirmed: int, wanted: int, shortest: float, longest: float) -> float:
-    """Time to refute after `confirmed` of `wanted` confirmations, seconds."""
+    """Return the suspicion timeout in seconds, after `confirmed` of `wanted` confirmations."""
     if wanted < 1:
         return shortest
     return max(shortest, longest - math.log(confirmed + 1) / math.log(wanted + 1) * (longest - shortest))
@@ -39,14 +42,14 @@ class Suspicion:
 
     Args:
         accuser: The first accuser.
-        member_count: Members alive or suspect, ourselves included.
+        member_count: Members that are alive or suspect, including this node.
         settings: For the multipliers.
-        now: When we heard of it.
+        now: When this node learned of the suspicion.
 
     Attributes:
-        started: When we heard of it.
-        deadline: When the suspect is dead unless it refutes.
-        is_silent: We have heard nothing from the suspect itself since then.
+        started: When this node learned of the suspicion, plus any time for which it was stalled since.
+        deadline: When the suspect is declared dead, unless it refutes.
+        is_silent: Whether no message has come from the suspect since the suspicion began.
     """
 
     __slots__ = ("_accusers", "_at_latest", "_longest", "_shortest", "_wanted", "deadline", "is_silent", "started")
@@ -55,7 +58,7 @@ class Suspicion:
         self._shortest = timeout_min_s(settings, member_count)
         self._longest = self._shortest * settings.suspicion_max_multiplier
         self._wanted = confirmations_wanted(settings, member_count)
-        # A few; half the cluster may be suspects, and a set takes 200 bytes.
+        # A tuple, because there are few accusers, a set takes 200 bytes, and half the cluster may be suspect.
         self._accusers: tuple[NodeId, ...] = (accuser,)
         self.started = now
         self.is_silent = True
@@ -72,18 +75,21 @@ class Suspicion:
         self.deadline = self._deadline()
 
     def hasten(self, deadline: float) -> None:
-        """There is proof: wait no longer than this."""
+        """Cap the deadline, because there is proof of the failure (a refused connection)."""
         self._at_latest = min(self._at_latest, deadline)
         self.deadline = self._deadline()
 
     def postpone(self, lag_s: float) -> None:
-        """We ourselves were not running for a while; that time does not count against the suspect."""
+        """Delay the deadline by a stall of this node, which must not count against the suspect."""
         self.started += lag_s
         self._at_latest += lag_s
         self.deadline = self._deadline()
 
     def extend(self, until: float, latest_s: float) -> bool:
-        """Wait until `until`, at most `latest_s` after the start. Returns False if there is proof, or no time left."""
+        """Move the deadline to `until`, but at most `latest_s` after the start.
+
+        Return False if nothing changed, because proof caps the deadline or no time is left.
+        """
         until = min(until, self.started + latest_s)
         if self._at_latest <= self.deadline or until <= self.deadline:
             return False
@@ -96,15 +102,17 @@ class Suspicion:
 
 
 class Suspicions:
-    """All suspects of one node, and which is due first: asked after every input, also when half the cluster is gone.
+    """The suspicion timers of one node.
+
+    A heap keeps `next_deadline` cheap: it runs after every input, and half the cluster may be suspect.
 
     Attributes:
-        by_peer: The time that each has; for reading.
+        by_peer: The timer of each suspect. Callers only read it.
     """
 
     def __init__(self) -> None:
         self.by_peer: dict[NodeId, Suspicion] = {}
-        self._due: list[tuple[float, NodeId]] = []  # a heap; what is out of date in it is dropped when it comes up
+        self._due: list[tuple[float, NodeId]] = []  # a heap; stale entries are dropped when they reach the top
 
     def __len__(self) -> int:
         return len(self.by_peer)
@@ -117,21 +125,21 @@ class Suspicions:
         self._plan(peer)
 
     def drop(self, peer: NodeId) -> None:
-        """Idempotent."""
+        """Remove a peer's timer, if it has one."""
         self.by_peer.pop(peer, None)
 
     def confirm(self, peer: NodeId, accuser: NodeId) -> None:
-        """See `Suspicion.confirm`."""
+        """Add an accuser's confirmation to a suspect's timer."""
         self.by_peer[peer].confirm(accuser)
         self._plan(peer)
 
     def hasten(self, peer: NodeId, deadline: float) -> None:
-        """See `Suspicion.hasten`."""
+        """Cap a suspect's deadline, because there is proof of its failure."""
         self.by_peer[peer].hasten(deadline)
         self._plan(peer)
 
     def postpone(self, lag_s: float) -> None:
-        """See `Suspicion.postpone`."""
+        """Delay all deadlines by a stall of this node."""
         for peer, suspicion in self.by_peer.items():
             suspicion.postpone(lag_s)
             self._plan(peer)
@@ -143,7 +151,7 @@ class Suspicions:
                 self._plan(peer)
 
     def heard(self, peer: NodeId) -> None:
-        """Something came from this peer, suspect or not."""
+        """Record that a message came from a peer. It has no effect unless the peer is a suspect."""
         suspicion = self.by_peer.get(peer)
         if suspicion is not None:
             suspicion.is_silent = False

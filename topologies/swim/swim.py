@@ -1,56 +1,61 @@
 """The SWIM protocol core: one node's view of which members are alive.
 
-The problem: each of n nodes must know which others are alive, without a central watcher, at a cost per node that does
-not grow with n. SWIM (Das, Gupta, Motivala, DSN 2002) has each node probe one member per interval, directly and then
-through helpers (`probe`), gives a member that did not answer time to refute (`suspicion`), and lets the news ride on
-the probes (`dissemination`). A table gives the precedence of claims (`membership`). From Lifeguard (Dadgar, Phillips,
-Currey, 2017): suspicions shortened by independent confirmations, each message to a suspect tells it first that it is
-one, and a node that gets no answers doubts itself first (`awareness`). From memberlist: a gossip round of its own while
-there is news, and push-pull.
+The problem: each of n nodes must know which others are alive, without a central monitor, at a cost per node that does
+not grow with n. In SWIM (Das, Gupta, Motivala, DSN 2002), each node probes one member per interval, directly and then
+through helpers (`fdn.topologies.swim.probe`). A member that does not reply gets time to refute
+(`fdn.topologies.swim.suspicion`). Updates are piggybacked on the probes (`fdn.topologies.swim.dissemination`).
+
+An update is a *claim*: a member's status and incarnation. `fdn.topologies.swim.membership` defines their precedence. An
+*accusation* is a SUSPECT or DEAD claim, and a *verdict* is a DEAD claim.
+
+From Lifeguard (Dadgar, Phillips, Currey, 2017): independent confirmations shorten a suspicion, each message to a
+suspect carries the suspicion, and a node that gets no replies slows its own probes (`fdn.topologies.swim.awareness`).
+From memberlist: dedicated gossip rounds while claims are queued, and push-pull.
 
 Where we depart, and why:
 
-- Connections are evidence. A connection that ended has its peer probed at once; a refused redial proves that the
+- Connections are evidence. When a connection ends, its peer is probed at once. A refused redial proves that the
   member's listener is gone, so the suspect has one probe interval to refute instead of several.
-- DEAD is not final (see `membership`). A node that hears from a member that it holds dead tells it so, and the member
-  refutes: that is how a stopped process comes back and a partition heals, once a node has dialled (`healer`).
-- DEAD that arrives by push-pull about a member that we hold alive only makes it suspect: after a partition each side
-  holds the whole other side dead, and one exchange would otherwise declare every member dead again. The same holds for
-  a verdict whose author was itself accused just now: it may have been isolated, and its old messages arrive when it
-  returns.
-- A node that still suspects a member tells it directly every two or three intervals: if it lives, it answers that it
-  has refuted long ago. So does any node that hears a suspicion which it knows to be refuted. Gossip reaches all but a
-  few, and those would declare it dead; once is not enough, since the network may be parted just then.
-- Under an overlay of few links (`Neighbours`) neighbours alone are probed, by way of their other neighbours, whom they
-  name in their Acks; suspicions and verdicts spread by gossip along the links. Every member still hears of every other.
-  Each neighbour is told each claim once (`flood`), not some log n random members: the links reach every member. But a
-  link that was lost has its peer probed though it is a neighbour no more, and now and then each node probes a member
-  that is none (`strangers`). In a large cluster, two neighbours take turns to probe each other (`probe`), and many
-  deaths at once have rules of their own (`deaths`).
-- Time when this node itself did not run (a stopped process, a long pause of the host) counts against no peer: all
-  timers that would accuse a peer move by as much. After more than a probe interval its probes begin again: the others
-  have closed the links over which it had asked, and it would accuse them for not answering.
-- While a crowd arrives (`crowd`), silence proves little: probes and suspicions last longer, and a member that many
-  joiners dial answers them in batches. A joiner does not pass on its first member list, which is news to no other
-  member. Silence proves as little on a `Starved` machine, where a crowd shows before any joiner has dialled.
+- DEAD is not final. A node that gets a message from a member that it believes dead replies with the verdict, and the
+  member refutes. Thus a stopped process comes back, and a partition heals once a node has dialled
+  (`fdn.topologies.healer`).
+- A verdict that arrives by push-pull only makes a live member suspect. After a partition each side believes the whole
+  other side dead, and one exchange would otherwise kill every member again. A verdict by a recently accused author is
+  treated alike: that author may have been isolated, and its old messages arrive when it returns.
+- A node that still suspects a member reminds it every two or three intervals; a live member replies with its
+  refutation. Any node that receives an already refuted suspicion replies with the refutation too. Gossip misses a few
+  nodes, which would otherwise declare the member dead. One reminder is not enough, because the network may be
+  partitioned just then.
+- Under a partial overlay (`Neighbours`), only neighbours are probed regularly. The helpers are the target's other
+  neighbours, which it names in its Acks. Claims are flooded along the links (`fdn.topologies.swim.flood`), and still
+  reach every member. A lost link's peer is probed even if it has stopped being a neighbour, and so is an occasional
+  non-neighbour (`fdn.topologies.swim.strangers`). In a large cluster two neighbours take turns to probe each other, and
+  mass failures have their own rules (`fdn.topologies.swim.deaths`).
+- A stall of this node (a stopped process, a paused host) counts against no peer: all timers that would accuse a peer
+  are delayed by as much. After more than a probe interval, the probes restart. The peers have closed the links that
+  carried them, and would otherwise be accused of not replying.
+- During a join storm (`fdn.topologies.swim.crowd`), silence proves little, so probes and suspicions last longer. A
+  member that many joiners dial admits them in batches. A joiner does not gossip its first member list, which the other
+  members already know. Timeouts are also extended on a `Starved` machine, where a storm shows before any joiner has
+  dialled.
 
 The driver's duties, in order:
 
-1. Build the core with our own claim: ALIVE, incarnation (boot generation, 0), all endpoints known.
-2. For each input call `handle(input, now)` and carry out the effects in their order: `MemberChanged` comes before the
-   `Send`s that it calls for, so that the overlay can open a link first. `Send` never waits and may fail.
-3. Where claims are also broadcast, hand in what arrives that way as `Told`: gossip is then for what a broadcast missed.
-   The origin of a claim (`by`) broadcasts it.
-4. Give `Met` for each HELLO and WELCOME of a member that was believed (not of clients), `Evidence` when a link to a
-   member ends, its redial is refused or times out; not of links to addresses that a member no longer has.
-5. On `Refuted` greet with the new incarnation from then on.
-6. A `Send` to a peer that is no neighbour (dead, or just met) needs a connection made for it: without one the peer
-   never learns that it must refute. And a driver that stops believing a dead peer's connection must end it, or tell the
-   peer so: a process that was stopped and goes on would otherwise talk into that connection for ever.
-7. Call `handle(Tick(), now)` when `next_deadline()` has come; ask for it again after every input. One that notices that
-   it runs late itself says so (`Late`), and reads what has come meanwhile before the `Tick`.
-8. On `Admitted` tell the other members the joiners' claims, in a `Gossip` with `is_told`.
-9. To leave: `LeaveCluster`, carry out its effects, let the links flush, stop.
+1. Build the core with this node's own claim: ALIVE, incarnation (boot generation, 0), all endpoints known.
+2. For each input call `handle(input, now)`, and carry out the effects in their order. `MemberChanged` comes before the
+   `Send`s that it causes, so that the overlay can open a link first. `Send` never waits and may fail.
+3. If claims are also broadcast, feed them as `Told`; gossip then only repairs what a broadcast missed. The origin of a
+   claim (`by`) broadcasts it.
+4. Feed `Met` for each accepted HELLO and WELCOME of a member (not of a client). Feed `Evidence` when a link to a member
+   ends, or its redial is refused or times out. Leave out links to a member's former addresses.
+5. After `Refuted`, use the new incarnation in handshakes.
+6. Open a connection for a `Send` to a non-neighbour (dead, or just met). Otherwise that peer never learns that it must
+   refute. If the driver stops trusting a dead peer's connection, it must close it or notify the peer. A resumed process
+   would otherwise write to that connection for ever.
+7. Call `handle(Tick(), now)` when `next_deadline()` has come; query the deadline again after every input. A driver that
+   runs late feeds `Late`, and then the messages that arrived meanwhile, before the `Tick`.
+8. On `Admitted`, send the joiners' claims to the other members, in a `Gossip` with `is_told`.
+9. To leave: feed `LeaveCluster`, carry out its effects, let the links flush, and stop.
 """
 
 import math
@@ -115,10 +120,10 @@ __all__ = ("Swim",)
 
 _LIVE = (Status.ALIVE, Status.SUSPECT)
 _REASON_CHARS_MAX = 512
-_PAUSE_INTERVALS = 3.0  # a pause this long means that another member's probe of us has failed
-_PAUSES_APART = 30.0  # intervals between two such pauses that are told
-_SETTLED_INTERVALS = 3.0  # after the last arrival of a crowd, when views are compared
-_DOUBTED_INTERVALS = 10.0  # after a member's return, while its old verdicts still circulate
+_PAUSE_INTERVALS = 3.0  # after a stall this long, another member's probe of this node has failed
+_PAUSES_APART = 30.0  # least probe intervals between two pre-emptive refutations after stalls
+_SETTLED_INTERVALS = 3.0  # from the last arrival of a join storm until member lists are compared
+_DOUBTED_INTERVALS = 10.0  # how long a returned member's verdicts are doubted, while old ones still circulate
 _BUSY = Gossip((), is_busy=True)
 _STARVED_TURNS_SKIPPED = 3
 _EVERYBODY = NodeId("")  # the sender of a claim that came by broadcast
@@ -128,10 +133,11 @@ class Swim:
     """One node's membership core.
 
     Args:
-        me: Our claim about ourselves: ALIVE, with all that others need to reach us.
+        me: This node's claim about itself: ALIVE, with all the endpoints that other members need.
         settings: Intervals and limits.
         rng: Seeded by the driver; the only source of randomness.
-        is_overloaded: Returns whether the machine lacks processors just now. Asked after a pause, which it explains.
+        is_overloaded: Returns whether the machine is short of processor time right now. It is called after a stall,
+            which overload would explain, and when joiners are admitted.
 
     Attributes:
         is_joining: Set by the driver while this node waits for its first member list; the seed may be busy.
@@ -155,7 +161,7 @@ class Swim:
         self._deaths = Deaths(settings)
         self._exchange = Exchange(self._membership, settings, rng)
         self.is_joining = False
-        self._neighbours: frozenset[NodeId] | None = None  # None: all members
+        self._neighbours: frozenset[NodeId] | None = None  # None under a full mesh
         self._doubted_until: dict[NodeId, float] = {}  # members that have refuted an accusation
         self._remind_at = 0.0
         self._rise_at = 0.0
@@ -163,42 +169,48 @@ class Swim:
         self._last_now: float | None = None
         self._due: float | None = None
         self._due_is_known = False
-        self._is_broadcast = False  # whether what is being heard reaches all without us
+        self._is_broadcast = False  # whether the claims being applied reach all members without this node's gossip
         self._out: list[Effect] = []
         self._suspicion_count = self._death_count = self._refutation_count = 0
         self._ignored_count = self._pause_count = 0
 
     @property
     def me(self) -> MemberClaim:
-        """What we say of ourselves."""
+        """This node's claim about itself."""
         return self._membership.me
 
     def members(self, now: float | None = None) -> Mapping[NodeId, MemberClaim]:
-        """All claims, ours included, as a new map. Ages count up to `now`, or up to the last input."""
+        """Return all claims, including this node's, as a new map. Ages count up to `now`, or up to the last input."""
         return {claim.subject: claim for claim in self._membership.claims(now or self._last_now or 0.0)}
 
     def held(self, peer: NodeId) -> MemberClaim | None:
-        """What we believe of one other member."""
+        """Return the claim about another member, or None."""
         return self._membership.get(peer)
 
     def rtt_s(self, peer: NodeId) -> float | None:
-        """Smoothed round trip of direct probes in seconds, None until there was one."""
+        """Return the smoothed round trip of direct probes in seconds; None before the first."""
         return self._prober.rtt_s(peer)
 
     def least_rtt_s(self, peer: NodeId) -> float | None:
-        """Shortest round trip of direct probes in seconds, None until there was one."""
+        """Return the shortest round trip of direct probes in seconds; None before the first."""
         return self._prober.least_rtt_s(peer)
 
     def is_crowded(self, now: float) -> bool:
-        """Whether many members of a large cluster have arrived recently, wait at a seed, or lack processor time."""
+        """Return whether a join storm is in progress.
+
+        The signs are joiners that wait at a seed, or, in a large cluster, many recent arrivals or CPU starvation.
+        """
         return self._crowd.is_present(self._membership.live_count, now)
 
     def is_starved(self, now: float) -> bool:
-        """Whether this machine has lacked processors recently."""
+        """Return whether this machine has been short of processor time recently."""
         return self._crowd.is_starved(now)
 
     def is_patient(self, now: float) -> bool:
-        """Whether silence proves little just now, whatever the size of the cluster."""
+        """Return whether all peers may be slow, so that timeouts are extended.
+
+        That is so while this node is joining, its machine is starved, or a join storm is in progress.
+        """
         return self.is_joining or self.is_starved(now) or self.is_crowded(now)
 
     @property
@@ -228,16 +240,16 @@ class Swim:
         )
 
     def handle(self, input: Input, now: float) -> list[Effect]:
-        """Take in one input.
+        """Process one input.
 
         Args:
-            input: What happened.
+            input: The event to process.
             now: Monotonic seconds.
 
         Returns:
-            What to do, in this order.
+            The effects, in the order in which to carry them out.
         """
-        if isinstance(input, Late):  # before the probes that begin again after a pause
+        if isinstance(input, Late):  # first, so that the probes that restart after a stall use the new score
             self._awareness.late(input.lag_s / self._settings.ack_timeout_s)
             self._deaths.late_at = now
         elif isinstance(input, Starved):
@@ -268,8 +280,8 @@ class Swim:
         return out
 
     def next_deadline(self) -> float | None:
-        """When the next `Tick` is due; may have passed already. None: nothing to wait for."""
-        if not self._due_is_known:  # it is asked for after every input, and looked at again with the next one
+        """Return when the next `Tick` is due, which may be in the past; None if no timer is running."""
+        if not self._due_is_known:  # cached: the driver calls this after every input, and `handle` before the next
             self._due_is_known = True
             self._due = self._find_deadline()
         return self._due
@@ -294,6 +306,7 @@ class Swim:
 
     @property
     def _has_preview(self) -> bool:
+        """Whether this node is still joining, but already knows a huge member list: the seed's preview of its batch."""
         return self.is_joining and self._membership.live_count > HUGE_MEMBERS
 
     @property
@@ -303,6 +316,7 @@ class Swim:
     # -- inputs
 
     def _allow_for_pause(self, now: float) -> None:
+        """Detect a stall of this node from a missed deadline, and keep it from counting against any peer."""
         due, last_now = self.next_deadline(), self._last_now
         self._last_now = now
         if due is None or last_now is None:
@@ -311,7 +325,8 @@ class Swim:
         if lag_s <= self._settings.ack_timeout_s:
             return
         self._pause_count += 1
-        if self.is_starved(last_now) or self._is_overloaded():  # the pause has kept the driver from looking twice
+        # the stall has kept the driver from its second check of the load
+        if self.is_starved(last_now) or self._is_overloaded():
             self._admission.starved_at = now
         self._suspicions.postpone(lag_s)
         if lag_s <= self._settings.probe_interval_s:
@@ -322,7 +337,7 @@ class Swim:
                 self._come_back(lag_s, now)
 
     def _come_back(self, lag_s: float, now: float) -> None:
-        """After a pause in which others must have accused us: refute before we are told, and hear what we missed."""
+        """Refute pre-emptively after a stall in which peers must have accused this node, and start a push-pull."""
         # A message to every member would slow all of them further.
         if now < self._back_again_at or self.is_starved(now):
             return
@@ -351,7 +366,8 @@ class Swim:
             self._prober.share(self._neighbours is not None and self._prober.is_large, now)
             probes = self._prober.probes_count
             self._carry_out(self._prober.tick(now), now)
-            if self._prober.probes_count > probes and self.is_starved(now):  # silence proves little there anyway
+            # on a starved machine silence proves little, so probe less often
+            if self._prober.probes_count > probes and self.is_starved(now):
                 self._prober.skip_turn(now + _STARVED_TURNS_SKIPPED * self._settings.probe_interval_s)
             is_crowded = self._has_preview or self.is_crowded(now)
             successor = self._strangers.take_successor(are_dying=now < self._deaths.many_until)
@@ -402,7 +418,7 @@ class Swim:
                 if message.is_busy and self._is_live(sender):
                     self._crowd.on_announced(now)
             case PushPull():
-                if self.is_joining:  # the seed lives, and has more urgent work than this node's probe
+                if self.is_joining:  # the seed is alive, and has more urgent work than this node's probe
                     self._prober.forget(sender)
                 if message.reply:
                     self._answer_push_pull(sender, now, reply=False)
@@ -420,7 +436,8 @@ class Swim:
             and not any(claim.subject == sender and claim.status is Status.LEFT for claim in message.claims)
         )
         if (accused or refutations != self._refutation_count) and not isinstance(message, Ping):
-            self._send(sender, Gossip(self._claims_for(sender)))  # an Ack has carried it otherwise
+            # after a Ping, the Ack has already carried these claims
+            self._send(sender, Gossip(self._claims_for(sender)))
         if lives_in_the_past:
             self._send(sender, Gossip((self.me,)))
         if is_behind and not isinstance(message, PushPull):
@@ -429,16 +446,16 @@ class Swim:
                 self._send(sender, Gossip(refuted))
 
     def _is_known_to_all(self, message: Message) -> bool:
+        """Return whether all members get a message's claims anyway, so that this node need not gossip them."""
         if isinstance(message, PushPull):
             return self.is_joining and self._settings.crowd_intervals_max > 0 and len(message.claims) > BATCHES_FROM
         return isinstance(message, Gossip) and message.is_told
 
     def _accuses_a_past_life(self, message: Message) -> bool:
-        """Return whether the sender repeats an accusation that this node has refuted, and that gossip no longer
-        corrects.
+        """Return whether a message accuses an earlier incarnation of this node: its sender missed the refutation.
 
-        An ordinary answer is no refutation. The sender would declare this node dead, and only a push-pull would correct
-        it.
+        Gossip may have stopped carrying the refutation, and an ordinary reply does not refute. The sender would declare
+        this node dead, and only a push-pull would correct it.
         """
         me = self.me
         return not self._left and any(
@@ -456,20 +473,25 @@ class Swim:
             return
         if self._neighbours is None or target in self._neighbours:
             self._carry_out(self._prober.help(sender, seq, target, now), now)
-        else:  # no longer a neighbour: if many members fall silent, each helper would have to open a link
+        else:  # not a neighbour: if many members fell silent, each helper would have to open a link
             self._send(sender, Nack(seq, self._claims_for(sender)))
 
     def _holds(self, claim: MemberClaim, now: float) -> bool:
+        """Add a joiner to the waiting batch if it must wait, and return whether it was added."""
         held = self._membership.get(claim.subject)
         if self._left or flaw(claim, held) or (held is not None and held.incarnation[0] >= claim.incarnation[0]):
             return False
         if not self._admission.holds(claim, now, is_large=self._membership.live_count >= BATCHES_FROM):
             return False
-        if now < self._crowd.announce_at:  # otherwise the next tick tells all
+        if now < self._crowd.announce_at:  # otherwise the next tick announces the storm to all joiners
             self._send(claim.subject, _BUSY)
         return True
 
     def _on_waiting(self, joiner: NodeId, message: Message) -> None:
+        """Process a message from a joiner that waits for its batch.
+
+        Only a departure or a request for the list counts.
+        """
         if any(claim.subject == joiner and claim.status is Status.LEFT for claim in message.claims):
             self._admission.forget(joiner)
         elif isinstance(message, PushPull | Compare):
@@ -480,7 +502,8 @@ class Swim:
         held = self._membership.get(claim.subject)
         if held is None:
             return
-        # The sender does not know the claim against it, or its higher incarnation. Tell it, so that it refutes.
+        # The peer does not know of the claim against it, or of its higher incarnation. Send the claim, so that it
+        # refutes.
         if held.status is not Status.ALIVE or held.incarnation > claim.incarnation:
             self._send(claim.subject, Gossip((self._membership.dated(held, now),)))
 
@@ -518,7 +541,7 @@ class Swim:
             if peers is None or peer in peers:
                 self._prober.watch(peer, now)
                 self._tell_proven_deaths(peer, now)
-            elif self.is_patient(now):  # its answer would need two new connections, and a seed has hundreds to give
+            elif self.is_patient(now):  # its Ack would need two new connections, and a seed has hundreds of peers
                 self._prober.excuse(peer)
         if peers is not None:
             self._teller.news.follow(self._prober.watched)
@@ -529,10 +552,10 @@ class Swim:
         self._is_broadcast = False
 
     def _remind(self, now: float) -> None:
-        """Repeat each suspicion to its suspect. For a non-neighbour ask a neighbour, or the suspect would hear from
-        every node.
+        """Repeat each suspicion to its suspect, which replies with its refutation if it is alive.
 
-        By then gossip has spread any refutation. A node that it missed would otherwise wait for a push-pull.
+        Suspicions of non-neighbours go to a random neighbour instead, or the suspect would get a message from every
+        node. By then gossip has spread any refutation. A node that gossip missed would otherwise wait for a push-pull.
         """
         self._remind_at = self._next_reminder_at(now)
         strangers = []
@@ -555,6 +578,7 @@ class Swim:
             self._send(neighbour, Gossip(tuple(claim for claim in held if claim is not None)))
 
     def _admit(self, now: float) -> None:
+        """Advance the waiting batch: send the next previews, wait while they are processed, or admit the joiners."""
         admission, size = self._admission, self._settings.push_pull_claims_max
         is_overloaded = self._is_overloaded()
         if readers := admission.preview(now, is_overloaded=is_overloaded):
@@ -587,17 +611,17 @@ class Swim:
     # -- claims
 
     def _hear(self, message: Message, subjects: Mapping[NodeId, MemberClaim], sender: NodeId, now: float) -> bool:
-        """Take in what a message claims.
+        """Apply the claims of a message.
 
         Args:
-            message: Holds the claims.
-            subjects: The last one of each subject: with more, a forged message could raise its incarnation by many
-                steps.
-            sender: Of the message.
+            message: The received message.
+            subjects: The message's last claim about each subject. If all its claims counted, one forged message could
+                raise an incarnation by many steps.
+            sender: The sender of the message.
             now: Monotonic seconds.
 
         Returns:
-            Whether some of it may be about an outdated incarnation.
+            Whether a claim may be about an outdated incarnation.
         """
         count = len(message.claims)
         self._ignored_count += max(0, count - CLAIMS_MAX)
@@ -611,7 +635,7 @@ class Swim:
                 if waiting:
                     waiting.pop(subject, None)
                 continue
-            if held is not None:  # most of what is heard is known, and while half the cluster falls silent it is much
+            if held is not None:  # fast path for known claims, which are most, and are many in a mass failure
                 incarnation, status = claim.incarnation, claim.status
                 if incarnation == held.incarnation:
                     if status is held.status and (
@@ -629,12 +653,13 @@ class Swim:
         return is_behind
 
     def _doubts(self, accuser: NodeId, now: float) -> bool:
-        """Whether a member may have reached its verdicts while it was cut off."""
+        """Return whether a member may have issued its verdicts while it was cut off."""
         held = self._membership.get(accuser)
         is_accused = held is not None and held.status in (Status.SUSPECT, Status.DEAD)
         return is_accused or now < self._doubted_until.get(accuser, -math.inf)
 
     def _apply(self, claim: MemberClaim, sender: NodeId, now: float) -> None:
+        """Apply one claim: ignore it, refute it, count it as a confirmation, or store it in the member table."""
         subject, me = claim.subject, self._membership.me
         held = me if subject == me.subject else self._membership.get(subject)
         confirms = (
@@ -643,7 +668,7 @@ class Swim:
         if held is not None and not (
             self._suspicions.by_peer[subject].wants(claim.by) if confirms else outranks(claim, held)
         ):
-            return  # most of what is heard is known
+            return  # most received claims are already known
         if flaw(claim, held) is not None or _leaps(claim, held):
             self._ignored_count += 1
             return
@@ -660,12 +685,12 @@ class Swim:
             self._on_changed(change, now, sender)
 
     def _defend(self, heard: MemberClaim, sender: NodeId, now: float) -> None:
-        """Answer news of ourselves that outranks what we say."""
+        """Refute a claim about this node that outranks its own, by raising the incarnation."""
         if self._left:
             return
         if heard.status is Status.ALIVE:
             # A peer holds a higher incarnation of this node: a data directory was restored, or the node runs twice. Two
-            # running copies would outbid each other for ever, so this step is rate-limited.
+            # such processes would outbid each other for ever, so this step is rate-limited.
             if now < self._rise_at:
                 return
             self._rise_at = now + self._settings.probe_interval_s
@@ -681,6 +706,7 @@ class Swim:
         self._spread(self.me, now)
 
     def _on_changed(self, change: MemberChanged, now: float, sender: NodeId) -> None:
+        """Emit a change of the member table, gossip it, and update the probes, timers and history that depend on it."""
         before, after, peer = change.before, change.after, change.subject
         self._out.append(change)
         self._prober.is_large = self._membership.live_count > STRETCH_ABOVE
@@ -692,13 +718,14 @@ class Swim:
             self._statements.forget(peer)
             self._doubted_until.pop(peer, None)
             return
-        if before is not None or after.status is not Status.ALIVE:  # a join needs no witnesses
+        if before is not None or after.status is not Status.ALIVE:  # a plain join is not worth a history entry
             self._statements.add(after, sender, now)
         is_arrival = after.status in _LIVE and (before is None or before.status not in _LIVE)
         if is_arrival or after.status is Status.ALIVE:
             self._on_arrival(now)
         is_met = is_arrival and peer == sender and after.status is Status.ALIVE
-        if not (is_met and self.is_joining and self._membership.live_count == 1):  # only the seed would hear of itself
+        # the only receiver would be the seed itself
+        if not (is_met and self.is_joining and self._membership.live_count == 1):
             self._spread(after, now)
         self._teller.news.waiting_for(sender).pop(peer, None)
         is_neighbour = self._neighbours is not None and peer in self._neighbours
@@ -706,7 +733,7 @@ class Swim:
             self._death_count += after.status is Status.DEAD
             self._exchange.forget(peer)
             if now < self._deaths.many_until + _SETTLED_INTERVALS * self._settings.probe_interval_s:
-                # Many deaths have torn the overlay, so some of their news may be lost. Compare once they have ended.
+                # A mass failure has broken links, so some claims may be lost. Compare lists once it has ended.
                 self._exchange.due_at = now + 2 * _SETTLED_INTERVALS * self._settings.probe_interval_s
             self._prober.unwatch(peer)
             if is_neighbour:
@@ -733,13 +760,16 @@ class Swim:
             self._out += self._exchange.push(peer, now=now, reply=True)
 
     def _announce_crowd(self, now: float) -> None:
-        """Ask the joiners for patience, and the members that probe us: they hear of the joiners only with a batch."""
+        """Announce a join storm to the waiting joiners and the linked members, so that they extend their timeouts.
+
+        The members need the announcement because they learn of the joiners only when the batch is admitted.
+        """
         self._crowd.on_announcing(now)
         self._out += [Send(peer, _BUSY) for peer in dict.fromkeys((*self._linked(), *self.waiting))]
 
     def _on_arrival(self, now: float) -> None:
         self._crowd.on_arrival(now)
-        if self._has_preview:  # any other joiner's answer would end the wait
+        if self._has_preview:  # a push-pull with another joiner would end the wait too early
             self._exchange.due_at = now + PREVIEW_S_MAX
         elif self.is_crowded(now):  # a member without neighbours may have missed a batch
             settled_at = now + _SETTLED_INTERVALS * self._settings.probe_interval_s
@@ -763,7 +793,7 @@ class Swim:
         verdict = msgspec.structs.replace(held, status=Status.DEAD, by=self.me.subject, reason=reason)
         self._apply(verdict, self.me.subject, now)
 
-    # -- telling others
+    # -- sending
 
     def _carry_out(self, events: list[ProbeEvent], now: float) -> None:
         for event in events:
@@ -783,16 +813,16 @@ class Swim:
 
     def _spread(self, claim: MemberClaim, now: float) -> None:
         if (self._is_broadcast and claim is not self.me) or self._deaths.is_moot(claim, now):
-            self._teller.news.forget(claim.subject)  # what was being said of it is out of date
+            self._teller.news.forget(claim.subject)  # the queued claims about this member are outdated
         else:
             self._teller.spread(claim, now)
 
     def _linked(self) -> list[NodeId]:
-        """Return the peers that this node may contact unasked."""
+        """Return the peers for gossip and push-pull: the live neighbours, or all live members under a full mesh."""
         return self._membership.live() if self._neighbours is None else self._prober.watched
 
     def _is_live(self, peer: NodeId) -> bool:
-        """Whether this is another member that is alive or suspect."""
+        """Return whether a peer is another member that is alive or suspect."""
         held = self._membership.get(peer)
         return held is not None and held.status in _LIVE
 
@@ -810,7 +840,7 @@ class Swim:
         if peer in self.waiting:
             self._admission.on_ready(peer)
         elif answer := self._exchange.answer(peer, now, reply=reply):
-            self._tell_proven_deaths(peer, now)  # in the list, a verdict only begins a suspicion
+            self._tell_proven_deaths(peer, now)  # a verdict inside a push-pull would only start a suspicion
             self._out += answer
 
     def _tell_proven_deaths(self, peer: NodeId, now: float) -> None:
@@ -824,6 +854,6 @@ class Swim:
 def _leaps(claim: MemberClaim, held: MemberClaim | None) -> bool:
     """Return whether a claim raises the incarnation so far that a few more would leave its subject unable to refute."""
     generation, counter = claim.incarnation
-    if held is None:  # it may have refuted many lies before we heard of it
+    if held is None:  # it may have refuted many false claims before this node learned of it
         return counter > COUNTER_FIRST_MAX
     return counter - (held.incarnation[1] if held.incarnation[0] == generation else 0) > COUNTER_LEAP_MAX

@@ -16,11 +16,11 @@ __all__ = ("Teller",)
 
 
 class Teller:
-    """One node's outgoing news.
+    """One node's outgoing gossip.
 
     Attributes:
-        news: The claims that still have to be told.
-        due_at: When to call `gossip` next, while there is news.
+        news: The queue of claims that still have to be sent.
+        due_at: When to call `gossip` next, while the queue is not empty.
     """
 
     def __init__(
@@ -30,25 +30,25 @@ class Teller:
         self._suspicions = suspicions
         self._settings = settings
         self._rng = rng
-        self._all_told_at = -math.inf  # when silent suspects last heard the news
+        self._all_told_at = -math.inf  # the last round that could include silent suspects
         self.news: Dissemination | Flood = Dissemination(subjects_max=settings.members_max)
         self.due_at = 0.0
 
     def on_overlay(self, *, has_few_links: bool) -> None:
-        """Flood the neighbours in an overlay of few links, and choose members at random otherwise."""
+        """Choose the queue: flooding under a partial overlay, and random gossip otherwise. Queued claims carry over."""
         if has_few_links != isinstance(self.news, Flood):
             former, self.news = self.news, Flood() if has_few_links else Dissemination(self._settings.members_max)
             for claim in former.claims():
                 self.news.put(claim)
 
     def spread(self, claim: MemberClaim, now: float, *, confirms: bool = False) -> None:
-        """Pass on a claim that has won, or a further accuser's suspicion."""
-        if not self.news:  # the round starts now, not at the time of some round long ago
+        """Queue an accepted claim, or a further accuser's confirmation."""
+        if not self.news:  # the queue was idle, so `due_at` may lie far in the past
             self.due_at = max(self.due_at, now)
         (self.news.put_confirmation if confirms else self.news.put)(claim)
 
     def gossip(self, linked: list[NodeId], now: float) -> list[Send]:
-        """Tell the news to a few of the `linked` members."""
+        """Run one gossip round: send queued claims to a few of the `linked` members."""
         self.due_at = now + self._settings.gossip_interval_s
         spared = self._spared(now)
         behind = [peer for peer in self.news.behind(linked) if peer not in spared]
@@ -75,7 +75,10 @@ class Teller:
         return tuple(refuted)
 
     def _spared(self, now: float) -> set[NodeId]:
-        """Silent suspects hear the news only once an interval: a stopped process must read it all when it goes on."""
+        """Return the silent suspects that this round skips.
+
+        They get gossip only once per probe interval, because a stopped process must read all of it when it resumes.
+        """
         if not self._suspicions or now >= self._all_told_at + self._settings.probe_interval_s:
             self._all_told_at = now
             return set()

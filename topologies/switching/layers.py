@@ -1,4 +1,7 @@
-"""Runs several overlays side by side on shared links. A link closes when no overlay wants it."""
+"""Runs several overlays side by side on shared links. A link closes when no overlay wants it.
+
+Each instance of an overlay is a *layer*. A node has several during a switch (`fdn.topologies.switching.switcher`).
+"""
 
 import collections
 import math
@@ -34,14 +37,14 @@ class _Link(msgspec.Struct):
     endpoints: Mapping[str, str]
     holders: set[Layer]
     is_up: bool = False
-    took_s: float = 0.0  # to open
+    took_s: float = 0.0  # time that the link took to open
 
 
 class Layers:
     """The overlays of one node during a switch, and their shared links.
 
     Args:
-        paces: The driver may postpone a dial, so `Connect` is repeated when a second overlay wants the link.
+        paces: Whether the driver may postpone a dial. `Connect` is then repeated when a second overlay wants the link.
 
     Attributes:
         members: The other live members.
@@ -51,7 +54,7 @@ class Layers:
         self._paces = paces
         self.members: dict[NodeId, MemberClaim] = {}
         self._overlays: dict[Layer, Overlay] = {}
-        self._frozen: dict[Layer, frozenset[NodeId]] = {}  # left, with the neighbours that they had
+        self._frozen: dict[Layer, frozenset[NodeId]] = {}  # stopped overlays, with their last neighbours
         self._links: dict[NodeId, _Link] = {}
         self._pinned: frozenset[NodeId] = frozenset()
 
@@ -59,7 +62,7 @@ class Layers:
         return layer in self._overlays
 
     def add(self, layer: Layer, overlay: Overlay, now: float) -> _Effects:
-        """Start an overlay, and tell it what the others know."""
+        """Start an overlay, and feed it the current members and pinned peers."""
         self._overlays[layer] = overlay
         inputs: list[OverlayInput] = [MemberChanged(node, None, claim, now) for node, claim in self.members.items()]
         if self._pinned:
@@ -79,26 +82,29 @@ class Layers:
         return [effect for peer in held for effect in self._release(layer, peer, why)]
 
     def overlay(self, layer: Layer) -> Overlay:
-        """An overlay that runs."""
+        """Return the running overlay of a layer."""
         return self._overlays[layer]
 
     def neighbours(self, layer: Layer) -> frozenset[NodeId]:
-        """Of an overlay that runs, or was left."""
+        """Return the neighbours in a running or frozen overlay."""
         overlay = self._overlays.get(layer)
         return self._frozen.get(layer, frozenset()) if overlay is None else overlay.neighbours()
 
     def stands(self, layer: Layer) -> bool:
-        """Whether an overlay has neighbours, if there are any to have, and the links to all of them are open."""
+        """Return whether an overlay is ready: all links to its neighbours are open.
+
+        It needs at least one neighbour, unless this node is the only member.
+        """
         neighbours = self.neighbours(layer)
         return all(map(self.is_up, neighbours)) and (bool(neighbours) or not self.members)
 
     def is_up(self, peer: NodeId) -> bool:
-        """Whether the link to a peer is wanted, and open."""
+        """Return whether the link to a peer is held and open."""
         link = self._links.get(peer)
         return link is not None and link.is_up
 
     def endpoints(self, peer: NodeId) -> Mapping[str, str]:
-        """Where a member listens; empty if it is none."""
+        """Return a live member's endpoints; an empty map for any other node."""
         claim = self.members.get(peer)
         return {} if claim is None else claim.endpoints
 
@@ -107,7 +113,7 @@ class Layers:
         return min((deadline for deadline in deadlines if deadline is not None), default=math.inf)
 
     def handle(self, input: OverlayInput, now: float) -> _Effects:
-        """Hand an input to all that it concerns. What their peers say comes by `deliver`."""
+        """Feed an input to each overlay that it concerns. Messages from peers go through `deliver` instead."""
         concerned: Iterable[Layer] = list(self._overlays)
         out: _Effects = []
         match input:
@@ -141,6 +147,7 @@ class Layers:
         return self._feed(layer, OverlayReceived(sender, message), now)
 
     def _feed(self, layer: Layer, input: OverlayInput, now: float) -> _Effects:
+        """Feed an input to one overlay, and translate its effects to the shared links."""
         overlay = self._overlays[layer]
         out: _Effects = []
         asked = collections.deque(overlay.handle(input, now))

@@ -1,7 +1,7 @@
-"""The messages that switch overlays, and the wrapper for each overlay's own messages.
+"""The messages that switch overlays, and the envelope for each overlay's own messages.
 
-Messages are MessagePack arrays that begin with their name, with their version before them (`fdn.topologies.versions`).
-Fields are only ever appended, with defaults.
+Messages are MessagePack arrays that begin with their tag, preceded by their version (`fdn.topologies.versions`). Fields
+are only ever appended, with defaults. The field `lead` is the leader of the switch.
 """
 
 from typing import Final
@@ -30,16 +30,16 @@ __all__ = (
 )
 
 VERSION: Final = 1
-NEIGHBOURS_MAX: Final = 32  # that a node tells of in `Ready`: enough to see whether all hang together
+NEIGHBOURS_MAX: Final = 32  # most neighbours listed in `Ready`: enough to check that the overlay is connected
 
 
 class Layer(msgspec.Struct, frozen=True, array_like=True, order=True):
     """The cluster-wide identity of one instance of an overlay.
 
     Attributes:
-        epoch: Which switch brought it; 0: it is the one that nodes started with.
+        epoch: The epoch of the switch that introduced the overlay; 0 for the overlay that the nodes started with.
         by: The node that planned that switch.
-        shape: See `Shape`; a later version may know others.
+        shape: A value of `Shape`. It is a string because a later version may know other shapes.
     """
 
     epoch: int
@@ -51,9 +51,9 @@ class TopologyDecision(msgspec.Struct, frozen=True, array_like=True, order=True)
     """The outcome of a switch. Of two decisions, the greater one wins on every node.
 
     Attributes:
-        epoch: Of the switch that it ended; 1: the initial choice of a founding node, 0: of a node that joined.
-        lead: The node that decided.
-        layer: What runs from now on: the new one, or the old if the switch has failed.
+        epoch: Orders the decisions. A node starts with 1 if it bootstraps the cluster, and with 0 if it joins one.
+        lead: The leader that decided.
+        layer: The overlay to use from now on: the new one, or the old one if the switch failed.
     """
 
     epoch: int
@@ -62,23 +62,23 @@ class TopologyDecision(msgspec.Struct, frozen=True, array_like=True, order=True)
 
 
 class Said(OverlayMessage, frozen=True):
-    """A message of an overlay to the same overlay at the receiver."""
+    """The envelope of a message from one overlay to the same overlay at the receiver."""
 
     layer: Layer
     message: OverlayMessage
 
 
 class Prepare(OverlayMessage, frozen=True):
-    """Build this overlay beside the one that runs, and tell `lead` when it stands. Passed on to all."""
+    """The leader's request to build an overlay beside the current one, and to send `Ready`. It is flooded."""
 
     layer: Layer
     lead: NodeId
-    round: int  # each is told of once
-    passes_on: bool  # whether there may be members that have not got it from the same sender
+    round: int  # the leader's retransmission count; a node forwards and replies once per round
+    passes_on: bool  # whether to forward it, because the leader's neighbours may not be all members
 
 
 class Ready(OverlayMessage, frozen=True):
-    """Tells the leader that the new overlay is built, or why it cannot be."""
+    """Reports to the leader that the new overlay is ready, with the sender's neighbours; or why it cannot be built."""
 
     layer: Layer
     neighbours: tuple[NodeId, ...] = ()
@@ -86,7 +86,7 @@ class Ready(OverlayMessage, frozen=True):
 
 
 class Settle(OverlayMessage, frozen=True):
-    """This was decided. Passed on to all; in round 0 it is only what the sender holds, for the receiver to compare."""
+    """Announces a decision, and is flooded. In round 0 it only states the sender's latest decision, for comparison."""
 
     settled: TopologyDecision
     round: int = 0
@@ -94,7 +94,7 @@ class Settle(OverlayMessage, frozen=True):
 
 
 class Agreed(OverlayMessage, frozen=True):
-    """Confirms that the sender has followed a decision."""
+    """Confirms to the leader that the sender has applied a decision."""
 
     settled: TopologyDecision
 
@@ -103,7 +103,7 @@ Message = Said | Prepare | Ready | Settle | Agreed
 
 
 class _Said(msgspec.Struct, frozen=True, array_like=True, tag="Said"):
-    """`Said` as it is read: with the messages that there are."""
+    """`Said` for decoding, with the concrete union of all overlays' messages."""
 
     layer: Layer
     message: hyparview.Message | client_server.Message
@@ -115,15 +115,15 @@ _decoder: msgspec.msgpack.Decoder[_Said | Prepare | Ready | Settle | Agreed] = m
 
 
 def encode(message: OverlayMessage) -> bytes:
-    """The bytes of a message, with the version."""
+    """Serialize a message, with the version."""
     return pack(VERSION, message)
 
 
 def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> Message:
-    """The message in these bytes.
+    """Parse a message.
 
     Raises:
-        RemoteProtocolError: They hold none, or one of another version.
+        RemoteProtocolError: The bytes are not an overlay message, or have another version.
     """
     try:
         message = _decoder.decode(unpack(data, VERSION))

@@ -1,4 +1,4 @@
-"""Settings of a switch: units, and what is traded by changing them."""
+"""Settings of an overlay switch, with their units and trade-offs."""
 
 import dataclasses
 
@@ -12,14 +12,14 @@ class SwitchingSettings:
     """The timeouts and limits of a switch.
 
     Attributes:
-        timeout_s: Time for all members to build the new overlay, and for the whole to hang together; otherwise every
-            member stays with the old one. Higher suits larger clusters and slower networks.
-        round_s: The leader of a switch repeats its request this often, while answers are missing.
-        direct_max: Members to which the leader speaks itself in a round, when they have not answered to what neighbours
-            passed on: an overlay may have come apart. The others get their turn when these have answered.
-        drain_s: Links of the old overlay are kept this long after a node has left it: others may still speak over them.
-        early_max: Messages of an overlay that we have not been told of yet, kept until we are. Past it the oldest go,
-            and are repeated by its own timers.
+        timeout_s: Time for all members to build a connected new overlay; otherwise every member keeps the old one. A
+            higher value suits larger clusters and slower networks.
+        round_s: Interval at which the leader of a switch repeats its request, while replies are missing.
+        direct_max: Most members that the leader contacts directly in one round, because they have not replied to the
+            flood. The old overlay may be disconnected. Further members get their turn once these have replied.
+        drain_s: Time for which a node keeps the old overlay's links after its cut-over. Peers may still send over them.
+        early_max: Most buffered messages of an overlay that this node does not know of yet. Past it the oldest are
+            dropped, and the overlay's own timers repeat them.
     """
 
     timeout_s: float = 20.0

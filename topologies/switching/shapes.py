@@ -6,7 +6,7 @@ __all__ = ("Shape",)
 
 
 class Shape(enum.StrEnum):
-    """What an overlay looks like."""
+    """A kind of overlay."""
 
     FULL_MESH = "full-mesh"
     HYPARVIEW = "hyparview"
@@ -15,5 +15,5 @@ class Shape(enum.StrEnum):
 
     @property
     def is_partial(self) -> bool:
-        """Whether there are members to which a node holds no link."""
+        """Whether this is a partial overlay, in which a node does not link to every member."""
         return self is not Shape.FULL_MESH

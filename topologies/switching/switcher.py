@@ -1,36 +1,37 @@
 """Switches the overlay of a whole cluster while traffic flows: make before break, with verification and rollback.
 
-The problem: n nodes hold links by one set of rules, and are to hold them by another. If each changed by itself, there
-would be a time when one half looks for neighbours by rules that the other does not follow, and the cluster is in
-pieces. So both overlays run side by side for a while, and one node leads the change:
+The problem: n nodes hold links by one overlay's rules, and must change to another's. If each changed by itself, some
+nodes would seek neighbours by rules that the rest do not follow yet, and the cluster would be disconnected. So both
+overlays run side by side for a while, and one node leads the change:
 
-1. *Prepare.* The leader tells every member, and each passes it on. Each node starts the new overlay beside the old one;
-   links that both want are shared (`layers`). Everything still goes by the old one.
-2. *Verify.* Each node whose new overlay stands (it has neighbours, and the links to all of them are open) tells the
-   leader, and names them. When all have, and the graph of what they named is in one piece, the leader decides.
-3. *Cut over.* `Settle` goes to all. A node that hears it takes its neighbours from the new overlay from then on. The
-   links of the old one are kept for a moment, as others may still speak over them, and then closed.
-4. *Roll back.* If a node cannot build it, or not all nodes answer in time, or the graph is in pieces, the leader
-   settles for the old overlay; the new one is given up, and nothing has changed.
+1. *Prepare.* The leader floods `Prepare`. Each node starts the new overlay beside the old one; links that both want are
+   shared (`layers`). All traffic still uses the old overlay.
+2. *Verify.* A node's new overlay is *ready* when it has neighbours, and all links to them are open. The node then
+   reports these neighbours to the leader. When all nodes have reported and their graph is connected, the leader
+   decides.
+3. *Cut over.* The leader floods `Settle`. Each receiver takes its neighbours from the new overlay from then on. It
+   keeps the old links briefly, because peers may still send over them.
+4. *Roll back.* If a node cannot build the overlay, a reply is late, or the graph is disconnected, the leader decides
+   for the old overlay. The new one is discarded, and nothing has changed.
 
-Invariants: a node takes its neighbours from one overlay at any time, and that one stood when it began to. Decisions are
-ordered, and the greatest counts (`TopologyDecision`): all nodes end with the same one, in any order of arrival.
-They are told to each peer whose link opens, so one that was away or joins later follows by itself, again by building
-first and leaving the old one when the new one stands.
+Invariants: a node takes its neighbours from exactly one overlay at any time. It cuts over once the new overlay is ready
+locally, or after `timeout_s` at the latest. Decisions are totally ordered, and the greatest wins (`TopologyDecision`),
+so all nodes converge whatever the order of arrival. A node sends its latest decision over each link that opens. A node
+that was away or joins later thus follows by itself, also make before break.
 
-The leader is the living member with the lowest id; when it dies in the middle, the next lowest takes over what it knows
-of. Two that both believe to lead do no harm, since decisions are ordered. Where there is consensus, the leader asks it
-before all cut over (`Decide`): so a part that is cut off from the majority stays as it is, and decisions are ordered as
-they were committed.
+The leader is the live member with the lowest id. If it dies during a switch, the next lowest takes over the switch that
+it has prepared. Two concurrent leaders do no harm, since decisions are ordered. If the cluster runs consensus, the
+leader commits the decision there before the cut-over (`Decide`). A minority side of a network partition thus keeps its
+overlay, and decisions are ordered as they were committed.
 
-A cluster that has outgrown its first overlay needs no leader: each node that is told `Grow` follows the same decision.
+A cluster that has outgrown its first overlay needs no leader: each node that is fed `Grow` derives the same decision.
 It leaves the old overlay at once, which would otherwise go on dialling every member that arrives.
 
 The driver's duties are those of every overlay (`fdn.topologies.overlay`), and:
 
-1. Hand `Switch` to the node that `coordinator` names, and there alone.
-2. Answer `Decide` with `Decided`: when consensus has committed it, or at once where there is none.
-3. `Switched` tells that `neighbours()` comes from another overlay; `SwitchEnded`, at the leader, what became of it.
+1. Feed `Switch` only to the node that `coordinator` names.
+2. Respond to `Decide` with `Decided`: when consensus has committed it, or at once if there is no consensus.
+3. `Switched` reports that `neighbours()` comes from another overlay. `SwitchEnded` reports the outcome at the leader.
 """
 
 import collections
@@ -82,11 +83,11 @@ __all__ = (
 )
 
 _NOBODY = NodeId("")
-_NAMED_MAX = 5  # members in a reason
-# That a decision may be ahead of ours: a lie must not leave a cluster without epochs. Revisions of consensus, which
-# raise them, grow by tens of thousands a second.
+_NAMED_MAX = 5  # most members named in a reason
+# How far a received epoch may be ahead of this node's, so that a forged message cannot exhaust the epochs. The limit is
+# high because epochs include consensus revisions, which can grow by tens of thousands a second.
 _EPOCH_LEAP_MAX = 2**40
-_CONFIRM_ROUNDS = 5  # rounds that repeat a decision to unconfirmed members; later they hear it from others
+_CONFIRM_ROUNDS = 5  # rounds that repeat a decision to unconfirmed members; later they learn it from peers
 
 
 class Switch(msgspec.Struct, frozen=True):
@@ -111,25 +112,25 @@ class Switched(msgspec.Struct, frozen=True):
 
 
 class SwitchEnded(msgspec.Struct, frozen=True):
-    """An effect, at the node that led: what was decided, and what became of it."""
+    """An effect, at the leader: the switch has ended, with this decision and outcome."""
 
     settled: TopologyDecision
-    why_not: str  # empty: the new overlay runs; else why the old one stayed
-    late: tuple[NodeId, ...]  # members that have not confirmed; they follow when they hear of it
+    why_not: str  # why the old overlay stayed; empty if the switch succeeded
+    late: tuple[NodeId, ...]  # members that have not confirmed; they follow when they learn the decision
     took_s: float
 
 
 class Decide(msgspec.Struct, frozen=True):
-    """An effect, at the node that leads: this one stands everywhere; may all cut over?"""
+    """An effect, at the leader: this overlay is ready on all members. Commit the cut-over, and feed `Decided`."""
 
     layer: Layer
 
 
 class Decided(msgspec.Struct, frozen=True):
-    """An input: the answer to `Decide`."""
+    """An input: the result of `Decide`. A non-empty `why_not` rolls the switch back."""
 
     layer: Layer
-    revision: int = 0  # at which consensus has committed it: higher for each later decision; 0: there is none
+    revision: int = 0  # consensus revision of the commit, which rises with each decision; 0 without consensus
     why_not: str = ""
 
 
@@ -148,18 +149,26 @@ class SwitcherStats:
 
 
 class _Plan(msgspec.Struct):
-    """What is being built here."""
+    """A participant's state of a switch: the overlay that this node is building, and the leader to report to."""
 
     layer: Layer
     lead: NodeId
     give_up_at: float
-    heard: dict[NodeId, int] = msgspec.field(default_factory=dict)  # the last round of each that led
+    heard: dict[NodeId, int] = msgspec.field(default_factory=dict)  # leader -> its last round received
     why_not: str = ""
-    is_told: bool = False  # whether the lead knows how we stand
+    is_told: bool = False  # whether `Ready` has been sent for this round
 
 
 class _Led(msgspec.Struct):
-    """What we lead."""
+    """The leader's state of a switch.
+
+    Attributes:
+        until: The deadline of the current phase.
+        stand: The members that have reported `Ready`, with their neighbours.
+        refusal: Why a member cannot build the overlay; empty if none has refused.
+        why_not: Why the switch was rolled back; empty otherwise.
+        agreed: The members that have confirmed the decision.
+    """
 
     layer: Layer
     began: float
@@ -168,23 +177,23 @@ class _Led(msgspec.Struct):
     round: int = 0
     stand: dict[NodeId, frozenset[NodeId]] = msgspec.field(default_factory=dict)
     refusal: str = ""
-    is_asked: bool = False  # whether `Decide` waits for its answer
+    is_asked: bool = False  # whether `Decide` has been emitted
     decided: TopologyDecision | None = None
     why_not: str = ""
     agreed: set[NodeId] = msgspec.field(default_factory=set)
 
 
 class Switcher:
-    """One node's overlay, whichever it is at the time. An `Overlay`, with more inputs and effects.
+    """One node's current overlay, and the protocol that replaces it. An `Overlay` with more inputs and effects.
 
     Args:
-        me: Our node id.
-        shape: The overlay to begin with.
-        make: Makes one; raises ValueError if this node cannot have it.
+        me: This node's id.
+        shape: The initial overlay.
+        make: Creates an overlay of a shape; raises ValueError if this node cannot run it.
         settings: Timeouts and limits.
-        joins: Whether we join others, whose decision then overrides our settings.
-        name: Ours, for people.
-        paces: See `Layers`.
+        joins: Whether this node joins an existing cluster, whose decision then overrides `shape`.
+        name: This node's name, for people.
+        paces: Whether the driver may postpone a dial; see `Layers`.
     """
 
     def __init__(
@@ -208,17 +217,17 @@ class Switcher:
         self._settled = TopologyDecision(0 if joins else 1, _NOBODY, self._current)
         self._plan: _Plan | None = None
         self._led: _Led | None = None
-        self._settle_round = 0  # in which it was last heard of
-        self._adopt_by = math.inf  # when a decision is followed though its overlay does not stand here
+        self._settle_round = 0  # the last round in which the decision was received
+        self._adopt_by = math.inf  # when to cut over even if the decided overlay is not ready here
         self._adopt_why = ""
-        self._closing: dict[Layer, float] = {}  # overlays that were left, and when their links close
+        self._closing: dict[Layer, float] = {}  # former overlays, and when their links close
         self._early: collections.deque[tuple[Layer, NodeId, OverlayMessage]] = collections.deque(
             maxlen=settings.early_max
         )
         self._out: list[SwitcherEffect] = []
         self._switch_count = self._rolled_back_count = self._ignored_count = 0
 
-    # -- what others ask
+    # -- queries
 
     @property
     def has_grown(self) -> bool:
@@ -227,17 +236,17 @@ class Switcher:
 
     @property
     def shape(self) -> Shape:
-        """Of the overlay that our neighbours come from."""
+        """The shape of the current overlay."""
         return Shape(self._current.shape)
 
     @property
     def settled(self) -> TopologyDecision:
-        """The last decision that we know of."""
+        """The greatest decision that this node knows."""
         return self._settled
 
     @property
     def planned(self) -> Layer | None:
-        """What is being built beside it."""
+        """The overlay that is being prepared beside the current one, if any."""
         return None if self._plan is None else self._plan.layer
 
     @property
@@ -247,16 +256,16 @@ class Switcher:
 
     @property
     def overlay(self) -> Overlay:
-        """The one that our neighbours come from."""
+        """The current overlay, which supplies `neighbours()`."""
         return self._layers.overlay(self._current)
 
     def neighbours(self) -> frozenset[NodeId]:
         return self._layers.neighbours(self._current)
 
     def broadcast_peers(self) -> frozenset[NodeId]:
-        """Where broadcasts go: the neighbours in all partial overlays, those being built or left included.
+        """Return the targets of a broadcast: the neighbours in the current, prepared and draining partial overlays.
 
-        A broadcast crosses the cluster while some nodes have cut over and others have not.
+        A broadcast must cross the cluster even while some nodes have cut over and others have not.
         """
         layers = [self._current, *self._closing]
         if self._plan is not None and self._plan.layer in self._layers:
@@ -270,10 +279,10 @@ class Switcher:
     # -- inputs
 
     def handle(self, input: SwitcherInput, now: float) -> list[SwitcherEffect]:
-        """Take in one input.
+        """Process one input, and return the effects.
 
         Raises:
-            ValueError: A switch is under way, or it is that overlay already.
+            ValueError: For `Switch`: a switch is in progress, or the cluster already has that shape.
         """
         match input:
             case OverlayReceived(sender, message):
@@ -315,9 +324,9 @@ class Switcher:
         lived = change.subject in self._layers.members
         self._out += self._layers.handle(change, now)
         if lived and change.subject not in self._layers.members:
-            self._take_over(now)  # not at other times: one that joins may not know the leader yet
+            self._take_over(now)  # only after a departure: a joiner may not know the leader yet
         if self._current != self._settled.layer and self._settled.layer not in self._layers:
-            self._adopt("a new member has made it possible", now)  # there was no server yet, say
+            self._adopt("a new member has made it possible", now)  # for example, the first server has joined
 
     def _on_switch(self, shape: Shape, now: float) -> None:
         if self._plan is not None or self._led is not None:
@@ -367,10 +376,10 @@ class Switcher:
     def _on_prepare(self, sender: NodeId, message: Prepare, now: float) -> None:
         layer, lead = message.layer, message.lead
         if layer.epoch <= self._settled.epoch:
-            self._send(lead, Settle(self._settled))  # it has missed what was decided meanwhile
+            self._send(lead, Settle(self._settled))  # that leader has missed a later decision
             return
         if self._plan is not None and layer < self._plan.layer:
-            return  # of two that were planned at once the greater is built
+            return  # of two concurrent switches, the greater layer wins
         led = self._led
         if led is not None and led.layer < layer:
             self._end_lead(led.why_not if led.decided else "another switch was begun at the same time", now)
@@ -392,12 +401,13 @@ class Switcher:
         if settled > self._settled:
             self._follow(settled, "it was decided", now)
             led = self._led
-            if led is not None and led.layer.epoch <= settled.epoch:  # another node believed us dead, and took over
+            # another node believed this leader dead, and took over
+            if led is not None and led.layer.epoch <= settled.epoch:
                 self._end_lead("" if settled.layer == led.layer else "another member has decided otherwise", now)
             if not message.round and settled.layer != before:
                 unlinked = [
                     peer for peer in sorted(self.neighbours()) if not self._layers.is_up(peer)
-                ]  # told when it opens
+                ]  # these peers get the decision when their link opens
                 self._tell_all(Settle(settled), but=(sender, *unlinked))
         if message.round > self._settle_round:
             self._settle_round = message.round
@@ -406,16 +416,16 @@ class Switcher:
             if self._current == before == settled.layer:
                 self._send(settled.lead, Agreed(settled))
 
-    # -- building, and changing over
+    # -- preparing and cutting over
 
     def _prepare(self, layer: Layer, lead: NodeId, now: float) -> None:
-        """Build an overlay beside the one that runs."""
+        """Start building an overlay beside the current one, and abandon any earlier plan."""
         self._give_up_plan(now, "another switch was begun")
         plan = self._plan = _Plan(layer, lead, now + 3 * self._settings.timeout_s)
         plan.why_not = self._start(layer, now)
 
     def _start(self, layer: Layer, now: float) -> str:
-        """Start an overlay; returns why it cannot be."""
+        """Start an overlay, and deliver its buffered messages. Return why it cannot start, or "" on success."""
         if layer in self._layers:
             return ""
         if self._closing.pop(layer, None) is not None:
@@ -438,7 +448,7 @@ class Switcher:
             self._out += self._layers.remove(plan.layer, why)
 
     def _follow(self, settled: TopologyDecision, why: str, now: float) -> None:
-        """Do as was decided: at once if what was chosen stands here, else as soon as it does."""
+        """Apply a decision: cut over at once if its overlay is ready here, and otherwise as soon as it is."""
         self._settled, self._settle_round = settled, 0
         if self._plan is not None and self._plan.layer == settled.layer:
             self._plan = None
@@ -448,10 +458,10 @@ class Switcher:
             self._adopt_by = math.inf
             return
         if not self._adopt(why, now):
-            self._ignored_count += 1  # a shape that this node cannot have: it stays with what it has
+            self._ignored_count += 1  # this node cannot run that shape, and keeps its overlay
 
     def _adopt(self, why: str, now: float) -> bool:
-        """Build what was decided, unless this node cannot have it."""
+        """Start the decided overlay, and cut over if possible. Return False if this node cannot run it."""
         if self._start(self._settled.layer, now):
             return False
         self._adopt_by, self._adopt_why = now + (0.0 if self.has_grown else self._settings.timeout_s), why
@@ -459,6 +469,7 @@ class Switcher:
         return True
 
     def _cut_over(self, why: str, now: float) -> None:
+        """Make the decided overlay the current one, if it is ready or `_adopt_by` has passed."""
         after = self._settled.layer
         if after == self._current or after not in self._layers:
             return
@@ -474,6 +485,7 @@ class Switcher:
             self._send(self._settled.lead, Agreed(self._settled))
 
     def _go_on(self, now: float) -> None:
+        """Advance the switch after an input: close drained overlays, cut over, report readiness, and lead."""
         for layer in [layer for layer, close_at in self._closing.items() if close_at <= now]:
             del self._closing[layer]
             self._out += self._layers.remove(layer, f"{layer.shape} is over")
@@ -481,7 +493,7 @@ class Switcher:
         plan = self._plan
         if plan is not None and plan.give_up_at <= now:
             self._give_up_plan(now, "the switch has lost its leader")
-            self._tell_all(Settle(self._settled))  # a peer that knows a later decision answers
+            self._tell_all(Settle(self._settled))  # a peer that knows a later decision replies with it
         elif plan is not None and not plan.is_told and (plan.why_not or self._layers.stands(plan.layer)):
             plan.is_told = True
             neighbours = () if plan.why_not else tuple(sorted(self._layers.neighbours(plan.layer))[:NEIGHBOURS_MAX])
@@ -495,7 +507,7 @@ class Switcher:
         self._led = _Led(layer, now, now + self._settings.timeout_s)
 
     def _take_over(self, now: float) -> None:
-        """Lead what a dead leader had begun, if it is our turn."""
+        """Take over the switch of a dead leader, if this node is the live member with the lowest id."""
         plan = self._plan
         if plan is None or self._led is not None or plan.lead == self._me or plan.lead in self._layers.members:
             return
@@ -504,6 +516,7 @@ class Switcher:
             self._lead(plan.layer, now)
 
     def _lead_on(self, led: _Led, now: float) -> None:
+        """Advance the switch as its leader: check the reports, decide, and retransmit in rounds."""
         members = self._layers.members
         if led.decided is None:
             missing = [node for node in (self._me, *members) if node not in led.stand]
@@ -534,9 +547,9 @@ class Switcher:
                 answered = led.stand
                 message = Prepare(led.layer, self._me, led.round, passes_on)
                 if self._plan is not None:
-                    self._plan.is_told = False  # our own neighbours may be others by now
+                    self._plan.is_told = False  # this node's own neighbours may have changed
             self._tell_all(message)
-            if led.round > 1:  # the old overlay may have come apart
+            if led.round > 1:  # the old overlay may be disconnected
                 told = self.neighbours() | self.broadcast_peers()
                 silent = sorted(members.keys() - told - set(answered))
                 for peer in silent[: self._settings.direct_max]:
@@ -563,15 +576,16 @@ class Switcher:
         more = f" and {len(named) - _NAMED_MAX} more" if len(named) > _NAMED_MAX else ""
         return ", ".join(named[:_NAMED_MAX]) + more
 
-    # -- telling others
+    # -- sending
 
     def _tell_all(self, message: OverlayMessage, but: Iterable[NodeId] = ()) -> None:
-        """To all neighbours, old and new; each passes on what it had not heard."""
+        """Send a message to the neighbours in the old and new overlays, except those in `but`."""
         told = self.neighbours() | self.broadcast_peers()
         for peer in sorted(told.difference(but)):
             self._send(peer, message)
 
     def _send(self, peer: NodeId, message: OverlayMessage) -> None:
+        """Send a message to a peer. The leader's own `Ready` is recorded directly."""
         if peer != self._me:
             self._out.append(OverlaySend(peer, message, self._layers.endpoints(peer)))
         elif self._led is not None and isinstance(message, Ready):
@@ -582,7 +596,7 @@ class Switcher:
 
 
 def _pieces(neighbours: dict[NodeId, frozenset[NodeId]]) -> int:
-    """Into how many parts a graph falls, whichever end of a link told of it."""
+    """Return the number of connected components of a graph. A link counts if either end reports it."""
     links: dict[NodeId, set[NodeId]] = {node: set() for node in neighbours}
     for node, peers in neighbours.items():
         for peer in peers & neighbours.keys():

@@ -7,25 +7,26 @@ from fdn.registry.balancing.ewma import PeakEwma
 
 __all__ = ("Backend", "Backends")
 
-_LEAST_SHARE: Final = 0.1  # of its weight, with which an instance begins
+_LEAST_SHARE: Final = 0.1  # share of its weight with which an instance begins a slow start
 
 
 class Backend:
-    """One instance.
+    """The load balancer's state of one instance.
 
     Args:
-        node: The node that it runs on, by its id.
-        weight: How much it is to get, beside the others.
-        since: When it came; with `slow_start_s` it gets its full weight that many seconds later.
+        node: The id of the instance's node.
+        weight: The instance's share of the calls, relative to the other instances.
+        since: When the instance appeared.
+        slow_start_s: Time after `since` in which the weight ramps up to its full value; 0 for none.
 
     Attributes:
-        tags: Those of its node.
-        calls: Calls of ours that are under way there.
-        latency: How long it takes.
-        credit: What it has been due since its last turn; see `strategies.by_turns`.
-        failures: How many calls in a row have failed there.
-        ejections: How often in a row it has been left out; not 0 while it is out, or on trial.
-        back_at: Until when it is left out; 0 if it is not.
+        tags: The tags of the instance's node, with the instance's labels.
+        calls: This node's calls in flight to the instance.
+        latency: The estimate of the instance's latency.
+        credit: The current weight of smooth weighted round robin; see `strategies.by_turns`.
+        failures: Consecutive failed calls.
+        ejections: Consecutive ejections; not 0 while the instance is ejected or on trial.
+        back_at: When the ejection ends; 0 if the instance is not ejected.
     """
 
     __slots__ = (
@@ -56,7 +57,7 @@ class Backend:
         self.back_at = 0.0
 
     def weight(self, now: float) -> float:
-        """Its weight now."""
+        """Return the effective weight, which is reduced during a slow start. It also ends a slow start that is over."""
         if not self.slow_start_s:
             return self._weight
         share = (now - self.since) / self.slow_start_s
@@ -66,7 +67,7 @@ class Backend:
         return self._weight * max(share, _LEAST_SHARE)
 
     def weigh(self, weight: float) -> None:
-        """It has another weight from now on."""
+        """Set the full weight."""
         self._weight = weight
 
 
@@ -74,8 +75,8 @@ class Backends(list[Backend]):
     """The candidate instances for one choice.
 
     Attributes:
-        even: Whether all weigh the same and will go on to: then a choice need not look at each of them.
-        turn: Whose turn it was last, where they are even.
+        even: Whether all weights are equal, with no slow start in progress. A choice can then skip the weights.
+        turn: The round robin position, which is used if `even`.
     """
 
     __slots__ = ("even", "turn")

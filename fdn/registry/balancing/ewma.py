@@ -1,9 +1,9 @@
 """Peak EWMA: an estimate of an instance's latency that rises at once and falls slowly.
 
-A moving average whose weights fall off exponentially with time, not with the number of samples, so that it means the
-same for a busy instance and an idle one. A sample above it is taken at once (the peak); one below it counts by the time
-since the last. While nothing is heard it decays towards zero: a slow instance is asked again some day, and so has its
-chance to have recovered. After Finagle's `PeakEwma` (its `Metric`), where the time constant is 10 s as well.
+The weights of this moving average decay with time, not with the number of samples, so it means the same for a busy
+instance and an idle one. A sample above the average replaces it at once (the peak). A lower sample is weighted by the
+time since the previous one. Without samples the estimate decays towards zero, so a slow instance is eventually tried
+again. It follows Finagle's `PeakEwma` (its `Metric`), whose time constant is 10 s as well.
 """
 
 import math
@@ -29,7 +29,7 @@ class PeakEwma:
         self._heard_at = 0.0
 
     def hear(self, seconds: float, now: float) -> None:
-        """Record the latency of an answer."""
+        """Record the latency of one call."""
         if seconds >= self._value_s:
             self._value_s = seconds
         else:
@@ -38,5 +38,5 @@ class PeakEwma:
         self._heard_at = now
 
     def at(self, now: float) -> float:
-        """Seconds that an answer is expected to take; 0 where nothing is known."""
+        """Return the expected latency in seconds; 0 if there is no sample."""
         return self._value_s and self._value_s * math.exp((self._heard_at - now) / self._decay_s)

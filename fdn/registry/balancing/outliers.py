@@ -1,10 +1,10 @@
-"""Outlier detection: ejects an instance for a while when calls to it fail and other instances answer.
+"""Outlier detection: ejects an instance for a while when calls to it fail and calls to other instances succeed.
 
-What is seen of real calls (passive health checks) decides, as with the consecutive errors of Envoy's outlier detection.
-An instance is no outlier if the others fail as well: then the whole service is failing, which its circuit breaker
-handles, and ejections would only overload the rest. Therefore there is a bound on how many may be out at once, too.
+These are passive health checks on real calls, like the consecutive errors of Envoy's outlier detection. An instance is
+not an outlier if all the others fail too. The whole service is then failing, which its circuit breaker handles, and
+ejections would only overload the remaining instances. For the same reason, the share of ejected instances is bounded.
 
-One whose time is over is on trial: it gets a single call at a time, whose outcome decides.
+After its ejection, an instance is *on trial*: it gets one call at a time, whose outcome restores it or ejects it again.
 """
 
 from collections.abc import Collection
@@ -19,16 +19,16 @@ _TIMES_MAX: Final = 10  # largest multiple of `eject_s`, for an instance that ke
 
 
 def ejected_s(backend: Backend, backends: Collection[Backend], policy: Policy) -> float:
-    """For how many seconds an instance that has just failed is left out; 0 if it stays.
+    """Return the seconds for which to eject an instance that has just failed; 0 to keep it.
 
     Args:
-        backend: It, with this failure counted.
-        backends: All instances of the service, it included.
-        policy: What holds for the service.
+        backend: The instance, with this failure already counted.
+        backends: All instances of the service, including `backend`.
+        policy: The service's policy.
     """
     if backend.back_at or not policy.eject_after:
         return 0.0
-    if backend.failures < (1 if backend.ejections else policy.eject_after):  # on trial, one is enough
+    if backend.failures < (1 if backend.ejections else policy.eject_after):  # on trial, one failure is enough
         return 0.0
     out = sum(1 for one in backends if one.back_at)
     if out + 1 > policy.eject_share_max * len(backends):

@@ -1,6 +1,6 @@
 """The load balancing pool of one service: the state of its instances, and the choice among them.
 
-All is values and times handed in: `fdn.registry.balancing.service` brings both from the node.
+The module does no I/O. Its driver, `fdn.registry.balancing.service`, supplies the time and the outcomes of calls.
 """
 
 import dataclasses
@@ -19,12 +19,12 @@ from fdn.settings.policy import Policy
 
 __all__ = ("SHOWN_MAX", "Choice", "InstanceStats", "Pool", "Traits")
 
-SHOWN_MAX: Final = 64  # instances of one service, in counters
+SHOWN_MAX: Final = 64  # most instances of one service in the statistics
 
 
 @dataclass(frozen=True, slots=True)
 class Traits:
-    """What is known of an instance without asking it."""
+    """The declared properties of an instance that load balancing uses."""
 
     weight: float = 1.0
     tags: Mapping[str, str] = dataclasses.field(default_factory=dict)
@@ -35,7 +35,7 @@ class InstanceStats:
     """One instance, as this node sees it."""
 
     node: str
-    state: str  # in, out (ejected), or trial (one call at a time, whose outcome decides)
+    state: str  # in, out (ejected), or trial (one call at a time, until one succeeds or fails)
     calls: int  # calls in flight from this node to the instance
     latency_ms: float  # expected latency; 0 if unknown
     failures: int  # consecutive failed calls
@@ -45,15 +45,15 @@ class Pool:
     """The instances of one service, with their statistics and ejections.
 
     Args:
-        policy: What holds for the service.
-        now: Instances that are there from the start are no newcomers.
-        on_ejected: Told of each instance that is left out, and for how many seconds; 0 says that it is back.
+        policy: The service's policy.
+        now: The time of creation. Instances that are added at this time get no slow start.
+        on_ejected: Called with each ejected instance and the seconds of its ejection; with 0 when it has recovered.
 
     Attributes:
-        backends: By node id.
+        backends: The instances, by node id.
         changes: Grows with each change of the eligible instances.
-        next_change_at: When the next of them is on trial, or no newcomer any more.
-        trials: Instances whose ejection has ended, and that have not answered since.
+        next_change_at: When the next ejection or slow start ends.
+        trials: Instances whose ejection has ended, and that have had no successful call since.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class Pool:
         self._on_ejected = on_ejected
 
     def backend(self, node: str, traits: Traits, now: float) -> Backend:
-        """The instance on a node, which may be a new one."""
+        """Return the instance on a node, with updated traits. Add it if it is new."""
         backend = self.backends.get(node)
         if backend is None:
             newcomer = now > self._began_at
@@ -80,7 +80,7 @@ class Pool:
         return backend
 
     def keep(self, nodes: Collection[str]) -> None:
-        """Forget those that are not on these nodes."""
+        """Remove all instances that are not on these nodes."""
         gone = self.backends.keys() - nodes
         for node in gone:
             del self.backends[node]
@@ -88,27 +88,27 @@ class Pool:
             self._changed()
 
     def begin(self, node: str) -> Backend | None:
-        """A call to an instance is under way; None if it is none of ours."""
+        """Count a call in flight, and return its instance; None if the pool has no instance on that node."""
         backend = self.backends.get(node)
         if backend is not None:
             backend.calls += 1
         return backend
 
     def end(self, backend: Backend, took_s: float, now: float, failed: bool | None) -> None:
-        """A call has ended.
+        """Record the end of a call, and eject or restore its instance accordingly.
 
         Args:
-            failed: Whether that speaks against the instance; None if its caller gave up, which says nothing but that it
-                has taken so long.
+            failed: Whether the outcome counts against the instance. None if there is no outcome, as when the caller
+                gave up; `took_s` is then only a lower bound of the latency.
         """
         backend.calls -= 1
         if self.backends.get(backend.node) is not backend:
-            return  # it is gone, and all that was under way there has failed
+            return  # the instance was removed, and all its calls in flight have failed
         if failed is None:
             if took_s > backend.latency.at(now):
                 backend.latency.hear(took_s, now)
         elif failed:
-            # What fails fast must not look fast, or it would draw all calls: it counts as slower than before.
+            # An instance that fails fast must not look fast, or it would attract all calls. So raise its latency.
             backend.latency.hear(max(took_s, 2.0 * backend.latency.at(now)), now)
             backend.failures += 1
             seconds = ejected_s(backend, self.backends.values(), self.policy)
@@ -126,7 +126,7 @@ class Pool:
                 self._on_ejected(backend, 0.0)
 
     def look(self, now: float) -> None:
-        """Put those on trial that have been left out for long enough; newcomers may have become like the others."""
+        """End the ejections and slow starts that are over. The ejected instances go on trial."""
         for backend in self.backends.values():
             if backend.back_at and backend.back_at <= now:
                 backend.back_at = 0.0
@@ -134,7 +134,7 @@ class Pool:
         self._changed()
 
     def stats(self, now: float) -> tuple[InstanceStats, ...]:
-        """How they do: those with troubles first, then the busiest; at most `SHOWN_MAX`."""
+        """Return the statistics of at most `SHOWN_MAX` instances: the failing ones first, then the busiest."""
         first = sorted(
             self.backends.values(), key=lambda backend: (-backend.ejections, -backend.failures, -backend.calls)
         )
@@ -158,14 +158,14 @@ class Pool:
 
 
 class Choice:
-    """Picks the next instance among those that serve one target.
+    """The picker of one target: it chooses the next instance among those that serve the target.
 
     Args:
-        pool: Of its service.
-        backends: Of those that serve it; at least one.
-        policy: Whose `balance` and `prefer` count.
-        home: The tags of our own node.
-        clock: Tells the time that the pool goes by.
+        pool: The pool of the target's service.
+        backends: The instances that serve the target; at least one.
+        policy: Supplies `balance` and `prefer`.
+        home: This node's tags.
+        clock: Returns the time, on the pool's clock.
         rng: The source of randomness.
     """
 
@@ -186,17 +186,17 @@ class Choice:
         self._home = home
         self._clock = clock
         self._rng = rng
-        self._seen = -1  # the pool's changes
-        # Turns begin elsewhere with each change of the cluster, so that the first in order is not favoured.
+        self._seen = -1  # the value of `Pool.changes` for which `_usable` was computed
+        # Start the round robin at a random position after each change, so that the first instance is not favoured.
         self._usable = Backends(backends, clock(), int(rng.random() * len(backends)))
 
     @property
     def watch(self) -> Callable[[str, Any], None] | None:
-        """See `Balance`. Calls are not watched."""
+        """The callback that observes each call (see `Balance`); None, because this picker observes no calls."""
         return None
 
     def next(self) -> str:
-        """The node that is asked next."""
+        """Return the node for the next call. An idle instance on trial goes first."""
         now = self._look()
         for backend in self._pool.trials:
             if not backend.calls and backend in self._backends:
@@ -207,15 +207,19 @@ class Choice:
         """Like `next`, but prefer a node that is not in `avoid`."""
         now = self._look()
         others = [backend for backend in self._usable if backend.node not in avoid]
-        # Rather one that was left out, or is far away, than one that has just failed.
+        # Prefer an ejected or distant instance to one that has just failed.
         others = others or [backend for backend in self._backends if backend.node not in avoid] or self._usable
         return self._choose(Backends(others, now, int(self._rng.random() * len(others))), now, self._rng).node
 
     def of_key(self, key: Key) -> str | None:
-        """The node for a call with this key; None leaves it to what holds for every key."""
+        """Return the node for a call with this key.
+
+        Unless the policy is `hash`, return None, so that the default hashing of keys applies.
+        """
         return backend_of_key(key, self._usable, self._look()).node if self._by_key else None
 
     def _look(self) -> float:
+        """Bring the pool and the eligible instances up to date, and return the time."""
         now = self._clock()
         pool = self._pool
         if now >= pool.next_change_at:
@@ -226,6 +230,10 @@ class Choice:
         return now
 
     def _those_that_are_well(self) -> Sequence[Backend]:
+        """Return the instances that are neither ejected nor on trial, and of those the ones with the preferred tag.
+
+        A filter that would leave no instance is skipped.
+        """
         well = [backend for backend in self._backends if not backend.ejections] or self._backends
         value = self._home.get(self._prefer)
         if value is None:

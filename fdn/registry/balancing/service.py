@@ -1,7 +1,8 @@
 """The driver of load balancing: it supplies the pools with time, randomness, member tags and call outcomes.
 
-A service has a pool if there is something to know of its instances: it has a policy, or a caller has named one for
-single calls. All other services use round robin, and their calls are not watched, which costs nothing.
+A service has a pool only if it needs one: it has a policy in the settings, a caller has passed one for single calls, or
+its instances have different weights. All other services use plain round robin, and their calls are not observed, which
+costs nothing. A *target* is a callable name: a function service, or one method of a service.
 """
 
 import asyncio
@@ -30,13 +31,13 @@ _FAILURES: Final = (DeadlineExceeded, RemoteError, Unreachable, WorkerDied)
 
 
 class Balancing:
-    """The load balancing pools of one node. Everything belongs to the user's loop.
+    """The load balancing pools of one node. All methods run on the user's loop.
 
     Args:
-        me: Our node id.
-        policies: By service; `*` for those not named.
-        directory: Asks `balance` from now on.
-        publish: Takes facts.
+        me: This node's id.
+        policies: The configured policies, by service; `*` is the default.
+        directory: The directory, into which `balance` is installed as its source of pickers.
+        publish: Publishes the facts about ejections.
     """
 
     def __init__(
@@ -56,13 +57,13 @@ class Balancing:
         self._publish = publish
         self._view = EMPTY_VIEW
         self._home: Mapping[str, str] = {}
-        self._watched: set[str] = set()  # services whose calls are watched, beside those with a policy
+        self._watched: set[str] = set()  # services whose calls are observed because of a per-call policy
         self.pools: dict[str, Pool] = {}
-        self._groups: dict[str, Pool] = {}  # of queue groups
+        self._groups: dict[str, Pool] = {}  # the pools of queue groups
         directory.balance = self.balance
 
     def on_view(self, view: View) -> None:
-        """The cluster has changed; to be told before the directory is."""
+        """Take a new view of the cluster. Call it before the directory gets that view."""
         self._view = view
         me = view.members.get(self._me)
         self._home = {} if me is None else me.tags
@@ -70,7 +71,10 @@ class Balancing:
             pool.keep(view.members.keys())
 
     def on_changes(self, changes: Iterable[Change]) -> None:
-        """The directory has taken over the view. An instance that has gone is a newcomer when it is back."""
+        """Remove departed instances from the pools, after the directory has applied a view.
+
+        An instance that returns counts as new, and gets a slow start.
+        """
         for service in sorted(
             {change.instance.service for change in changes if change.after is None} & self.pools.keys()
         ):
@@ -81,7 +85,7 @@ class Balancing:
                 self._watched.discard(service)
 
     def policy(self, target: str) -> Policy | None:
-        """What the settings say of a target: by its own name, its service's, or for all."""
+        """Return a target's configured policy: that of its own name, else its service's, else the default."""
         if not self._policies:
             return None
         offered = self._directory.index.serving(target)
@@ -128,7 +132,7 @@ class Balancing:
         service = offered[0].service
         if service not in self._watched:
             self._watched.add(service)
-            self._directory.forget_routes()  # its calls are watched from now on
+            self._directory.forget_routes()  # rebuild the routes, so that they observe this service's calls
         choice = self._choice(Choice, offered, nodes, policy)
         if self._policies.get(service) is None and "*" not in self._policies:
             self.pools[service].policy = policy
@@ -158,11 +162,11 @@ class Balancing:
 
 
 class _Watched(Choice):
-    """A choice that hears what becomes of the calls."""
+    """A picker that also reports the outcome of each call to its pool."""
 
     @property
     def watch(self) -> "Callable[[str, asyncio.Future[Any]], None]":
-        """See `Balance`."""
+        """The callback that observes each call; see `Balance`."""
         return self._on_call
 
     def _on_call(self, node: str, answer: "asyncio.Future[Any]") -> None:

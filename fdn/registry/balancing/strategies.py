@@ -1,16 +1,16 @@
 """The load balancing strategies: one function for each `Policy.balance`, which picks an instance.
 
-Each is handed the eligible instances (at least one), the time, and a source of randomness. None waits, and none keeps
-anything beside what stands in the backends.
+Each gets the eligible instances (at least one), the time, and a source of randomness. None blocks, and all state is
+kept in the backends.
 
-| name | after |
+| name | algorithm |
 |---|---|
 | round-robin | nginx's smooth weighted round robin (its commit 52327e0627f4 explains it) |
-| random | |
+| random | weighted random choice |
 | least-loaded | join the shortest queue, as one caller sees it; HAProxy's `leastconn` |
 | p2c | Mitzenmacher, The Power of Two Choices in Randomized Load Balancing, 2001 |
-| peak-ewma | the same over expected waiting times, as in Finagle |
-| hash | see `fdn.registry.balancing.keys`; what has no key goes by turns |
+| peak-ewma | two random choices, compared by expected waiting time, as in Finagle |
+| hash | see `fdn.registry.balancing.keys`; a call without a key uses round robin |
 """
 
 import random
@@ -22,11 +22,11 @@ from fdn.registry.balancing.backend import Backend, Backends
 __all__ = ("STRATEGIES", "Strategy", "by_turns", "expected_first", "least_loaded", "lighter_of_two", "random_one")
 
 Strategy: TypeAlias = Callable[[Backends, float, random.Random], Backend]
-_UNKNOWN_S: Final = 60.0  # for each call that is under way where none has been answered yet
+_UNKNOWN_S: Final = 60.0  # assumed wait per call in flight, at an instance without a latency sample
 
 
 def by_turns(backends: Backends, now: float, rng: random.Random) -> Backend:
-    """Each as often as its weight says, and those turns spread evenly: 5, 1, 1 gives a a b a c a a, not a a a a a b c.
+    """Pick by smooth weighted round robin: weights 5, 1, 1 give a a b a c a a, not a a a a a b c.
 
     Each instance gains its weight as credit. The one with the most credit is next, and pays the sum of all weights.
     """
@@ -44,7 +44,7 @@ def random_one(backends: Backends, now: float, rng: random.Random) -> Backend:
 
 
 def least_loaded(backends: Backends, now: float, rng: random.Random) -> Backend:
-    """The one with the fewest calls for its weight; by turns among equals."""
+    """Pick the instance with the fewest calls in flight per weight. Round robin breaks ties."""
     loads = [backend.calls / backend.weight(now) for backend in backends]
     least = min(loads)
     tied = [backend for backend, load in zip(backends, loads, strict=True) if load == least]
@@ -55,17 +55,17 @@ def least_loaded(backends: Backends, now: float, rng: random.Random) -> Backend:
 
 
 def lighter_of_two(backends: Backends, now: float, rng: random.Random) -> Backend:
-    """Of two at random, the one with fewer calls for its weight.
+    """Pick two random instances, and return the one with fewer calls in flight per weight.
 
-    Nearly as good as the least loaded of all, at the cost of two looks; and callers that know the same do not all run
-    to the same instance.
+    That is nearly as good as the least loaded of all, and inspects only two. Callers with the same information also do
+    not all rush to the same instance.
     """
     one, other = _two(backends, now, rng)
     return other if other.calls / other.weight(now) < one.calls / one.weight(now) else one
 
 
 def expected_first(backends: Backends, now: float, rng: random.Random) -> Backend:
-    """Of two at random, the one that is expected to answer first: its usual time, for each call that waits there."""
+    """Pick two random instances, and return the one with the lower expected wait: its latency, scaled by its load."""
     one, other = _two(backends, now, rng)
     return other if _wait_s(other, now) < _wait_s(one, now) else one
 
@@ -95,13 +95,13 @@ def _by_credit(backends: Sequence[Backend], now: float) -> Backend:
 def _wait_s(backend: Backend, now: float) -> float:
     latency_s = backend.latency.at(now)
     if not latency_s:
-        return _UNKNOWN_S * backend.calls  # one call finds out, before there are more
-    # While none is busy the weights decide by how often each is drawn, and not a second time here.
+        return _UNKNOWN_S * backend.calls  # allow one call to measure the latency, before sending more
+    # Among idle instances the weight counts only in the random draw, and not a second time here.
     return latency_s * (1.0 + backend.calls / backend.weight(now))
 
 
 def _two(backends: Backends, now: float, rng: random.Random) -> tuple[Backend, Backend]:
-    """Two different ones, the first by weight; the same twice if there is but one."""
+    """Draw two different instances, the first by weight. A sole instance is returned twice."""
     count = len(backends)
     one = random_one(backends, now, rng)
     if count == 1:

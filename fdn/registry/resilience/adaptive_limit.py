@@ -1,7 +1,8 @@
 """A caller's concurrency limit for one service, by additive increase and multiplicative decrease (AIMD). Pure.
 
-The limit starts at its upper bound, so a healthy service never meets it. As in TCP, one round of attempts lowers it
-at most once. The signal is absolute: an attempt was refused, ran out of time, or used half of its time.
+The limit starts at its upper bound, so a healthy service never meets it. As in TCP, one round of attempts lowers it at
+most once. The congestion signal is absolute: an attempt was refused, timed out, or used more than half of its time
+limit. A slow reply counts only if it also took more than twice as long as the fastest one.
 """
 
 import math
@@ -12,9 +13,9 @@ __all__ = ("CALLS_MAX", "AdaptiveLimit")
 CALLS_MAX: Final = 1000  # the upper bound of a policy without `calls_max`
 _AFTER_DROP: Final = 0.5
 _AFTER_LATE: Final = 0.8
-_LATE: Final = 0.5  # of the attempt's time limit
-_QUEUED: Final = 2.0  # times the fastest answer
-_PRIORITY_STEP: Final = 1 / 8  # of the limit
+_LATE: Final = 0.5  # a reply is late after this share of the attempt's time limit
+_QUEUED: Final = 2.0  # a reply was queued if it took this multiple of the fastest one
+_PRIORITY_STEP: Final = 1 / 8  # share of the limit that each priority level adds
 
 
 class AdaptiveLimit:
@@ -35,10 +36,10 @@ class AdaptiveLimit:
         return max(1, min(self._high, int(self.limit + priority * max(1.0, self.limit * _PRIORITY_STEP))))
 
     def on_answer(self, took_s: float, limit_s: float, in_flight: int, now: float) -> None:
-        """Take an attempt that was answered after `took_s` of its `limit_s`."""
+        """Adjust the limit to a reply that took `took_s` of its time limit `limit_s`."""
         self._fastest_s = min(self._fastest_s, took_s)
         if took_s <= max(_LATE * limit_s, _QUEUED * self._fastest_s):
-            if took_s <= _LATE * limit_s / 2:  # far from trouble, so the limit returns also while it is not used
+            if took_s <= _LATE * limit_s / 2:  # far from the time limit: recover even while the limit is not used
                 self.limit = min(self._high, self.limit + 1)
             elif 2 * in_flight >= self.limit:
                 self.limit = min(self._high, self.limit + 1 / self.limit)
@@ -48,9 +49,10 @@ class AdaptiveLimit:
             self._fastest_s = took_s  # fewer calls did not help, so this is the service's own speed
 
     def on_drop(self, took_s: float, in_flight: int, now: float) -> None:
-        """Take an attempt that the service refused, or that ran out of time."""
+        """Lower the limit after an attempt that the service refused, or that timed out."""
         self._lower(_AFTER_DROP, took_s, in_flight, now)
 
     def _lower(self, factor: float, took_s: float, in_flight: int, now: float) -> None:
+        """Lower the limit by a factor, unless it was already lowered after this attempt began."""
         if now - took_s > self._lowered_at:
             self.limit, self._lowered_at = max(self._low, factor * min(self.limit, in_flight)), now

@@ -4,10 +4,11 @@
 |---|---|---|
 | closed | go through | open, when the share of failures within ten seconds is reached |
 | open | are refused at once | trial, after `open_s` |
-| trial | one at a time | closed after three answers in a row; open after a failure, for twice as long |
+| trial (half-open) | one at a time | closed after three consecutive successes; open after a failure, for twice as long
+|
 
-After Nygard, Release It!, 2007. What was begun before the last change of state says nothing about the one after it:
-each try carries the number of the change that it was admitted under.
+After Nygard, Release It!, 2007. Each change of state starts a new *generation*, and each attempt carries the generation
+that admitted it. Outcomes of earlier generations are ignored, because they say nothing about the current state.
 """
 
 import enum
@@ -19,7 +20,7 @@ from fdn.calls.recent import Recent
 __all__ = ("Breaker", "BreakerState")
 
 _WINDOW_S: Final = 10.0
-_ANSWERS: Final = 3  # in a row close it
+_ANSWERS: Final = 3  # consecutive successful trials that close the breaker
 _TIMES_MAX: Final = 10  # largest multiple of `open_s`, for a service that keeps failing
 
 
@@ -35,13 +36,13 @@ class Breaker:
     """The circuit breaker of one service.
 
     Args:
-        share: Of failures that opens it; 0 never does.
-        calls_min: Tries below which it stays closed.
-        open_s: Until the first trial.
-        on_change: Told the new state, and how many of how many tries have failed.
+        share: The share of failed attempts that opens the breaker; 0 disables it.
+        calls_min: The least number of attempts in the window for the breaker to open.
+        open_s: Time from opening until the first trial.
+        on_change: Called with the new state, and the numbers of failed and of all attempts in the window.
 
     Attributes:
-        state: As of the last question.
+        state: The current state. It changes from open to trial only in `admit`.
     """
 
     def __init__(
@@ -59,12 +60,12 @@ class Breaker:
         self.state = BreakerState.CLOSED
         self._change = 0
         self._trial_at = 0.0
-        self._times = 1  # `open_s`
+        self._times = 1  # multiplies `open_s`
         self._on_trial = False
         self._answers = 0
 
     def admit(self, now: float) -> int | None:
-        """Let a try through: what `report` is to be told with its outcome; None refuses it."""
+        """Admit an attempt, and return the generation to pass to `report`. Return None to refuse the attempt."""
         if self.state is BreakerState.CLOSED:
             return self._change
         if self.state is BreakerState.OPEN:
@@ -77,11 +78,14 @@ class Breaker:
         return self._change
 
     def refused_s(self, now: float) -> float:
-        """Seconds until the next trial."""
+        """Return the seconds until the next trial."""
         return max(0.0, self._trial_at - now)
 
     def report(self, change: int, failed: bool | None, now: float) -> None:
-        """A try that was admitted has ended; None if its caller gave up."""
+        """Record the outcome of an admitted attempt.
+
+        `failed` is None if it has no outcome, as when its caller gave up.
+        """
         if change != self._change or not self._share:
             return
         if self.state is BreakerState.TRIAL:

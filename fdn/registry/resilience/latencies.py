@@ -1,7 +1,7 @@
-"""Recent latency percentiles of a service's calls.
+"""Recent latency percentiles of a service's calls, from which the delay of a hedged call is derived.
 
-A histogram whose bins grow by a tenth each, so that a percentile is right to 5 %; two of them in turn, so that what was
-half a minute ago no longer counts.
+The bins of the histogram grow by a tenth each, so a percentile is accurate to 5 %. Two histograms rotate, so that under
+steady traffic samples expire within half a minute.
 """
 
 import math
@@ -13,8 +13,8 @@ _LEAST_S: Final = 1e-5
 _GROWTH: Final = math.log(1.1)
 _BINS: Final = 193  # up to 1,000 s
 _TURN_S: Final = 15.0
-_ENOUGH: Final = 50  # answers, before a percentile means anything
-_EVERY: Final = 32  # answers after which it is worked out anew
+_ENOUGH: Final = 50  # samples that a percentile needs
+_EVERY: Final = 32  # samples after which a cached percentile is computed again
 
 
 class Latencies:
@@ -24,10 +24,10 @@ class Latencies:
         self._now, self._before = [0] * _BINS, [0] * _BINS
         self._count = 0
         self._turned_at = -math.inf
-        self._known: dict[float, tuple[int, float | None]] = {}  # percentile -> at which count, and what
+        self._known: dict[float, tuple[int, float | None]] = {}  # percentile -> (sample count, cached seconds)
 
     def hear(self, seconds: float, now: float) -> None:
-        """Record the latency of an answered call."""
+        """Record the latency of a call that got a reply."""
         if now - self._turned_at >= _TURN_S:
             self._now, self._before = [0] * _BINS, self._now
             self._turned_at = now
@@ -36,7 +36,7 @@ class Latencies:
         self._count += 1
 
     def percentile(self, percent: float) -> float | None:
-        """Seconds; None while too little is known."""
+        """Return a percentile in seconds; None while there are too few samples."""
         known = self._known.get(percent)
         if known is None or self._count - known[0] >= _EVERY:
             known = self._known[percent] = self._count, self._work_out(percent)

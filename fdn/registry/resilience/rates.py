@@ -9,11 +9,11 @@ class Rate(Protocol):
     """A limit on the number of calls per window."""
 
     def take(self, most: float, now: float) -> bool:
-        """Whether one more may begin, which is then counted; `most` is how many may in a window, as things are now."""
+        """Return whether one more call may begin, and count it if so. `most` is the current limit per window."""
 
 
 class TokenBucket:
-    """A full window's worth may go at once; what was taken comes back steadily.
+    """A token bucket: it allows a burst of one window's calls, and refills steadily.
 
     Args:
         window_s: Seconds in which the bucket fills.
@@ -25,22 +25,22 @@ class TokenBucket:
         self._at = 0.0
 
     def take(self, most: float, now: float) -> bool:
-        """See `Rate`."""
+        """Take one token if there is one, and return whether there was. `most` is the size of the bucket."""
         self._taken = max(0.0, self._taken - most * (now - self._at) / self._window_s)
         self._at = now
-        if self._taken + 1.0 > max(most, 1.0):  # a share below one still lets a call through now and then
+        if self._taken + 1.0 > max(most, 1.0):  # a limit below one still lets an occasional call through
             return False
         self._taken += 1.0
         return True
 
 
 class SlidingWindow:
-    """Counts this window, and of the last one as much as a window that ends now would still cover.
+    """A sliding window counter: the current window's count, plus the overlapping share of the previous window's.
 
-    As if that one's calls had come evenly: two numbers stand for all their times (Cloudflare's way to count).
+    It assumes that the previous window's calls were evenly spread, so two counters suffice (Cloudflare's method).
 
     Args:
-        window_s: Its length.
+        window_s: The length of a window.
     """
 
     def __init__(self, window_s: float) -> None:
@@ -49,7 +49,7 @@ class SlidingWindow:
         self._count = self._last = 0
 
     def take(self, most: float, now: float) -> bool:
-        """See `Rate`."""
+        """Count one call if the window stays within `most` calls, and return whether it does."""
         window, part = divmod(now / self._window_s, 1.0)
         if window != self._window:
             self._last = self._count if window == self._window + 1 else 0

@@ -26,20 +26,22 @@ class SafeguardStats:
     retried: int  # retries
     out_of_budget: int  # retries that `retry_share_max` or an adaptive limit forbade
     hedged: int  # calls that were made at a second instance as well
-    hedges_won: int  # hedged calls that the second instance answered first
+    hedges_won: int  # hedged calls to which the second instance replied first
     limit: int = 0  # calls of priority 0 that may be in flight; 0 without a limit
 
 
 class Safeguard:
     """Applies one policy's limits, retry budget and circuit breaker to the calls to one service.
 
+    A call is bracketed by `enter` and `leave`, and each of its attempts by `admit` and `report`.
+
     Args:
-        service: Its name.
-        now: The time.
-        on_breaker: Told of each change of the breaker.
+        service: The service's name.
+        now: The time of creation.
+        on_breaker: Called at each change of the breaker's state.
 
     Attributes:
-        latencies: Of tries that were answered.
+        latencies: The latencies of the attempts that did not fail.
         n_calls, n_failed, n_retried, n_hedged, n_won: See `SafeguardStats`.
     """
 
@@ -63,18 +65,18 @@ class Safeguard:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no call is under way."""
+        """Whether no call is in flight."""
         return not self._under_way
 
     def enter(self, members: int, now: float, priority: int = 0) -> None:
-        """A call begins; `leave` when it has ended.
+        """Admit a call under the concurrency and rate limits. Call `leave` when it has ended.
 
         Args:
-            members: Among how many nodes a limit of the cluster is shared.
+            members: The number of nodes that share a cluster-wide rate limit.
             priority: The call's priority, by which an adaptive limit sheds.
 
         Raises:
-            Overloaded: There are as many as the policy allows.
+            Overloaded: A limit of the policy is reached.
         """
         policy = self.policy
         self.n_calls += 1
@@ -102,18 +104,21 @@ class Safeguard:
         self._under_way += 1
 
     def leave(self) -> None:
-        """A call has ended."""
+        """Record that a call has ended."""
         self._under_way -= 1
 
     def may_try_again(self, now: float) -> bool:
-        """Whether the budget has one more try, which is then counted. Above an adaptive limit it has none."""
+        """Take one attempt from the retry budget, and return whether there was one.
+
+        Above an adaptive limit there is none.
+        """
         is_crowded = self._adaptive is not None and self._under_way > self._adaptive.allowed(0)
         allowed = not is_crowded and self._budget.take(self.n_calls, now)
         self._n_starved += not allowed
         return allowed
 
     def admit(self, now: float) -> int:
-        """A try begins; returns what `report` wants with its outcome.
+        """Admit an attempt through the breaker, and return the breaker's generation to pass to `report`.
 
         Raises:
             Unreachable: The breaker is open.
@@ -129,13 +134,13 @@ class Safeguard:
         return change
 
     def report(self, change: int, took_s: float, failed: bool | None, now: float) -> None:
-        """A try has ended; None if its caller gave up."""
+        """Record the outcome of an attempt. `failed` is None if it has no outcome, as when its caller gave up."""
         self._breaker.report(change, failed, now)
         if failed is False:
             self.latencies.hear(took_s, now)
 
     def adapt(self, took_s: float, limit_s: float, now: float, *, is_dropped: bool) -> None:
-        """Tell the adaptive limit of an attempt that was answered, or else refused or out of time."""
+        """Feed an attempt to the adaptive limit. `is_dropped` means that it was refused or timed out."""
         if self._adaptive is None:
             return
         if is_dropped:
@@ -144,7 +149,7 @@ class Safeguard:
             self._adaptive.on_answer(took_s, limit_s, self._under_way, now)
 
     def hedge_after_s(self) -> float:
-        """How long to wait for the first instance before a second is asked; 0 if none is to be."""
+        """Return how long to wait for the first instance before hedging at a second; 0 for no hedging."""
         policy = self.policy
         usual_s = self.latencies.percentile(policy.hedge_percentile) if policy.hedge_percentile else None
         return max(policy.hedge_after_s, usual_s or 0.0)

@@ -1,7 +1,7 @@
-"""Calls by a policy: limits, breaker, further tries and hedges around what `Caller.call` does.
+"""Calls under a policy: limits, circuit breaker, retries and hedging around `Caller.call`.
 
-A service without a policy, or with one that only selects the load balancing, never comes here: `Resilience.call` hands
-its calls on as they are. The layers have one order, which `fdn.settings.policy` names.
+If a service has no policy, or one that only selects the load balancing, `Resilience.call` passes its calls on
+unchanged. The layers apply in a fixed order, which `fdn.settings.policy` documents.
 """
 
 import asyncio
@@ -34,8 +34,8 @@ from fdn.settings.policy import Policy
 __all__ = ("Resilience", "ServiceStats", "ServicesStats")
 
 _ONCE: Final = Retry(0)
-_AIMS_MAX: Final = 4096  # targets that need not be looked up again
-_MATCHES_MAX: Final = 64  # of one target
+_AIMS_MAX: Final = 4096  # most cached pairs of target and policy
+_MATCHES_MAX: Final = 64  # most cached pickers of one target
 _SAFEGUARDS_MAX: Final = 1024
 
 
@@ -55,11 +55,12 @@ class ServicesStats:
 
 
 class _Aim:
-    """What is known of a target under a policy, until the cluster changes.
+    """The cached policy state of one target. It is valid until the registry changes.
 
     Attributes:
-        idempotent: Whether it may run twice.
-        own: Whether the policy is one of single calls, which the directory does not know.
+        safeguard: The limits, breaker and counters of the policy.
+        idempotent: Whether a call of the target may run twice.
+        own: Whether the policy was passed for single calls, so that the directory does not know it.
         choices: For such a policy, the instance picker of each match expression.
     """
 
@@ -73,12 +74,12 @@ class _Aim:
 
 
 class _Call:
-    """One call, over all of its tries.
+    """The state of one call, across all its attempts.
 
     Attributes:
-        asked: The nodes that were asked, in order.
-        match: What an instance must be like.
-        may_have_run: Whether any try may have been carried out.
+        asked: The node of each attempt, in order; an empty string if the target names its node.
+        match: The match expression that an instance must satisfy.
+        may_have_run: Whether any attempt may have been executed.
     """
 
     __slots__ = ("aim", "asked", "deadline_at", "decoder", "match", "may_have_run", "options", "payload", "target")
@@ -104,11 +105,11 @@ class _Call:
 
 
 class Resilience:
-    """Makes calls under a `Policy`. Everything belongs to the user's loop.
+    """Makes calls under a `Policy`. All methods run on the user's loop.
 
     Args:
         timeout_s: The default timeout of a call.
-        publish: Takes facts.
+        publish: Publishes the facts about circuit breakers.
     """
 
     def __init__(
@@ -134,7 +135,7 @@ class Resilience:
         self._safeguards: dict[tuple[str, Policy], Safeguard] = {}
 
     def on_view(self, view: View) -> None:
-        """The cluster has changed."""
+        """Take a new view of the cluster, and drop the cached targets if the registry has changed."""
         self._view = view
         self._caller.attempts.on_view(view)
         self._members = 0
@@ -152,15 +153,15 @@ class Resilience:
         options: SendOptions | None = None,
         policy: Policy | None = None,
     ) -> Coroutine[Any, Any, Any]:
-        """As `Caller.call`, by the policy that is given, or else by that of the service.
+        """Call like `Caller.call`, under the given policy, or else under the service's configured one.
 
         Args:
-            retry: Takes the place of the policy's `retries`. Passing it declares that the call may run twice.
+            retry: Replaces the policy's `retries`. Passing it declares that the call may run twice.
 
         Raises:
-            As `Caller.call`; and where it is awaited:
-            Overloaded: A limit of the policy is reached.
+            Overloaded: A limit of the policy is reached. Like the next error, it is raised when the result is awaited.
             Unreachable: The breaker is open.
+            Error: Any error of `Caller.call`.
         """
         try:
             aim = self._aims[target, policy]
@@ -193,6 +194,7 @@ class Resilience:
     # -- one call
 
     async def _guarded(self, call: _Call, retry: Retry | None) -> Any:
+        """Run a call within the policy's concurrency and rate limits, and within the current scope's deadline."""
         safeguard = call.aim.safeguard
         scope = scope_var.get()
         if scope is not None and scope.deadline_at:
@@ -206,7 +208,7 @@ class Resilience:
         except Error as error:
             safeguard.n_failed += 1
             observer = self._caller.recorder.beside(self._caller.observer)
-            if not call.asked and observer is not None:  # the policy refused it before any try
+            if not call.asked and observer is not None:  # the policy refused it before any attempt
                 instant(observer, "call.out", call.target, None, "", error)
             if call.may_have_run:
                 may_have_run(error)
@@ -218,7 +220,7 @@ class Resilience:
         return self._members
 
     async def _insist(self, call: _Call, retry: Retry | None) -> Any:
-        """Retry until there is an answer, or no further attempt is allowed."""
+        """Retry until there is a reply, or no further attempt is allowed."""
         safeguard, policy = call.aim.safeguard, call.aim.safeguard.policy
         tries = retry or Retry(policy.retries, policy.retry_pause_s, max(1.0, policy.retry_pause_s))
         may_run_twice = call.aim.idempotent or retry is not None
@@ -234,7 +236,7 @@ class Resilience:
             except Error as error:
                 now = self._now()
                 if not error.node and len(call.asked) > before and was_not_begun(error, "") and self._others(call):
-                    continue  # it cannot be reached, and another one can be asked at no cost
+                    continue  # the request never reached the instance, so another is tried without counting a retry
                 made += 1
                 if made > tries.attempts or not may_repeat(error, call.asked[-1] if call.asked else "", may_run_twice):
                     raise
@@ -249,7 +251,7 @@ class Resilience:
                 await self._caller.pause(pause)
 
     async def _try(self, call: _Call, has_retry: bool) -> Any:
-        """Ask one instance. With `has_retry`, the attempt is abandoned when its node becomes suspect."""
+        """Make one attempt at one instance. With `has_retry`, it is abandoned when its node becomes suspect."""
         safeguard = call.aim.safeguard
         began_at = self._now()
         left_s = call.deadline_at - began_at
@@ -267,7 +269,7 @@ class Resilience:
             return answer
         except Error as error:
             call.may_have_run = call.may_have_run or not error.retryable
-            # An error raised locally, before any instance was asked, says nothing about the service.
+            # An error that is raised locally, before any instance got the request, says nothing about the service.
             failed = is_failure(error) or (False if error.node else None)
             is_dropped = isinstance(error, DeadlineExceeded | Overloaded)
             raise
@@ -278,7 +280,7 @@ class Resilience:
                 safeguard.adapt(now - began_at, limit_s, now, is_dropped=is_dropped)
 
     async def _hedged(self, call: _Call, after_s: float, has_retry: bool) -> Any:
-        """Ask one instance, and when it takes long, a second one as well: the first answer counts."""
+        """Make one attempt, and another at a second instance after `after_s`. The first success wins."""
         safeguard = call.aim.safeguard
         first = start_task(self._try(call, has_retry), self._loop)
         tries = {first}
@@ -294,7 +296,7 @@ class Resilience:
                     if not one.cancelled() and one.exception() is None:
                         safeguard.n_won += one is not first
                         return one.result()
-            return first.result()  # which raises
+            return first.result()  # raises the first attempt's error
         finally:
             for one in tries:
                 one.cancel()
@@ -305,7 +307,7 @@ class Resilience:
         return self._caller.attempts.begin(node, call.target, SendOptions(match=call.match) if call.match else None)
 
     def _next(self, call: _Call) -> str:
-        """The instance to ask now, as a target."""
+        """Choose the instance for the next attempt, and return it as `target@node`."""
         if "@" in call.target:
             call.asked.append("")
             return call.target
@@ -337,7 +339,7 @@ class Resilience:
         return self._directory.route(call.target)
 
     def _others(self, call: _Call) -> bool:
-        """Whether there are instances that this call has not asked yet."""
+        """Return whether there is an instance that this call has not tried yet."""
         if "@" in call.target:
             return False
         try:
@@ -345,9 +347,10 @@ class Resilience:
         except Error:
             return False
 
-    # -- what is known of a target
+    # -- the cache of targets
 
     def _aim(self, target: str, policy: Policy | None) -> _Aim | None:
+        """Resolve and cache a target's policy state. Return None if its calls need no guarding."""
         if len(self._aims) >= _AIMS_MAX:
             self._aims.clear()
         name = target.partition("@")[0]

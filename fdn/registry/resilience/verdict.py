@@ -7,24 +7,24 @@ from fdn.errors import DeadlineExceeded, Error, Overloaded, RemoteError, Unreach
 
 __all__ = ("is_failure", "may_repeat")
 
-# An answer such as `NotFound` or `BadRequest` is one all the same: the service works.
+# An error reply such as `NotFound` or `BadRequest` is not listed: it shows that the service works.
 _FAILURES: Final = (DeadlineExceeded, Overloaded, RemoteError, Unreachable, WorkerDied)
 
 
 def is_failure(error: BaseException) -> bool:
-    """Whether the service has failed, rather than the caller."""
+    """Return whether an error counts as a failure of the service, rather than of the caller."""
     return isinstance(error, _FAILURES)
 
 
 def may_repeat(error: Error, asked: str, idempotent: bool) -> bool:
-    """Whether another try is right: it could help, and cannot do harm.
+    """Return whether a retry could help, and cannot do harm.
 
-    A `RemoteError` is the handler's own, and would come again.
+    A `RemoteError` is the handler's own error, and would recur.
 
     Args:
-        asked: The node, or empty for whichever it was.
+        asked: The node of the failed attempt; empty for any node.
         idempotent: Whether the call may run twice.
     """
     if "breaker" in error.facts and not error.node:
-        return False  # it is there to keep calls away
+        return False  # the local breaker is open, and a retry would defeat it
     return was_not_begun(error, asked) or (idempotent and is_outage(error))

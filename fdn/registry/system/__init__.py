@@ -1,3 +1,3 @@
-"""System requests that every node answers: members, counters, round trips, stacks, topology."""
+"""The system requests that every node serves: members, counters, round trips, stacks and topology."""
 
 __all__ = ()

@@ -29,7 +29,7 @@ _RUNS_MAX: Final = 10_000
 
 
 class CodeDeployment(msgspec.Struct, frozen=True):
-    """The start with which a node began to run its present code. `code` and `replaced` are the journal's checksums."""
+    """The start at which a node began to run its current code. `code` and `replaced` are the journal's checksums."""
 
     code: str
     at: float
@@ -49,17 +49,20 @@ def own_deployment(journal: Journal, name: str) -> CodeDeployment | None:
 
 
 class ChangeRecorder:
-    """Each member also records the changes of the other members, so an entry outlives its subject."""
+    """Turns the kernel's facts and registry changes into journal entries.
+
+    Each member also records the changes of the other members, so an entry survives the loss of its subject.
+    """
 
     def __init__(self, journal: Journal, now: Callable[[], float]) -> None:
         self._journal = journal
         self._now = now
         self._callers: dict[str, tuple[str, float]] = {}
-        self._has_joined = False  # the members and services that a node finds when it joins are no changes
-        self._runs: dict[str, tuple[str, int]] = {}  # id and boot generation of each member that has not left, by name
+        self._has_joined = False  # members and services that are found while joining are not changes
+        self._runs: dict[str, tuple[str, int]] = {}  # name -> (id, boot generation), until the member leaves
 
     def request_hooks(self) -> dict[str, Callable[[str], None]]:
-        """Return the callbacks that learn which caller asked for a change, by system request."""
+        """Return, by system request, the callbacks that record which caller requested a change."""
         return {request: functools.partial(self._on_request, kind) for request, kind in _REQUESTS.items()}
 
     def on_joined(self, name: str, settings: Settings, apps: Sequence["AppContents"]) -> None:
@@ -157,7 +160,7 @@ class ChangeRecorder:
             )
 
     def _return_of(self, fact: facts.MemberAlive) -> str:
-        """Note a member's run, and say why the member was away."""
+        """Record a member's id and boot generation, and return why the member was away; empty for a first join."""
         known, run = self._runs.pop(fact.name, None), (fact.node, fact.incarnation[0])
         self._runs[fact.name] = run
         if len(self._runs) > _RUNS_MAX:
@@ -170,6 +173,7 @@ class ChangeRecorder:
         self._callers[kind] = _name(caller), self._now()
 
     def _caller(self, kind: str) -> str:
+        """Return and forget the caller that recently requested this kind of change; empty if there is none."""
         caller, at = self._callers.pop(kind, ("", 0.0))
         return caller if caller and self._now() - at < _REQUEST_EFFECT_S else ""
 

@@ -14,7 +14,7 @@ __all__ = ("CHANNELS", "channel_report")
 
 CHANNELS: Final = "fdn.node.channels"
 _RELAYED: Final = (Channel.DATA.value, Channel.EVENTS.value)
-# What is summed over a channel's links.
+# The counters that are summed over a channel's links.
 _OF_LINKS: Final = (
     "messages_sent",
     "bytes_sent",
@@ -38,17 +38,18 @@ def channel_report(
     endpoints: Mapping[str, str],
     members: Mapping[str, Member],
 ) -> list[dict[str, Any]]:
-    """A map for each channel: its endpoint, sums over its open links, its listener's counters, and `links`.
+    """Return a map for each channel: its endpoint, sums over its open links, its listener's counters, and `links`.
 
-    Each of `links` is one lane to one peer: its counters, the credit that is left (None is no limit), and what the
-    governor makes of it: round trip, window, and `explain`, why it is so.
+    Each entry of `links` is one lane to one peer, with its counters and its remaining credit (None for no limit). A
+    lane with a governor, which tunes its flow control, also has its round trip, its window and the reasons for them
+    (`explain`).
 
     Args:
         control: Counters of the control plane.
-        data: Those of the data plane; None when its loop did not answer: its channels then have `answered` false, and
+        data: Counters of the data plane. None if its loop did not respond: its channels then have `answered` false, and
             no counters.
-        endpoints: By channel.
-        members: By node id, for the names of peers.
+        endpoints: This node's endpoints, by channel.
+        members: The members by node id, for the names of peers.
     """
     rows = []
     for channel in Channel:
@@ -103,7 +104,7 @@ def _counted(
 
 
 def _relays_to(node: str, members: Mapping[str, Member]) -> list[str]:
-    """The names of the members over which messages to one go."""
+    """Return the names of the members that relay messages to a node."""
     via = members[node].via if node in members else ()
     return [members[relay].name if relay in members else relay for relay in via]
 

@@ -1,7 +1,7 @@
 """Diagnostic system requests: channels, round trips, counters, stacks and the event loop.
 
-They run on the control plane and are answered while the user's code is stuck; where a part of the answer has to come
-from the user's loop, it is left out when that does not turn.
+They run on the control plane's loop, so they are served while user code is stuck. Data that has to come from the user's
+loop is left out if that loop is blocked.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from fdn.transports.offload import offload
 
 __all__ = ("diagnostics",)
 
-_PATIENCE_S: Final = 0.5  # for the user's loop
+_PATIENCE_S: Final = 0.5  # longest wait for the user's loop
 
 
 def diagnostics(
@@ -31,15 +31,15 @@ def diagnostics(
     work_stats: Callable[[], Coroutine[Any, Any, Mapping[str, Any]]],
     ping: Callable[[str, Channel, float], Awaitable[None]],
 ) -> dict[str, Answer]:
-    """The requests by name.
+    """Return the handlers of the diagnostic requests, by name.
 
     Args:
-        control: Whose loop they run on.
-        loop: The user's.
-        endpoints: The advertised ones, by channel.
-        data_stats: The data plane's counters; called on the user's loop.
-        work_stats: Counters of the components and parts above the planes; called on the user's loop.
-        ping: Pings a member on `data` or `events`; on the user's loop.
+        control: The control plane, on whose loop the handlers run.
+        loop: The user's loop.
+        endpoints: Returns the advertised endpoints, by channel.
+        data_stats: Returns the data plane's counters; called on the user's loop.
+        work_stats: Returns the counters of the components and parts above the planes; called on the user's loop.
+        ping: Pings a member on `data` or `events`; called on the user's loop.
     """
 
     async def channels(payload: Any) -> list[dict[str, Any]]:
@@ -75,7 +75,7 @@ def diagnostics(
 
 
 async def _asked(loop: asyncio.AbstractEventLoop, ask: Callable[[], Any]) -> Any:
-    """What a plain function on the user's loop returns; None if that does not turn."""
+    """Call a plain function on the user's loop, and return its result; None if that loop is blocked."""
 
     async def there() -> Any:
         return ask()

@@ -1,7 +1,7 @@
 """The system requests that describe a node, for `fdn` commands, other nodes and clients, on the coordination channel.
 
-These run on the control plane, so that they are answered while the user's code is stuck. `docs/spec/0001-wire.md`,
-section on system requests, lists them.
+They run on the control plane's loop, so they are served while user code is stuck. `docs/spec/0001-wire.md` lists them
+in its section on system requests.
 """
 
 import dataclasses
@@ -32,13 +32,13 @@ def answers(
     stop: Callable[[], None],
     times: Callable[[], dict[str, float]],
 ) -> dict[str, Answer]:
-    """The system requests of one node, by name.
+    """Return the handlers of the introspection requests, by name.
 
     Args:
-        control: Whose loop they run on.
-        settings: The node's.
-        version: Of fdn.
-        where: The advertised endpoints.
+        control: The control plane, on whose loop the handlers run.
+        settings: The node's settings.
+        version: The version of fdn.
+        where: Returns the advertised endpoints.
         stop: Begins to stop the node; returns at once.
         times: Returns the machine's time and the cluster's.
     """
@@ -84,7 +84,10 @@ def _members(control: ControlPlane) -> list[Any]:
 
 
 def _side(view: View) -> dict[str, Any]:
-    """Describe this node's side of a partition. Targets are checksums, because every key may ask."""
+    """Describe this node's side of a network partition.
+
+    Targets are given as checksums, because a peer with any key may send this request.
+    """
     records = {record for node, record in view.offers.items() if view.members[node].reachable}
     offers = (offer for record in records for offer in decode_offers(record).services)
     targets = {f"{it.name}.{method}" if method else it.name for it in offers for method in it.methods or ("",)}
@@ -109,6 +112,7 @@ def _describe(view: View, settings: Settings, version: str, endpoints: Mapping[s
 
 
 def _evidence(control: ControlPlane, node: str) -> list[dict[str, Any]]:
+    """Return the recent membership claims about a node, which explain its status."""
     members = control.view().members
 
     def name(of: str) -> str:

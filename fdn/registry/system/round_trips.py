@@ -1,7 +1,7 @@
-"""The request `fdn.node.rtt`: one node measures its round trips to the others, on each of the four channels.
+"""The request `fdn.node.rtt`: one node measures its round trips to other members, on each of the four channels.
 
-Coordination and gossip are answered by the control plane over there; data and events by its user's loop, and are sent
-from the user's loop here, so that they tell what calls and events really meet.
+Pings on `coordination` and `gossip` run between the control planes. Pings on `data` and `events` run between the user
+loops, so they show the latency that calls and events really have.
 """
 
 import asyncio
@@ -21,12 +21,12 @@ RTT: Final = "fdn.node.rtt"
 _CONTROL: Final = (Channel.COORDINATION, Channel.GOSSIP)
 _COUNT_MAX: Final = 1000
 _TIMEOUT_MS_MAX: Final = 60_000
-_AT_ONCE_MAX: Final = 8  # members: more would measure one another
+_AT_ONCE_MAX: Final = 8  # members measured at once; more would distort each other's results
 _LIVING: Final = ("alive", "suspect")
 
 
 class ControlSide(Protocol):
-    """What is needed of the control plane."""
+    """The methods of the control plane that the measurement uses."""
 
     def view(self) -> View: ...
 
@@ -37,10 +37,10 @@ class _Wish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The request's payload.
 
     Attributes:
-        nodes: Names or ids of members; empty means all others.
-        channels: Which; empty means all four.
-        count: Round trips on each.
-        timeout_ms: How long each may take; a series ends with the first that is not answered.
+        nodes: Names or ids of members; empty means all other live members.
+        channels: The channels to measure; empty means all four.
+        count: Round trips per member and channel.
+        timeout_ms: Timeout of each ping. A series ends at its first unanswered ping.
     """
 
     nodes: tuple[str, ...] = ()
@@ -50,12 +50,12 @@ class _Wish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RoundTrips:
-    """Measures round trips to other members. `answer` belongs to the control plane's loop.
+    """Measures round trips to other members. `answer` runs on the control plane's loop.
 
     Args:
         control: The control plane.
         loop: The user's loop.
-        ping: Pings a member on `data` or `events`, on that loop.
+        ping: Pings a member on `data` or `events`, on the user's loop.
     """
 
     def __init__(
@@ -69,11 +69,11 @@ class RoundTrips:
         self._ping = ping
 
     async def answer(self, payload: Any) -> list[dict[str, Any]]:
-        """A map for each member and channel: `node`, `name`, `channel`, `samples_us` (sorted), `error` (str).
+        """Return a map for each member and channel: `node`, `name`, `channel`, `samples_us` (sorted) and `error`.
 
         Raises:
-            BadRequest: The payload is not what it should be.
-            NotFound: A member that it names is not there.
+            BadRequest: The payload is invalid.
+            NotFound: The payload names an unknown member.
         """
         wish = _read(payload)
         members = _members(self._control.view(), wish.nodes)
@@ -125,7 +125,7 @@ async def _sample(
     samples: list[float],
 ) -> None:
     time = asyncio.get_running_loop().time
-    await ping(node, channel, timeout_s)  # opens the link where it is not open, and is not counted
+    await ping(node, channel, timeout_s)  # a warm-up that opens the link if needed, and is not counted
     for _ in range(count):
         started = time()
         await ping(node, channel, timeout_s)

@@ -1,4 +1,7 @@
-"""`node.topology`: which members hold links to one another, and how to change it. Both sides of `fdn.topology.*`."""
+"""`node.topology`: shows and switches the overlay, which decides which members hold links to one another.
+
+The module has both the user's handle and the handlers of the system requests `fdn.topology.*`.
+"""
 
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
@@ -17,7 +20,7 @@ _SHOW: Final = "fdn.topology.show"
 _SET: Final = "fdn.topology.set"
 _PLAN: Final = "fdn.topology.plan"
 _HISTORY: Final = "fdn.topology.history"
-_TIMEOUT_S: Final = 60.0  # a switch gives up by itself long before
+_TIMEOUT_S: Final = 60.0  # a switch times out by itself much earlier
 
 Ask = Callable[..., Awaitable[Any]]
 
@@ -70,7 +73,7 @@ class Topology(Handle):
 
 
 def topology_answers(control: "ControlPlane") -> dict[str, Answer]:
-    """The system requests `fdn.topology.*` by name, on the control plane's loop."""
+    """Return the handlers of `fdn.topology.*`, by name. They run on the control plane's loop."""
     from fdn.runtime.membership.overlays import shape_named  # `Topology` is imported without the control plane
 
     async def change(payload: Any) -> dict[str, Any]:
