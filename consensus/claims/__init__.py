@@ -1,8 +1,10 @@
-"""Locks, semaphores, elections, barriers and job queues, all built as wait queues ("lines") of claims. Pure.
+"""The replicated state of locks, semaphores, elections, barriers and job queues. Pure: no I/O and no clock.
 
-A claim belongs to a session and ends with it, whether it waits or holds. The kinds differ in one rule: which claims at
-the head of the line are admitted. `ClaimTable` is a part of `fdn.consensus.machine.Machine`, and changes only through
-the log.
+Each named primitive is a wait queue of claims. A claim is one request to acquire the primitive: it first waits, and
+then holds. It belongs to a session and ends with it, in either state. The kinds differ in one rule: which claims at the
+head of the queue are admitted.
+
+`ClaimTable` is a part of the Raft state machine, `fdn.consensus.machine.Machine`, and changes only through the log.
 """
 
 from fdn.consensus.claims.operations import (

@@ -1,4 +1,7 @@
-"""The operations on locks, semaphores, elections, barriers and queues, and the `Claim` type."""
+"""The Raft log operations on locks, semaphores, elections, barriers and job queues, and the `Claim` type.
+
+The structs are encoded as arrays, in the log and on the wire, so the order of their fields is a stored format.
+"""
 
 import enum
 from typing import Final, TypeAlias
@@ -19,8 +22,9 @@ __all__ = (
     "Tell",
 )
 
-# The value of a claim that waits in a queue, until its worker confirms the item with `Tell`. If the claim ends first,
-# the delivery is no try. Members of 0.1.0 count it, so use the value only in a cluster whose upgrade is confirmed.
+# The value of a claim that waits for a job queue item, until its worker confirms the item with `Tell`. If the claim
+# ends first, the delivery does not count as an attempt. Members of 0.1.0 do count it, so use the value only in a
+# cluster whose upgrade is confirmed.
 UNSEEN: Final = b"fdn.unseen"
 
 
@@ -39,33 +43,34 @@ class ClaimKind(enum.StrEnum):
         QUEUE: One consumer for each item.
     """
 
-    LOCK = "lock"  # one, or all first ones that share
-    ELECTION = "election"  # one
-    SEMAPHORE = "semaphore"  # as many as there are permits for; a large claim holds up the smaller ones behind it
-    BARRIER = "barrier"  # `size` at once, and no more until all of these have left
-    QUEUE = "queue"  # one for each item
+    LOCK = "lock"  # one claim, or all consecutive shared claims at the head of the queue
+    ELECTION = "election"  # one claim
+    SEMAPHORE = "semaphore"  # as many claims as there are permits for; a large claim blocks smaller ones
+    BARRIER = "barrier"  # `size` claims at once, and no more until all of them have left
+    QUEUE = "queue"  # one claim for each item
 
 
 class Enter(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """Add a claim to a line. The answer is the `Claim`, which may hold at once; None if it does not and `waits` is
-    false.
+    """Add a claim to a wait queue. The result is the `Claim`, which may be admitted at once.
+
+    The result is None if the claim would have to wait and `waits` is false.
 
     Attributes:
         kind: The kind of primitive.
-        name: Of the line; it comes into being with the first claim, and goes with the last.
-        size: A barrier's number of participants, or a semaphore's number of permits. All claims must agree, unless a
-            `Resize` said otherwise.
-        permits: How many are wanted of a semaphore, all or none.
+        name: The name of the primitive. Its wait queue is created with the first claim, and deleted with the last.
+        size: A barrier's number of participants, or a semaphore's number of permits. All claims must state the same
+            size, unless a `Resize` has fixed it.
+        permits: The number of semaphore permits to acquire, all or none.
         shared: Hold a lock together with other readers.
         first: Wait ahead of all claims without this flag.
-        waits: False: leave nothing behind if it does not hold at once.
+        waits: If false, the claim is removed again unless it is admitted at once.
         party: The name of a barrier's participant. A participant that returns under the same name keeps its place.
-        value: What others may read, such as an address.
-        asked_ms: The requester's wall time, for display and for `again`.
-        session: Whose claim it is, by its handle; 0 for the session that asks. So a claim can live as long as its owner
-            wants to be waited for, whichever session makes the request.
-        again: It was asked for before, by a session that has ended, and may have been done: then the answer is the
-            claim that its owner has here since `asked_ms`.
+        value: A value that other nodes can read, such as an address.
+        asked_ms: The requester's wall time in milliseconds. It is displayed, and identifies the claim for `again`.
+        session: The handle of the session that owns the claim; 0 for the requesting session. The claim then lives as
+            long as its owner's session, whichever session sends the request.
+        again: The request is a retry: a session that has ended sent it before, and it may have been applied. If the
+            owner already has a claim with this `asked_ms`, that claim is the result.
     """
 
     kind: ClaimKind
@@ -83,14 +88,15 @@ class Enter(msgspec.Struct, frozen=True, array_like=True, tag=_name):
 
 
 class Leave(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """Give back what is held, or wait no longer. The answer is the claim as it was; None if it had gone before.
+    """Release a held claim, or withdraw a waiting one. The result is the removed claim; None if it was gone.
 
     A claim is named by its number, so a former holder cannot release its successor's claim.
 
     Attributes:
-        done: Of a queue: the item is dealt with, and goes. Else the next in line gets it.
-        unseen: Of a queue: no worker has seen the item, so the delivery is no try. Members of 0.1.0 ignore this, so
-            set it only in a cluster whose upgrade is confirmed.
+        claim: The number of the claim.
+        done: For a job queue: the item is finished, and is deleted. If false, the next waiter gets the item.
+        unseen: For a job queue: no worker has seen the item, so the delivery does not count as an attempt. Members of
+            0.1.0 ignore this flag, so set it only in a cluster whose upgrade is confirmed.
     """
 
     kind: ClaimKind
@@ -101,7 +107,7 @@ class Leave(msgspec.Struct, frozen=True, array_like=True, tag=_name):
 
 
 class Tell(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """Change the value of one's claim. The answer is the claim; None if it has gone."""
+    """Change the value of a claim. The result is the updated claim; None if the claim has ended."""
 
     kind: ClaimKind
     name: str
@@ -110,7 +116,7 @@ class Tell(msgspec.Struct, frozen=True, array_like=True, tag=_name):
 
 
 class Push(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """Put an item at the end of a queue. The answer is its number."""
+    """Append an item to a job queue. The result is the item's number."""
 
     name: str
     value: bytes
@@ -176,7 +182,7 @@ class ClaimRefused(Exception):
     """The operation was refused, and nothing has changed.
 
     Attributes:
-        is_limit: True if a limit of the machine refused it; False if it conflicts with the line's other claims.
+        is_limit: True if it exceeds a limit of the state machine; False if it is invalid for the wait queue.
     """
 
     def __init__(self, message: str, *, is_limit: bool = False) -> None:

@@ -14,15 +14,15 @@ class ClaimQueue(msgspec.Struct, array_like=True):
 
     Attributes:
         kind: Selects the admission rule.
-        name: Its name among its kind.
-        size: See `Enter`.
-        is_fixed: Whether a `Resize` set the size. The size then stays while the line is empty.
-        token: The largest that was given out.
+        name: The name of the primitive, unique within its kind.
+        size: A barrier's number of participants, or a semaphore's number of permits.
+        is_fixed: Whether a `Resize` set the size. The size is then kept while the queue is empty.
+        token: The largest fencing token that was issued.
         holders: The admitted claims, in order of admission.
         waiting: The waiting claims, the next one first.
-        items: Of a queue, the items that no claim holds, by number.
-        changed: The index of the last command that changed anything here.
-        said: The size that the latest claim stated. It applies once a `Resize` is taken back.
+        items: The items of a job queue that no claim holds, sorted by number.
+        changed: The log index of the last command that changed this queue.
+        said: The size that the latest claim stated. It applies once a `Resize` is undone.
     """
 
     kind: ClaimKind
@@ -38,19 +38,19 @@ class ClaimQueue(msgspec.Struct, array_like=True):
 
     @property
     def is_over(self) -> bool:
-        """Return whether the line is unused, so that it can be forgotten."""
+        """Whether the queue has no claims, items or fixed size, so that the table can delete it."""
         return not (self.holders or self.waiting or self.items or self.is_fixed)
 
     def claims(self) -> list[Claim]:
-        """All of them."""
+        """Return the holders, followed by the waiters."""
         return [*self.holders, *self.waiting]
 
     def find(self, number: int) -> Claim | None:
-        """The claim of this number."""
+        """Return the claim with this number, or None."""
         return next((claim for claim in self.claims() if claim.number == number), None)
 
     def join(self, claim: Claim) -> None:
-        """Stand in line."""
+        """Insert a waiter. Claims with `first` come before all others, and each group is sorted by number."""
         bisect.insort(self.waiting, claim, key=_order)
 
     def replace(self, claim: Claim) -> None:
@@ -59,7 +59,7 @@ class ClaimQueue(msgspec.Struct, array_like=True):
             claims[:] = [claim if each.number == claim.number else each for each in claims]
 
     def remove(self, claim: Claim, *, done: bool = False, unseen: bool = False) -> None:
-        """It goes. An item that it holds and is not done with goes back to where it was in the queue."""
+        """Remove a claim. Unless `done`, an item that it holds returns to its old position in the queue."""
         if claim.token:
             self.holders.remove(claim)
         else:
@@ -72,7 +72,7 @@ class ClaimQueue(msgspec.Struct, array_like=True):
         """Admit every claim that may hold now, and return these claims in their new state.
 
         Args:
-            index: Of the command that is carried out.
+            index: The log index of the command that is being applied.
         """
         if self.kind is ClaimKind.BARRIER:
             count = self.size if not self.holders and len(self.waiting) >= self.size else 0
@@ -92,6 +92,7 @@ class ClaimQueue(msgspec.Struct, array_like=True):
                 return not self.holders or (claim.shared and self.holders[0].shared)
 
     def _next_token(self, index: int) -> int:
+        """Return the fencing token for the first waiter. It exceeds all earlier tokens, unless readers share it."""
         claim = self.waiting[0]
         if claim.shared and self.holders:
             return abs(self.holders[0].token)  # no conflicting holder came in between

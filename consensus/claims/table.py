@@ -1,5 +1,7 @@
-"""The table of all locks, semaphores, elections, barriers and queues of a state machine, and their cleanup after
-sessions.
+"""The state machine's table of wait queues: all locks, semaphores, elections, barriers and job queues.
+
+The table applies claim operations, removes the claims of ended sessions, and enforces the size limits. Every member
+applies the same log, so all of this must be deterministic. A refused operation changes nothing.
 """
 
 import bisect
@@ -25,20 +27,21 @@ from fdn.consensus.claims.queue import ClaimQueue
 
 __all__ = ("ClaimTable", "OnLine")
 
-_CLAIM_BYTES: Final = 64  # what a claim, an item or a line weighs without its strings, roughly
-_OUTLIVES: Final = frozenset({ClaimKind.LOCK, ClaimKind.ELECTION, ClaimKind.SEMAPHORE})  # what a lock-delay is good for
+_CLAIM_BYTES: Final = 64  # the approximate size of a claim, an item or a queue, without its strings
+# The kinds that have a lock delay: a held claim blocks the waiters for a while after its session has ended.
+_OUTLIVES: Final = frozenset({ClaimKind.LOCK, ClaimKind.ELECTION, ClaimKind.SEMAPHORE})
 
 OnLine = Callable[[ClaimQueue, Collection[int]], None]
 
 
 class ClaimTable:
-    """Applies operations to the lines of one machine. It is deterministic.
+    """Applies operations to the wait queues of one state machine. It is deterministic.
 
     Args:
-        bytes_max: Claims, items and their values together.
-        value_bytes_max: Of one value.
-        name_bytes_max: Of one name.
-        on_line: Told of each line that has changed, and the numbers of the claims there that were let in or have gone.
+        bytes_max: The limit for all claims, items and their values together.
+        value_bytes_max: The limit for one value.
+        name_bytes_max: The limit for one name.
+        on_line: Called with each queue that has changed, and the numbers of its claims that were admitted or removed.
     """
 
     def __init__(
@@ -53,23 +56,23 @@ class ClaimTable:
         self._name_bytes_max = name_bytes_max
         self._on_line = on_line
         self._lines: dict[tuple[ClaimKind, str], ClaimQueue] = {}
-        self._owned: dict[int, dict[int, ClaimQueue]] = {}  # by session, by number of the claim
+        self._owned: dict[int, dict[int, ClaimQueue]] = {}  # by session, then by claim number
         self._bytes = 0
 
     @property
     def size(self) -> int:
-        """Bytes of everything, roughly."""
+        """The approximate size of all queues, claims and items, in bytes."""
         return self._bytes
 
     def __len__(self) -> int:
         return len(self._lines)
 
     def __iter__(self) -> Iterator[ClaimQueue]:
-        """To be read only, as all lines that are handed out; in the order in which they came into being."""
+        """Iterate over the wait queues in order of creation. Callers must not modify any queue of this table."""
         return iter(self._lines.values())
 
     def get(self, kind: ClaimKind, name: str) -> ClaimQueue | None:
-        """Return a line, or None if it does not exist."""
+        """Return a wait queue, or None if it does not exist."""
         return self._lines.get((kind, name))
 
     def holds(self, kind: ClaimKind, name: str, token: int) -> bool:
@@ -78,10 +81,10 @@ class ClaimTable:
         return line is not None and token > 0 and any(claim.token == token for claim in line.holders)
 
     def carry_out(self, operation: LineOperation, index: int, session: int) -> Claim | int | None:
-        """Do it; what is answered is said with each operation.
+        """Apply an operation, and return the result that the operation's class documents.
 
         Raises:
-            ClaimRefused: It cannot be done, and nothing was.
+            ClaimRefused: The operation is invalid or exceeds a limit, and nothing has changed.
         """
         match operation:
             case Enter():
@@ -96,12 +99,13 @@ class ClaimTable:
                 return self._resize(operation, index)
 
     def end_sessions(self, heirs: Mapping[int, int], index: int) -> None:
-        """These sessions have ended: their claims go, and then others are let in, none of them among the ended.
+        """Remove the claims of ended sessions, and then admit waiters. No claim of an ended session is admitted.
 
         Args:
-            heirs: For each session another one that takes over the locks it holds, so that no waiter gets them yet; 0
-                for none. The token of the old holder is worth nothing in any case.
-            index: Of the command that is carried out.
+            heirs: For each ended session, the session that takes over its held locks, leaderships and permits, or 0 for
+                none. This implements the lock delay, during which no waiter gets them. The old holder's fencing token
+                becomes invalid in either case.
+            index: The log index of the command that is being applied.
         """
         settled: dict[tuple[ClaimKind, str], list[int]] = {}
         for session, heir in heirs.items():
@@ -117,10 +121,10 @@ class ClaimTable:
         for key, numbers in settled.items():
             self._admit(self._lines[key], index, numbers)
 
-    # -- as a whole
+    # -- snapshots and restores
 
     def load(self, lines: Iterable[ClaimQueue]) -> None:
-        """Replace the whole content with these lines."""
+        """Replace the whole content with these wait queues."""
         self._lines = {(line.kind, line.name): line for line in lines}
         self._owned = {}
         self._bytes = 0
@@ -173,17 +177,18 @@ class ClaimTable:
         if not found.token and not wanted.waits:
             self._leave(wanted.kind, wanted.name, index, False, index)
             return None
-        if found.item is not None and found.value == UNSEEN:  # the answer carries the item to a worker that is awake
+        if found.item is not None and found.value == UNSEEN:  # the reply carries the item to a worker that is awake
             return self._tell(Tell(wanted.kind, wanted.name, index, b""), index)
         return found
 
     def _made(self, wanted: Enter, session: int) -> Claim | None:
+        """Return the claim that an earlier attempt of the same request has created, or None."""
         line = self._lines.get((wanted.kind, wanted.name))
         claims = [] if line is None else line.claims()
         return next((it for it in claims if (it.session, it.asked_ms) == (session, wanted.asked_ms)), None)
 
     def _line(self, wanted: Enter) -> ClaimQueue:
-        """Return the existing line, or a new one that is not in the table yet."""
+        """Validate a request, and return its wait queue. A new queue is not added to the table yet."""
         sized = wanted.kind in (ClaimKind.BARRIER, ClaimKind.SEMAPHORE)
         line = self._lines.get((wanted.kind, wanted.name))
         if line is None:
@@ -199,7 +204,7 @@ class ClaimTable:
         return line
 
     def _succeed(self, line: ClaimQueue, before: Claim, claim: Claim) -> None:
-        """Give a returning participant, as after a crash, the place that it had."""
+        """Give a barrier participant that returns, as after a crash, the place and token of its previous claim."""
         now = msgspec.structs.replace(claim, token=before.token)
         for claims in (line.holders, line.waiting):
             claims[:] = [now if each is before else each for each in claims]
@@ -258,10 +263,10 @@ class ClaimTable:
         self._admit(line, index)
         return line.size
 
-    # -- inside
+    # -- bookkeeping
 
     def _admit(self, line: ClaimQueue, index: int, gone: Iterable[int] = ()) -> None:
-        """After every change: admit the claims that may hold, report the change, and forget an empty line."""
+        """Finish a change: admit the claims that may hold, delete the queue if it is unused, and report the change."""
         settled = [*gone, *(claim.number for claim in line.admit(index))]
         line.changed = index
         if line.is_over:
@@ -287,6 +292,7 @@ class ClaimTable:
             del self._owned[claim.session]
 
     def _check(self, line: ClaimQueue, value: bytes, added: int) -> None:
+        """Raise `ClaimRefused` if the queue's name, `value`, or `added` further bytes exceed a limit."""
         name = line.name
         if (line.kind, name) not in self._lines:
             added += _weight(line)

@@ -1,7 +1,8 @@
-"""Backup and restore of consensus: keys with their expiry, job queues, sizes of semaphores, and the authorised set.
+"""Backup and restore of consensus: keys with their expiry, job queues, semaphore sizes, and the authorised keys.
 
-Sessions, locks and ephemeral keys end with their cluster. A restore makes the revisions skip ahead, and with them all
-fencing tokens and sequences.
+A backup exports a cut: the state of the leader's state machine at one revision. Sessions, locks and ephemeral keys end
+with their cluster, and are not saved. A restore makes the revisions skip ahead, and with them all fencing tokens and
+sequences.
 """
 
 import asyncio
@@ -31,12 +32,12 @@ __all__ = ("ConsensusBackup", "RowsBackup", "rows_of")
 _PERMISSIONS: Final = "permissions"
 _KERNEL_KEYS: Final = "fdn/"
 _TIMER_KEYS: Final = "fdn.every/"  # a new cluster's timers write these keys by themselves
-_OPERATIONS_MAX: Final = 128  # of one transaction
+_OPERATIONS_MAX: Final = 128  # per transaction
 _UNDER_WAY_MAX: Final = 16
-_SCAN_ROWS: Final = 2000  # in one turn of the loop
+_SCAN_ROWS: Final = 2000  # entries that an export scans in one turn of the event loop
 _TIMEOUT_S: Final = 20.0
 _CUT_S: Final = 2.0
-_CLOCK_SKEW_S: Final = 5.0  # by which a key may expire early
+_CLOCK_SKEW_S: Final = 5.0  # a key may expire early by this much
 _NAMES_SHOWN: Final = 5
 _encode = msgspec.msgpack.Encoder().encode
 _decode_item = msgspec.msgpack.Decoder(Item).decode
@@ -48,17 +49,18 @@ class _Expiry(msgspec.Struct):
 
 
 def rows_of(run: BackupRun) -> DesiredRows:
-    """Return the key-value store with the node's own rights, for the user's loop."""
+    """Return the key-value store with the node's own permissions, for use on the user's event loop."""
     kernel = run.kernel
     return DesiredRows(lambda *asked: kernel.host.run(kernel.consensus.ask_store(*asked)), timeout_s=_TIMEOUT_S)
 
 
 def _is_plain(key: str) -> bool:
+    """Return whether a key is backed up as user data: it is no expiry record, and no kernel or part owns it."""
     return not key.startswith((_KERNEL_KEYS, EXPIRIES)) and not owners_of(key)
 
 
 class _MachineCut:
-    """The state of a machine at one revision. It shares the rows with the machine, because rows never change."""
+    """The state of a state machine at one revision. It shares the machine's entries, which are immutable."""
 
     def __init__(self, machine: Machine) -> None:
         self.revision = int(machine.index)
@@ -70,7 +72,7 @@ class _MachineCut:
         ]
 
     def records(self, part: str, owners: dict[str, str]) -> Iterator[BackupRecord]:
-        """Yield the records. `owners` maps the prefix of a part's rows to that part."""
+        """Yield the backup records. `owners` maps the key prefix of a part to the name of that part."""
         rows = [row for row in self._rows if not row.session]
         expiries = {row.key: row for row in rows if row.key.startswith(EXPIRIES)}
         yield BackupRecord(part, KEYS)
@@ -93,6 +95,7 @@ class _MachineCut:
 
 
 def _expires_at(row: KeyValue, expiry: KeyValue | None) -> float | None:
+    """Return when an entry expires, or None if its expiry record is missing, invalid or from another write."""
     if expiry is None or expiry.modified != row.modified:
         return None
     try:
@@ -116,10 +119,10 @@ def _line_records(part: str, line: ClaimQueue) -> Iterator[BackupRecord]:
 
 
 class _StoreWriter(PartBackup):
-    """Changes the key-value store with the node's own rights."""
+    """The base of backup hooks that write to the key-value store with the node's own permissions."""
 
     async def _do(self, operations: Iterable[Operation]) -> None:
-        """Carry operations out, several at a time and in any order."""
+        """Execute operations, several at a time and in any order."""
 
         async def do(some: list[Operation]) -> None:
             requester = (await self.kernel.consensus.member()).requester
@@ -135,7 +138,7 @@ class _StoreWriter(PartBackup):
 
 
 class RowsBackup(_StoreWriter):
-    """The hooks of a part whose state is its keys under `fdn.NAME/`. Consensus exports those keys at the cut."""
+    """The backup hooks of a part whose state is its keys under `fdn.NAME/`. `ConsensusBackup` exports those keys."""
 
     @property
     def prefix(self) -> str:
@@ -147,7 +150,9 @@ class RowsBackup(_StoreWriter):
 
 
 class ConsensusBackup(_StoreWriter):
-    """The items `kv`, `queues/NAME`, `semaphores/NAME` and `permissions`.
+    """The backup hooks for the items `kv`, `queues/NAME`, `semaphores/NAME` and `permissions`.
+
+    `mark` makes the Raft leader take a cut, and `export` fetches it page by page. `answer` is the leader's side.
 
     Attributes:
         revision: The revision of the cut.
@@ -161,7 +166,8 @@ class ConsensusBackup(_StoreWriter):
         self._next: bytes | None = None
         self._refilled: dict[str, int] = {}  # the number of each queue's last restored item
         self._authorized = ""
-        self._unread: dict[str, float] = {}  # the expiry of each restored key; every voter holds these keys too
+        # restored keys that are not verified yet, with their expiry; every voter holds these keys too
+        self._unread: dict[str, float] = {}
 
     async def mark(self) -> None:
         if not (holder := await self._leader()):
@@ -219,12 +225,13 @@ class ConsensusBackup(_StoreWriter):
         return await self.kernel.host.run(leader())
 
     async def _read(self, read: Callable[[Machine], Any]) -> Any:
+        """Apply `read` to the local state machine, once the group has confirmed that it is up to date."""
         if (group := (await self.kernel.consensus.member()).group) is None:
             raise NoQuorum("this node holds no log of consensus", hint="try again")
         await group.confirm(_CUT_S)
         return read(group.machine)
 
-    # -- a restore
+    # -- restore
 
     async def conflicts(self, names: Collection[str]) -> list[str]:
         found = []
@@ -290,7 +297,7 @@ class ConsensusBackup(_StoreWriter):
             self.run.notes.append(f"the permissions were not restored, because {why}")
 
     async def _restore_permissions(self, saved: Authorized) -> str:
-        """Put the saved set in force, with the keys of the members and of the requester. Returns the obstacle."""
+        """Apply the saved authorised keys, keeping the members' and the requester's. Return why not, or ""."""
         if self.kernel.access is None:
             return "this cluster has no keys"
         keyring = self.kernel.access.keyring
@@ -309,7 +316,7 @@ class ConsensusBackup(_StoreWriter):
         return ""
 
     async def _present(self) -> AsyncIterator[list[str]]:
-        """Yield the lasting keys of this cluster that the restore selects, in pages."""
+        """Yield pages of this cluster's keys that the restore selects, without ephemeral keys."""
         async for page in pages(self._get, ""):
             keys = (row["key"] for row in page["rows"] if not row["session"])
             yield [key for key in keys if _is_plain(key) and self.run.wants(f"{KEYS}/{key}")]

@@ -1,5 +1,6 @@
-"""`node.eventual`: counters, sets and maps (CRDTs) that every node may change, even in a partition, and
-that converge.
+"""`node.eventual`: counters, sets and maps (CRDTs) that every node may change, even in a network partition.
+
+These handles only send requests. `fdn.coordination.leaderless` stores and replicates the data.
 """
 
 from collections.abc import Awaitable, Callable

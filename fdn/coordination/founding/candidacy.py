@@ -1,13 +1,18 @@
-"""The election of one founder among nodes with `expect=N`, however many they are and whatever each of them sees. Pure.
+"""The election of one bootstrapper among the nodes with `expect=N`. Pure.
 
-The node with the lowest id stands as a candidate. Every other node backs one candidacy at a time, on disk and in its
-record, until the candidate withdraws. A candidate founds when its backers, itself included, are
+It works however many such nodes there are, and whichever of them each node sees.
+
+The node with the lowest id becomes a candidate. Every other node backs one candidacy at a time, until the candidate
+withdraws. Backing is a vote: the node stores it on disk, and gossips it in its membership record. A candidate
+bootstraps the group when its backers, itself included, are
 
 - at least N nodes, and a majority of the nodes with `expect=N` that it knows, and
-- a majority of the addresses in `join` and from discovery. Half of them suffices with the lowest address.
+- a majority of the addresses in `join` and from discovery. Half of them suffices if it includes the lowest address.
 
-Nodes that share their settings share the addresses, so any two such majorities have a backer in common. The rule
-passes fewer addresses once it has waited long enough for the others.
+Nodes with the same settings have the same addresses, so any two such majorities have a backer in common. `FoundingRule`
+leaves out the unanswered addresses once it has waited long enough for them.
+
+A candidacy is a string that begins with the candidate's node id and a slash.
 """
 
 from collections.abc import Collection, Mapping
@@ -27,7 +32,7 @@ class FoundingField:
     Args:
         me: This node.
         members: The current view, by node id.
-        seeds: The node that answered at each address of `join` and of discovery; None before the first look.
+        seeds: The node that replied at each address of `join` and of discovery; None until discovery has a result.
     """
 
     def __init__(self, me: Member, members: Mapping[str, Member], seeds: Mapping[str, str] | None) -> None:
@@ -44,7 +49,7 @@ class FoundingField:
         self._seeds = {address: listeners.get(address, node) for address, node in (seeds or {}).items()}
 
     def voters(self) -> tuple[str, ...]:
-        """Return the first voters, the rightful candidate first."""
+        """Return the group's initial voters, sorted by id. The first is the node that may become a candidate."""
         return tuple(sorted(node for node, standing in self._met.items() if not standing.witness))
 
     def has_enough_nodes(self) -> bool:
@@ -52,11 +57,16 @@ class FoundingField:
         return len(self._met) >= self._count
 
     def unanswered(self) -> set[str]:
-        """Return the addresses at which no living member is known."""
+        """Return the addresses at which no live member is known, except those whose node abstains."""
         return {it for it, node in self._seeds.items() if node not in self._living and not self._abstains(node)}
 
     def backed(self, backs: str, new: str) -> str:
-        """Return the candidacy that this node backs next. `new` names a candidacy of its own that it has never used."""
+        """Return the candidacy that this node backs next, or "" for none.
+
+        Args:
+            backs: The candidacy that this node has backed so far.
+            new: An unused candidacy, in case this node becomes a candidate.
+        """
         candidate = _candidate_of(backs)
         if candidate not in ("", self._me.node) and not self._has_ended(backs):
             return backs
@@ -66,7 +76,7 @@ class FoundingField:
         return min(standing, default="")
 
     def lack(self, backs: str) -> str:
-        """Return why this node does not found now; empty if it does."""
+        """Return why this node may not bootstrap the group now, or "" if it may."""
         candidate = _candidate_of(backs)
         if candidate not in ("", self._me.node, *self._living):
             name = candidate.rpartition("-")[0] or candidate
@@ -74,14 +84,14 @@ class FoundingField:
             return f"it may have begun on {name}, which cannot be reached; {remedy}"
         if shortfall := self._shortfall(self._met):
             return shortfall
-        # The first version backs nobody, and leaves the founding to the lowest id.
+        # Members of the first version back no candidacy, and leave the bootstrap to the lowest id.
         backers = {node for node, it in self._met.items() if it.backs == backs or self._living[node].is_outdated}
         if candidate != self._me.node or self._shortfall(backers | {candidate}):
             return f"it begins when {self._names(self._met)} have chosen their founder"
         return ""
 
     def _shortfall(self, nodes: Collection[str]) -> str:
-        """Return why `nodes` are too few to found; empty if they suffice."""
+        """Return why `nodes` are too few to bootstrap the group, or "" if they suffice."""
         if len(nodes) < self._count or 2 * len(nodes) <= len(self._met):
             return f"it begins when {self._count} nodes with expect={self._count} have met: {self._names(nodes)}"
         if self._untold:
@@ -104,7 +114,7 @@ class FoundingField:
         return member is not None and node not in self._met and member.status != "dead"
 
     def _has_ended(self, candidacy: str) -> bool:
-        """Return whether a candidate has surely given up. A silent candidate may have founded."""
+        """Return whether a candidate has certainly withdrawn. An unreachable candidate may have bootstrapped."""
         member = self._members.get(_candidate_of(candidacy))
         if member is not None and member.status in _LIVING:
             return member.standing is not None and member.standing.backs != candidacy

@@ -1,8 +1,9 @@
 """Finds the processes on this host that join a loopback address, including frozen processes.
 
-No timeout tells a frozen survivor from an empty host, but the kernel can. Each joining node binds an abstract Unix
-socket that never listens. The name lasts as long as the process, and belongs to the network namespace, as loopback
-does. Systems other than Linux have no such sockets, and report no joiners.
+A restarted seed must not bootstrap a second group while a member of the first group survives. No timeout can
+distinguish a frozen survivor from an empty host, but the operating system can. Each joining node binds a mark: an
+abstract Unix socket that never listens. The name lasts as long as the process, and belongs to the network namespace, as
+loopback does. Systems other than Linux have no such sockets, and report no joiners.
 """
 
 import contextlib
@@ -26,11 +27,11 @@ _marks: "weakref.WeakSet[socket.socket]" = weakref.WeakSet()
 
 
 def mark_joiner(cluster: str, node: str, join: Iterable[str]) -> contextlib.ExitStack:
-    """Show this node as a joiner of each loopback address in `join`, until the result is closed."""
+    """Mark this node as a joiner of each loopback address in `join`, until the result is closed."""
     held = contextlib.ExitStack()
     prefixes = dict.fromkeys(filter(None, (_prefix(cluster, address) for address in join)))
     for prefix in list(prefixes)[:_MARKS_MAX]:
-        with contextlib.suppress(OSError):  # a sandbox may forbid Unix sockets: the founder's wait remains
+        with contextlib.suppress(OSError):  # a sandbox may forbid Unix sockets; the seed's wait still applies
             mark = held.enter_context(socket.socket(socket.AF_UNIX))
             mark.bind(f"\0{prefix}/{os.getpid()}/{node[-_ID_CHARACTERS:]}")
             _marks.add(mark)
@@ -38,7 +39,7 @@ def mark_joiner(cluster: str, node: str, join: Iterable[str]) -> contextlib.Exit
 
 
 def joiners_of(cluster: str, address: str, known: Iterable[str]) -> dict[str, int]:
-    """Process ids of the joiners of `address`, by node id. Ids that are not in `known` are shortened."""
+    """Return the process ids of the joiners of `address`, by node id. Ids that are not in `known` are shortened."""
     prefix = _prefix(cluster, address)
     if not prefix:
         return {}

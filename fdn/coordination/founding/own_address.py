@@ -12,7 +12,7 @@ __all__ = ("is_own_address",)
 
 
 async def is_own_address(address: Endpoint, advertised: Endpoint, bind: Endpoint) -> bool:
-    """Compare `address` with this node's advertised coordination endpoint and its `bind` host.
+    """Return whether `address` leads only to this node, given its advertised coordination endpoint and `bind`.
 
     Raises:
         OSError: A host name cannot be resolved.

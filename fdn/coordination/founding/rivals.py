@@ -1,4 +1,4 @@
-"""Cluster ids, and the report when two consensus groups meet.
+"""Cluster ids, and the report of a split brain: two Raft groups that have met.
 
 Two groups never merge. Both groups give the same advice: keep the group that an operator has restored or recovered
 last, or else the older group.
@@ -18,13 +18,13 @@ _NAMES_MAX: Final = 4  # per list: the report travels in the node record
 
 
 def new_cluster_id(wall_s: float, *, recovered: bool = False) -> str:
-    """Make 16 hex digits. Recovered groups sort first, latest first; founded groups sort last, oldest first."""
+    """Return a new id of 16 hex digits. Recovered groups sort first, latest first; others follow, oldest first."""
     rank, seconds = ("00", ~int(wall_s)) if recovered else ("ff", int(wall_s))
     return f"{rank}{seconds & _SECONDS_MASK:08x}{random_bytes(3).hex()}"
 
 
 def describe_groups(groups: Mapping[str, Collection[str]], restored_at: Mapping[str, int] | None = None) -> str:
-    """Name the groups and the nodes to restart.
+    """Return the report for the operator: the groups, the group to keep, and the nodes to restart.
 
     Args:
         groups: The known node names of each cluster id.

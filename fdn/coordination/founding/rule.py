@@ -1,12 +1,13 @@
-"""The founding rule: which node creates the consensus group of a cluster, and when. Pure.
+"""The bootstrap rule: which node creates the Raft group of a cluster, and when. Pure.
 
-A group is founded in one of three ways:
+A cluster must get exactly one group, because two groups never merge. A group is bootstrapped in one of three ways:
 
-- A node without `join` founds on the first use of consensus.
-- A seed founds on the first use, after a wait for survivors. A seed is a node whose `join` names only itself.
-- Nodes with `expect=N` choose one founder when N of them have met. See `candidacy`.
+- A node without `join` bootstraps on the first use of consensus.
+- A seed bootstraps on the first use, after a wait for survivors of an earlier group. A seed is a node whose `join`
+  names only itself.
+- Nodes with `expect=N` elect one bootstrapper when N of them have met. See `fdn.coordination.founding.candidacy`.
 
-Any other node may merely be cut off from an existing group, so it never founds. The workload `founding` of
+Any other node may merely be cut off from an existing group, so it never bootstraps. The workload "founding" of
 `python3 -m tools sim cluster` tests this module under crashes, freezes and partitions.
 """
 
@@ -25,13 +26,13 @@ __all__ = ("FoundingDecision", "FoundingRule", "obstacle_to_founding")
 
 @dataclass(frozen=True, slots=True)
 class FoundingDecision:
-    """The next step towards a group.
+    """The next step of the bootstrap.
 
     Attributes:
-        reason: Why no group answers yet, for error messages.
-        voters: Node ids of the founder and its backers, if this node founds now.
-        founder: Node id of another member that must be asked to found.
-        backs: The candidacy that this node backs from now on. The driver stores it before it founds.
+        reason: Why no group is available yet, for error messages.
+        voters: The node ids of the initial voters, if this node bootstraps now.
+        founder: The node id of another member, which must be requested to bootstrap.
+        backs: The candidacy that this node backs from now on. The driver stores it before it bootstraps.
     """
 
     reason: str
@@ -41,7 +42,7 @@ class FoundingDecision:
 
 
 def obstacle_to_founding(settings: Settings, joins_only_itself: bool) -> str:
-    """Why a node may not found a group alone; empty if it may."""
+    """Return why a node may not bootstrap a group alone, or "" if it may."""
     if settings.expect:
         return f"has expect={settings.expect}"
     if settings.consensus.witness:
@@ -55,13 +56,13 @@ def obstacle_to_founding(settings: Settings, joins_only_itself: bool) -> str:
     if not joins_only_itself:
         return "has addresses in `join` that are not its own"
     if not settings.data_dir and not settings.bind_address.base.is_loopback:
-        # After a restart behind a partition, this node could not know that it has founded before.
+        # After a restart behind a partition, this node could not know that it has bootstrapped before.
         return "listens beyond loopback and has no data_dir"
     return ""
 
 
 class FoundingRule:
-    """The founding decisions of one process.
+    """The bootstrap decisions of one process.
 
     Args:
         me: This node's id.
@@ -85,7 +86,7 @@ class FoundingRule:
         self._enough_since: float | None = None
 
     def observe(self, members: Mapping[str, Member]) -> None:
-        """Remember which members have told this process their cluster id, or that they have none."""
+        """Remember which members have reported their cluster id to this process, or that they have none."""
         self._met = {
             node for node, it in members.items() if node in self._met or (it.reachable and it.standing is not None)
         }
@@ -107,7 +108,7 @@ class FoundingRule:
             joiners: Process ids, by node id, of the nodes on this host whose `join` names this node's address.
             now: Monotonic seconds.
             backs: The candidacy that this node has backed so far.
-            seeds: The node that answered, or `VACANT`, for each listed address; None before the first look.
+            seeds: The node that replied, or `VACANT`, for each listed address; None until discovery has a result.
         """
         if cluster_id:
             return FoundingDecision(
@@ -144,6 +145,7 @@ class FoundingRule:
     def _decide_together(
         self, members: Mapping[str, Member], backs: str, seeds: Mapping[str, str] | None, now: float
     ) -> FoundingDecision:
+        """Decide the next step for a node with `expect=N`."""
         if self._me not in members or (me := members[self._me]).standing is None:
             return FoundingDecision("it has not begun: this node is starting", backs=backs)
         field = FoundingField(me, members, self._counted(FoundingField(me, members, seeds), seeds, now))
@@ -160,7 +162,7 @@ class FoundingRule:
         if self._enough_since is None:
             self._enough_since = now
         unanswered = field.unanswered()
-        # One silent address suggests a partition, and a vacant address may come to life on its other side.
+        # One silent address suggests a partition, on whose other side a node may start at a vacant address.
         are_vacant = seeds is not None and all(seeds[it] == VACANT for it in unanswered)
         if now - self._enough_since < min(self._silent_wait_s, self._vacant_wait_s if are_vacant else math.inf):
             return seeds

@@ -1,4 +1,7 @@
-"""The driver of the founding rule: it supplies addresses, joiners and time, and remembers nodes of other groups."""
+"""The driver of the bootstrap rule: it supplies addresses, joiners and time, and tracks rivals.
+
+A rival is a node of another Raft group, which this node has met.
+"""
 
 import asyncio
 import contextlib
@@ -26,12 +29,12 @@ _Rival = tuple[str, str, int]  # a node's name, its cluster id, and the time of 
 
 
 class Founding:
-    """One node's part in founding. It belongs to the control plane's loop.
+    """One node's side of the bootstrap. It runs on the control plane's loop.
 
     Args:
         on_changed: Called when `may_found` or the backed candidacy has changed.
-        report: Takes the description of two groups that have met, and an empty text when that is over.
-        seeds: Returns the node that answered at each address of `join` and of discovery.
+        report: Called with the description of two groups that have met, and with "" once no rival remains.
+        seeds: Returns the node that replied at each address of `join` and of discovery.
     """
 
     def __init__(
@@ -60,7 +63,7 @@ class Founding:
         """Mark this node as a joiner, and find out whether it is a seed. Call it once the node listens."""
         me = self._identity.node
         self._endpoint = members[me].endpoints[Channel.COORDINATION.value]
-        self._rule = FoundingRule(me, self._settings, self._loop.time())  # survivors can answer only from here on
+        self._rule = FoundingRule(me, self._settings, self._loop.time())  # survivors can reply only from here on
         if self._join:
             self._held.enter_context(mark_joiner(self._settings.cluster, me, self._join))
             self._held.callback(start_task(self._resolve_join(), self._loop).cancel)
@@ -72,11 +75,11 @@ class Founding:
 
     @property
     def may_found(self) -> bool:
-        """Whether this node's settings allow it to found a group alone."""
+        """Whether this node's settings allow it to bootstrap a group alone."""
         return not self._rule.obstacle
 
     def decide(self) -> FoundingDecision:
-        """Apply the founding rule to the current view."""
+        """Apply the bootstrap rule to the current view."""
         cluster_id, members = self._identity.cluster_id, self._members
         is_due = self._endpoint and self.may_found and not cluster_id
         joiners = joiners_of(self._settings.cluster, self._endpoint, members) if is_due else {}
@@ -93,7 +96,7 @@ class Founding:
             self._on_changed()
 
     def on_view(self, members: Mapping[str, Member]) -> None:
-        """Take a new view, and forget the rivals that have joined this group."""
+        """Store a new membership view, and forget the rivals that have joined this group."""
         namesakes = self._names_in_group() if self._rivals else set()
         self._members = members
         if self.may_found and not self._identity.cluster_id:
@@ -134,6 +137,7 @@ class Founding:
         }
 
     async def _resolve_join(self) -> None:
+        """Make this node a seed if every address in `join` is its own. Retry while a host name does not resolve."""
         own, bind = Endpoint.parse(self._endpoint), self._settings.bind_address.base
         while not self._identity.cluster_id and not self._settings.expect:
             try:

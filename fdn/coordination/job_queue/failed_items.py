@@ -1,7 +1,8 @@
-"""The dead-letter rules of job queues: when and where an item is set aside. Nodes, clients and commands share them.
+"""The dead-letter rules of job queues, which nodes, clients and commands share.
 
-The taker moves the item with the ordinary operations `Push` and `Leave`, so members of every version apply the same
-log. A taker that dies between the two operations leaves a duplicate, never a gap.
+An item that has used up its tries is dead-lettered ("set aside" in messages): it moves to the queue `NAME.failed`. The
+consumer moves it with the ordinary operations `Push` and `Leave`, so members of every version apply the same log. A
+consumer that dies between the two operations leaves a duplicate, and never loses the item.
 """
 
 from typing import Final
@@ -20,21 +21,21 @@ __all__ = (
 
 
 class _DefaultTries(int):
-    """Tells the default from an explicit `tries=5`. Only items that fail under the default are retried later."""
+    """Distinguishes the default from an explicit `tries=5`. Only items that fail under the default are retried."""
 
 
 TRIES: Final[int] = _DefaultTries(5)
-CONFIRMS_ITEMS: Final = "fdn.confirms"  # the `party` of a client that answers an awaited item with `fdn.line.tell`
-CHECK_S: Final = 5.0  # between two looks of a worker's node for a retry that is due
+CONFIRMS_ITEMS: Final = "fdn.confirms"  # the `party` of a client that confirms an awaited item with `fdn.line.tell`
+CHECK_S: Final = 5.0  # the interval at which a worker's node checks for a retry that is due
 
 
 def failed_queue(name: str) -> str:
-    """The name of the dead-letter queue of a queue."""
+    """Return the name of a queue's dead-letter queue."""
     return f"{name}.failed"
 
 
 def valid_tries(tries: int) -> int:
-    """Return `tries` if it is a possible limit.
+    """Return `tries` if it is a valid limit.
 
     Raises:
         BadRequest: `tries` is negative, or is no integer.
@@ -45,14 +46,14 @@ def valid_tries(tries: int) -> int:
 
 
 def describe_second_move(name: str, value: bytes) -> str:
-    """The log line for a failed item that an earlier taker has held, and may have copied."""
+    """Return the log line for a failed item that an earlier consumer has held, and may have copied already."""
     return f"queue {name!r}: a failed item of {len(value)} bytes may be doubled, because its last taker did not finish"
 
 
 def describe_set_aside(
     name: str, value: bytes, reason: str, refusal: Error | None = None, is_retried: bool = False
 ) -> str:
-    """The log line for an item that is set aside, or that the dead-letter queue has refused."""
+    """Return the log line for an item that is dead-lettered, or that the dead-letter queue has refused."""
     item = f"queue {name!r}: an item of {len(value)} bytes {reason}"
     if refusal is not None:
         skipped = "It is skipped while other items wait" if is_retried else "It is skipped"

@@ -1,8 +1,11 @@
-"""Gives the failed items of a queue without `tries=` back to its workers, after growing pauses.
+"""Automatic retries, with exponential backoff, of the failed items of a job queue without `tries=`.
 
-Such an item lies in `NAME.failed` like any other, and a key marks it. A second key holds the time of the queue's next
-retry. The node of a worker that asks for an item carries out a retry that is due. All steps are ordinary operations, so
-members of every version apply the same log. A node that dies between two steps leaves a duplicate, never a gap.
+Such an item lies in the dead-letter queue `NAME.failed` like any other, and a marker key flags it for a retry. A second
+key holds the schedule: the time of the queue's next retry. When a worker requests an item, its node runs a retry that
+is due.
+
+All steps are ordinary operations, so members of every version apply the same log. A node that dies between two steps
+leaves a duplicate, and never loses an item.
 """
 
 import asyncio
@@ -31,19 +34,26 @@ __all__ = ("ItemRetries",)
 _log = logging.getLogger("fdn.coordination.item_retries")
 _PREFIX: Final = "fdn.queues/"
 _PAUSES: Final = Backoff(10.0, 300.0)
-_QUIET_S: Final = 600.0  # without a failed item, after which the pauses begin anew
+_QUIET_S: Final = 600.0  # the backoff is reset after this time without a failed item
 _SETTLE_S: Final = 3600.0  # an operation on a held item must not end with an unknown outcome
-_QUEUES_MAX: Final = 4096  # whose last check is remembered
+_QUEUES_MAX: Final = 4096  # the number of queues whose last check is remembered
 
 
 class _Schedule(msgspec.Struct, frozen=True):
+    """The retry schedule of one queue, stored as JSON.
+
+    Attributes:
+        pause_s: The current backoff.
+        waits: Whether items wait for a retry.
+    """
+
     at: float = 0.0  # seconds since 1970: of the next retry, or of the last one if no item waits
     pause_s: float = _PAUSES.first_s
     waits: bool = False
 
 
 class ItemRetries:
-    """One node's share of the retries, on the control plane's loop."""
+    """Schedules and runs the retries on one node, on the control plane's loop."""
 
     def __init__(self, requester: Requester, loop: asyncio.AbstractEventLoop, wall: Callable[[], float]) -> None:
         self._requester = requester
@@ -64,7 +74,10 @@ class ItemRetries:
         await self._schedule(name, value, timeout_s)  # a retry may have ended meanwhile
 
     async def check(self, name: str, wait_s: float = 0.0) -> None:
-        """Begin the queue's retry if it is due, and wait up to `wait_s` for it. This reads once in `CHECK_S`."""
+        """Start the queue's retry if it is due, and wait up to `wait_s` for it.
+
+        The schedule is read at most twice per `CHECK_S`.
+        """
         now = self._loop.time()
         if name not in self._running and now >= self._checked_at.get(name, now - CHECK_S) + CHECK_S / 2:
             if len(self._checked_at) >= _QUEUES_MAX:
@@ -79,6 +92,7 @@ class ItemRetries:
         await cancel_all(*self._running.values())
 
     async def _schedule(self, name: str, value: bytes, timeout_s: float) -> None:
+        """Flag an item for a retry, and schedule a retry of its queue unless one is pending."""
         while True:
             schedule, revision = await self._read(name, timeout_s)
             if not schedule.waits:
@@ -88,6 +102,7 @@ class ItemRetries:
                 return
 
     async def _check(self, name: str) -> None:
+        """Run the queue's retry if it is due. A compare-and-set on the schedule picks one node for it."""
         try:
             schedule, revision = await self._read(name, CHECK_S)
             now, pause_s = self._wall(), _PAUSES.after(schedule.pause_s)
@@ -99,7 +114,7 @@ class ItemRetries:
             following = _Schedule(now + pause_s, pause_s, waits=True)
             if is_due and (revision := await self._replace(name, revision, following)):
                 await self._retry(name)
-                # If an item has failed meanwhile, the schedule has changed, and all marks stay.
+                # If an item has failed meanwhile, the schedule has changed, and all marker keys stay.
                 await self._replace(name, revision, _Schedule(now, pause_s), Delete(_key(name) + "/", True))
         except Error as error:  # the next check tries again
             _log.debug("the failed items of queue %r are not retried now: %s", name, error)
@@ -107,7 +122,7 @@ class ItemRetries:
             del self._running[name]
 
     async def _retry(self, name: str) -> None:
-        """Move the marked items to their queue. The other items go round once, and so keep their order."""
+        """Move the flagged items back to their queue. The other items rotate once, and so keep their order."""
         failed, moved = failed_queue(name), 0
         found = (await self._ask(QuestionKind.LINE, LineFor(ClaimKind.QUEUE, failed), CHECK_S)).result
         assert isinstance(found, LineIs)
@@ -128,6 +143,7 @@ class ItemRetries:
             _log.info("queue %r: %d failed items are tried again", name, moved, extra={"queue": name})
 
     async def _read(self, name: str, timeout_s: float) -> tuple[_Schedule, int]:
+        """Return a queue's schedule and its revision, which is `ABSENT` if none is stored."""
         for row in (await self._ask(QuestionKind.READ, Get(_key(name)), timeout_s)).txn_result().rows[0]:
             try:
                 return msgspec.json.decode(row.value, type=_Schedule), row.modified

@@ -24,7 +24,7 @@ from fdn.values.raw_values import bytes_of
 __all__ = ("Queue",)
 
 _log = logging.getLogger("fdn.coordination.queue")
-_IDLE_S: Final = 3600.0  # after which an idle worker stands in line anew
+_IDLE_S: Final = 3600.0  # after this time, an idle worker leaves the wait queue and joins it again
 _AGAIN_S: Final = 0.2
 
 
@@ -49,7 +49,7 @@ class Queue(Claimable):
     _KIND = "queue"
 
     def __init__(self, claim_service: ClaimService, name: str, *, tries: int = TRIES, **options: Any) -> None:
-        # The function returns why an item must be set aside for good, without a try.
+        # This function returns why an item must be dead-lettered without a try or a retry; "" accepts the item.
         self._objection: Callable[[bytes], str] = options.pop("objection", lambda value: "")
         super().__init__(claim_service, name, **options)
         self._tries = valid_tries(tries)
@@ -156,6 +156,10 @@ class Queue(Claimable):
     async def _next_item(
         self, take: Callable[[], Awaitable[Hold | None]], is_passing: Callable[[Error], bool] = lambda _: False
     ) -> Hold | None:
+        """Take items with `take` until one is usable, and dead-letter those that are rejected or out of tries.
+
+        An error during a move is raised, unless `is_passing` accepts it. The item then returns to the queue.
+        """
         spent: list[Hold] = []  # an item that cannot be moved stays held until the next one is taken
         try:
             hold = await take()
@@ -171,7 +175,7 @@ class Queue(Claimable):
                     if not is_passing(error):
                         raise
                     spent.pop()._ticket.leave()
-                # No other way leads an unmoved item with the default tries back to a worker.
+                # Nothing else would ever return an unmoved item with the default tries to a worker.
                 if unmoved := [it for it in spent if self._tries is TRIES and not self._objection(it.value)]:
                     if (hold := await super().try_acquire()) is None:
                         return spent.pop(spent.index(unmoved[-1]))
@@ -203,17 +207,17 @@ class Queue(Claimable):
             raise
 
     def _outlasts(self, error: Error) -> bool:
-        """Return whether a worker that iterates over this queue asks again after `error`."""
+        """Return whether a worker that iterates over this queue retries after `error`."""
         is_passing = isinstance(error, Conflict) or self._claim_service.port.may_recover(error)
         return is_passing and not error.facts.get("closed")
 
     async def _fail(self, hold: Hold, cause: str = "") -> None:
-        """Set an item aside if its last try has failed."""
+        """Dead-letter an item if its last try has failed."""
         if 0 < self._tries <= hold.attempt and hold.state is LeaseState.SAFE:
             await self._set_aside(hold, f"failed in try {hold.attempt}{cause}", self._tries is TRIES)
 
     async def _set_aside(self, hold: Hold, reason: str, is_retried: bool) -> bool:
-        """Move an item to the dead-letter queue. Returns False if that queue refuses it."""
+        """Move an item to the dead-letter queue. Return False if that queue refuses it."""
         refusal = None
         try:
             await (self._claim_service.postpone(hold.name, hold.value) if is_retried else self.failed().put(hold.value))

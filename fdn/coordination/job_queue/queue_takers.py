@@ -1,4 +1,4 @@
-"""The tasks of one node that wait for queue items or work on them, as its drain sees them."""
+"""Tracks the tasks of one node that wait for job queue items or work on them, for the node's drain."""
 
 import asyncio
 import weakref
@@ -15,7 +15,7 @@ class QueueTakers:
 
     Attributes:
         waiting: By claim number, a function that withdraws the waiting claim of a worker.
-        is_used: Whether a task has asked for an item.
+        is_used: Whether any task has requested an item.
     """
 
     def __init__(self) -> None:
@@ -31,7 +31,7 @@ class QueueTakers:
         return not self._is_draining or not self.is_worker() or asyncio.current_task() in self._exempt
 
     def is_worker(self) -> bool:
-        """Return whether the running code is something other than the handler of an unanswered call."""
+        """Return whether the running code is a worker: anything but the handler of a call that awaits its reply."""
         scope = current_scope()
         return scope is None or not (scope.call_id and scope.deadline_at)
 
@@ -45,7 +45,7 @@ class QueueTakers:
         self._released.set()
 
     def begin_drain(self, *exempt: "asyncio.Task[Any] | None") -> None:
-        """Hand out no more items. The `exempt` tasks go on only after the drain, which must not wait for them."""
+        """Hand out no more items. The `exempt` tasks resume only after the drain, so it must not wait for them."""
         self._is_draining = True
         self._exempt.update(filter(None, exempt))
         while self.waiting:

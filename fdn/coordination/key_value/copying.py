@@ -1,4 +1,8 @@
-"""The leader's feed of committed changes, for nodes that keep a local copy of the keys; see `keys_copy`."""
+"""The leader's change feed, for nodes that keep a local replica of the key-value store.
+
+The leader broadcasts committed changes in batches. A node that has missed a batch, or has no replica yet, fetches what
+it lacks. `fdn.coordination.key_value.keys_copy` is the receiving side.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -11,16 +15,16 @@ from fdn.coordination.requests.messages import Copied, CopyFor, News
 
 __all__ = ("NewsTeller", "copied", "news")
 
-_ANSWER_BYTES_MAX: Final = 256 << 10  # unless one transaction, or one row, is longer
-_NEWS_BYTES_MAX: Final = 48 << 10  # a broadcast takes 64 KiB
+_ANSWER_BYTES_MAX: Final = 256 << 10  # unless one transaction, or one entry, is larger
+_NEWS_BYTES_MAX: Final = 48 << 10  # a broadcast carries at most 64 KiB
 _TELL_S: Final = 0.1
 
 
 class NewsTeller:
-    """Sends committed changes in batches to the nodes that keep a copy. It runs on the leader.
+    """Broadcasts committed changes in batches to the nodes that keep a replica. It runs on the leader.
 
     Args:
-        tell: Sends a batch to all of these nodes.
+        tell: Sends one batch to all of these nodes.
     """
 
     def __init__(self, machine: Machine, loop: asyncio.AbstractEventLoop, tell: Callable[[News], None]) -> None:
@@ -31,14 +35,14 @@ class NewsTeller:
         self._timer: asyncio.TimerHandle | None = None
 
     def on_applied(self, is_wanted: bool) -> None:
-        """Note a change of the state. `is_wanted` is false if no node keeps a copy, or this node does not lead."""
+        """Schedule a broadcast. `is_wanted` is false if no node keeps a replica, or this node is not the leader."""
         if not is_wanted:
             self._told = self._machine.index
         elif self._timer is None:
             self._timer = self._loop.call_later(_TELL_S, self._tell_all)
 
     def close(self) -> None:
-        """Tell nothing more."""
+        """Cancel the scheduled broadcast."""
         if self._timer is not None:
             self._timer.cancel()
 
@@ -48,12 +52,15 @@ class NewsTeller:
             for each in news(self._machine, self._told):
                 self._tell(each)
         except Compacted:
-            pass  # so much was written that all have to ask for it
+            pass  # the history has lost these changes, so each replica must fetch the keys
         self._told = self._machine.index
 
 
 def copied(machine: Machine, lacks: CopyFor) -> Copied:
-    """What a copy lacks, or the first part of it."""
+    """Return the next page of what a replica lacks: the changes since its revision, or else the entries.
+
+    Entries are sent if the replica has no revision, is loading entries already, or is older than the history.
+    """
     if lacks.revision and not lacks.start:
         try:
             changes = machine.history.since(lacks.revision + 1)
@@ -74,11 +81,12 @@ def copied(machine: Machine, lacks: CopyFor) -> Copied:
 
 
 def news(machine: Machine, since: int) -> Iterator[News]:
-    """Return the changes after a revision, in parts that can be broadcast. A change that is too long for a broadcast is
-    left out, and the nodes that miss it ask for it.
+    """Yield the changes after revision `since`, in batches that fit into a broadcast.
+
+    A revision that is too large for a broadcast is left out. The replicas notice the gap, and fetch it.
 
     Raises:
-        Compacted: It is not known any more.
+        Compacted: The history no longer reaches back to `since`.
     """
     for revision, part in _parts(machine.history.since(since + 1), _NEWS_BYTES_MAX):
         if sum(map(_size, part)) <= _NEWS_BYTES_MAX:
@@ -87,7 +95,7 @@ def news(machine: Machine, since: int) -> Iterator[News]:
 
 
 def _parts(changes: Sequence[KeyChange], bytes_max: int) -> Iterator[tuple[int, tuple[KeyChange, ...]]]:
-    """Split the changes into parts of bounded size, never inside a revision. Each part comes with its last revision."""
+    """Split changes into batches of bounded size, never inside a revision. Yield each with its last revision."""
     part: list[KeyChange] = []
     size = 0
     for revision in _revisions(changes):
@@ -102,7 +110,7 @@ def _parts(changes: Sequence[KeyChange], bytes_max: int) -> Iterator[tuple[int, 
 
 
 def _revisions(changes: Iterable[KeyChange]) -> Iterator[list[KeyChange]]:
-    """Group the changes by revision, without the previous rows."""
+    """Group the changes by revision, and strip their previous entries."""
     one: list[KeyChange] = []
     for change in changes:
         if one and one[-1].revision != change.revision:

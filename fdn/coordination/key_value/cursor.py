@@ -1,8 +1,8 @@
-"""The position of a watch, which notices a restore from disk snapshots. Pure.
+"""The cursor of a watch, which detects that the cluster was restored from disk snapshots. Pure.
 
-Revisions repeat after a restore, but the nonce of the leader that wrote a revision does not. Each answer to a poll has
-two `nonces`: of the revision before the poll's `since`, and of the revision before the answer's `next`. In one history,
-the first nonce of an answer equals the second nonce of the answer before it.
+Revisions are reused after such a restore, but the nonce of the leader that wrote a revision is not. Each reply to a
+poll has two `nonces`: that of the revision before the poll's `since`, and that of the revision before the reply's
+`next`. Within one history, the first nonce of a reply equals the second nonce of the previous reply.
 
 The watcher compares them, so requests need no field that an earlier release would refuse.
 """
@@ -27,7 +27,7 @@ def revision_of(since: int) -> int:
 
 
 def next_cursor(since: int, next_revision: int, nonces: Sequence[int]) -> int | None:
-    """Return the `since` of the next poll, or None if `since` belongs to another history than the answer."""
+    """Return the `since` of the next poll, or None if `since` belongs to a different history than the reply."""
     before, after = nonces
     if isinstance(since, _WatchCursor) and before not in (0, since.nonce):
         return None
@@ -39,6 +39,6 @@ def next_cursor(since: int, next_revision: int, nonces: Sequence[int]) -> int | 
 
 
 def continued(since: int, answer: Mapping[str, Any]) -> dict[str, Any]:
-    """Return an answer of `fdn.kv.watch` with a cursor as its `next`. Another history counts as `compacted`."""
+    """Return a reply of `fdn.kv.watch` with a cursor as its `next`. A different history counts as `compacted`."""
     cursor = next_cursor(since, answer["next"], answer.get("nonces", (0, 0)))
     return {"changes": [], "next": 0, "compacted": 1} if cursor is None else {**answer, "next": cursor}

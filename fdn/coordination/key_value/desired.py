@@ -1,6 +1,7 @@
-"""Desired state: rows of the key-value store, which writers replace by compare-and-set and every node follows.
+"""Metadata records: entries of the key-value store in which fdn's parts keep desired state.
 
-The classes here only await the functions that they are given. They work on either plane, and in the simulator.
+Writers replace a record by compare-and-set, and every node follows it with a watch. The classes here only await the
+functions that they are given. So they work on either plane, and in the simulator.
 """
 
 import asyncio
@@ -26,7 +27,7 @@ SendToStore: TypeAlias = Callable[[str, dict[str, Any]], Awaitable[Any]]
 
 
 class StoredRow(NamedTuple):
-    """A row and the revision of its last change. A missing row has no value, and revision 0."""
+    """An entry and the revision of its last change. A missing entry has no value, and revision 0."""
 
     key: str
     value: bytes | None = None
@@ -34,10 +35,10 @@ class StoredRow(NamedTuple):
 
 
 class DesiredRows:
-    """Reads, replaces and follows rows as bytes. Methods raise `fdn.Error` without a majority.
+    """Reads, replaces and watches entries as bytes. Its methods raise `fdn.Error` without a majority.
 
     Args:
-        send: Answers `fdn.kv.get`, `fdn.kv.txn` and `fdn.kv.watch` with this node's rights.
+        send: Sends `fdn.kv.get`, `fdn.kv.txn` and `fdn.kv.watch` with this node's permissions, and returns the reply.
         sleep: Waits for a number of seconds.
         timeout_s: The default time limit of one request.
     """
@@ -53,19 +54,19 @@ class DesiredRows:
         self._timeout_s = timeout_s
 
     async def read(self, key: str, timeout_s: float | None = None, consistency: str = "linearizable") -> StoredRow:
-        """Return one row."""
+        """Return one entry."""
         answer = await self._ask("fdn.kv.get", timeout_s, key=key, consistency=consistency)
         return _row(key, *answer["rows"])
 
     async def read_each(self, keys: Sequence[str], timeout_s: float | None = None) -> list[StoredRow]:
-        """Return the rows of `keys`, in their order."""
-        if len(keys) <= 2:  # a transaction would enter the log
+        """Return the entries of `keys`, in the same order."""
+        if len(keys) <= 2:  # a transaction would append to the Raft log
             return [await self.read(key, timeout_s) for key in keys]
         answer = await self._ask("fdn.kv.txn", timeout_s, then=[{"op": "get", "key": key} for key in keys])
         return [_row(key, *rows) for key, rows in zip(keys, answer["rows"], strict=True)]
 
     async def read_prefix(self, prefix: str) -> tuple[list[StoredRow], int]:
-        """Return all rows under `prefix` in key order, and the revision of the first page."""
+        """Return all entries under `prefix` in key order, and the revision of the first page."""
         found = [page async for page in pages(lambda wanted: self._ask("fdn.kv.get", None, **wanted), prefix)]
         return [_row(row["key"], row) for page in found for row in page["rows"]], found[0]["revision"]
 
@@ -77,7 +78,7 @@ class DesiredRows:
         *,
         ephemeral: Collection[str] = (),
     ) -> int:
-        """Write `values` atomically, unless a row of `unchanged` has another revision. None deletes a row.
+        """Write `values` atomically, unless an entry of `unchanged` has another revision. None deletes an entry.
 
         Returns:
             The new revision, or 0 if another writer came first.
@@ -95,7 +96,7 @@ class DesiredRows:
     async def watch(
         self, key: str, after: int, take: Callable[[StoredRow], Awaitable[None] | None], *, prefix: bool = False
     ) -> None:
-        """Pass each change after the revision `after` to `take`. Returns if the store has discarded a change."""
+        """Call `take` with each change after revision `after`. Return if the store has compacted a needed change."""
         since = after + 1
         while True:
             wanted = {"key": key, "prefix": prefix, "since": revision_of(since), "wait_s": _WATCH_S}
@@ -108,7 +109,7 @@ class DesiredRows:
                     await taking
 
     async def follow(self, key: str, take: Callable[[StoredRow], Awaitable[None] | None]) -> None:
-        """Pass the current row and each later one to `take`, through lost leaders and compaction. Never returns."""
+        """Call `take` with the current entry and each later one, across outages and compaction. Never return."""
         while True:
             try:
                 answer = await self._ask("fdn.kv.get", None, key=key)
@@ -124,7 +125,7 @@ class DesiredRows:
 
 
 class DesiredRow(Generic[_T]):
-    """One typed JSON row. A missing or unreadable row has the value None, which never means an empty state."""
+    """One typed JSON record. A missing or unreadable record has the value None, which never means an empty state."""
 
     def __init__(self, rows: DesiredRows, key: str, kind: type[_T]) -> None:
         self._rows = rows
@@ -137,13 +138,13 @@ class DesiredRow(Generic[_T]):
         return self._decode(row), row.revision
 
     async def replace(self, value: _T, revision: int, beside: Mapping[str, Any], timeout_s: float) -> bool:
-        """Write the row and the rows `beside` it, unless the row has changed. A value of None deletes a row."""
+        """Write this record and those in `beside` atomically, unless this one has changed. None deletes a record."""
         values = {self._key: value, **beside}
         encoded = {key: None if each is None else msgspec.json.encode(each) for key, each in values.items()}
         return bool(await self._rows.replace([StoredRow(self._key, revision=revision)], encoded, timeout_s))
 
     async def follow(self, take: Callable[[_T | None], None]) -> None:
-        """Pass the current value and each later one to `take`. Never returns."""
+        """Call `take` with the current value and each later one. Never return."""
         await self._rows.follow(self._key, lambda row: take(self._decode(row)))
 
     def _decode(self, row: StoredRow) -> _T | None:

@@ -1,8 +1,9 @@
 """Remembers the keys that one node or client has written as ephemeral.
 
 The store gives an ephemeral key to the session of its latest writer. So only the owner can rewrite such a key and keep
-its lifetime. Another writer would take the key over, and delete it with its own exit while the owner lives.
-A row names its session by a number that the owner never learns. The owner therefore remembers its keys.
+its lifetime. Another writer would take the key over, and its exit would delete the key while the owner still runs.
+
+An entry names its session by a number that the owner never learns. The owner therefore remembers its keys.
 """
 
 from typing import TYPE_CHECKING, Final
@@ -18,10 +19,10 @@ _KEYS_MAX: Final = 65_536  # a forgotten key counts as another process's, so its
 
 
 class OwnEphemeralKeys(dict[str, None]):
-    """The keys, from the oldest write to the newest. A listed key may have been deleted or replaced since."""
+    """An ordered set of keys, from the oldest write to the newest. A key may have been deleted or replaced since."""
 
     def note(self, key: str) -> None:
-        """Note a write, also if its outcome is unknown."""
+        """Record a write, even if its outcome is unknown."""
         self.pop(key, None)
         self[key] = None
         if len(self) > _KEYS_MAX:

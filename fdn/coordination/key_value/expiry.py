@@ -1,7 +1,7 @@
-"""Keys that expire, built from ordinary transactions, so that voters of every version apply the same log alike.
+"""Keys with a TTL, built from ordinary transactions, so that voters of every version apply the same log alike.
 
-A write with a `ttl` also writes the row `fdn.ttl/KEY` in the same transaction. When the time has come, the leader
-deletes the key on condition that it still has the revision of that row. So any later write replaces the expiry.
+A write with a `ttl` also writes the expiry record `fdn.ttl/KEY`, in the same transaction. When the key is due, the
+leader deletes it, on condition that it still has the revision of that record. So any later write replaces the expiry.
 """
 
 import asyncio
@@ -48,7 +48,7 @@ _decode: Final = msgspec.json.Decoder(_Expiry).decode
 
 
 def with_expiry(txn: Txn, ttl_s: float, now: float) -> Txn:
-    """Return `txn` with an expiry row for each key that it writes. `now` is the wall clock."""
+    """Return `txn` with an expiry record for each key that it writes. `now` is the wall clock."""
     value = msgspec.json.encode(_Expiry(ttl_s, now + ttl_s))
     then, otherwise = (
         (*branch, *(Put(EXPIRIES + it.key, value) for it in branch if isinstance(it, Put | Add)))
@@ -64,10 +64,11 @@ def without_expiry(txn: Txn, result: TxnResult) -> TxnResult:
 
 
 class Sweeper:
-    """Deletes expired keys. Every holder of the log runs one, on the control plane's loop.
+    """Deletes expired keys. Every log replica runs one, on the control plane's loop.
 
-    A holder counts the `ttl` on its own clock from the moment that it applies the write. Only for rows that it finds
-    after a restart or in a snapshot does it go by the writer's time, once its own time is confirmed.
+    A replica counts the `ttl` on its own monotonic clock, from the moment at which it applies the write. For records
+    that it finds after a restart or in a snapshot, it uses the writer's wall time. While its own wall time is
+    unconfirmed, such a record gets its whole `ttl` instead.
     """
 
     def __init__(
@@ -85,23 +86,23 @@ class Sweeper:
         self._wall = wall
         self._leads = leads
         self._is_time_confirmed = is_time_confirmed
-        self._has_guessed = False  # whether a row has got its whole `ttl` for want of a confirmed time
+        self._has_guessed = False  # whether a record got its whole `ttl` because the time was unconfirmed
         self._replayed = group.log.last_index  # the log up to here was written before this start
-        self._seen = 0  # a revision
-        self._due: dict[str, float] = {}  # by expiry row
+        self._seen = 0  # the last revision that was processed
+        self._due: dict[str, float] = {}  # the loop time of each deletion, by the key of its expiry record
         self._heap: list[tuple[float, str]] = []  # also holds outdated times
         self._timer: asyncio.TimerHandle | None = None
         self._is_busy = False
 
     def close(self) -> None:
-        """Delete nothing more."""
+        """Stop deleting keys."""
         self._is_busy = True
         self._due.clear()
         if self._timer is not None:
             self._timer.cancel()
 
     def on_applied(self) -> None:
-        """Take note of the expiry rows that have changed."""
+        """Update the schedule from the expiry records that have changed."""
         seen, self._seen = self._seen, self._machine.index
         try:
             changes = self._machine.history.since(seen + 1, EXPIRIES)
@@ -123,7 +124,7 @@ class Sweeper:
         return min(self._due.values(), default=math.inf) - self._loop.time()
 
     def skip(self, seconds: float) -> None:
-        """Let `seconds` of each key's lifetime pass at once, in a test. Use the time if it is confirmed by now."""
+        """Shorten each key's lifetime by `seconds`, in a test. Redo guessed deadlines if the time is confirmed now."""
         self._due = {key: at - seconds for key, at in self._due.items()}
         if self._has_guessed and self._is_time_confirmed():
             self._has_guessed = False
@@ -140,10 +141,11 @@ class Sweeper:
             start = rows[-1].key + "\0"
 
     def _note(self, row: KeyValue, is_fresh: bool) -> None:
+        """Schedule the deletion for an expiry record. `is_fresh` means that it was written just now, not replayed."""
         try:
             expiry = _decode(row.value)
         except ValueError:
-            return  # a user's own row
+            return  # a user's own entry under the prefix
         is_guess = not is_fresh and not self._is_time_confirmed()
         self._has_guessed |= is_guess
         left_s = expiry.ttl_s if is_fresh or is_guess else min(expiry.ttl_s, expiry.at - self._wall())
@@ -178,6 +180,7 @@ class Sweeper:
         self._requester.do(self._deletion(keys), _TIMEOUT_S, lambda answer: self._on_answer(keys, answer))
 
     def _deletion(self, expiries: dict[str, float]) -> Txn:
+        """Return the transaction that deletes these expiry records, and each key that has not been rewritten."""
         when, then = [], []
         for expiry in (row for key in expiries for row in self._machine.get(Get(key))):
             key = expiry.key.removeprefix(EXPIRIES)
@@ -187,7 +190,7 @@ class Sweeper:
         return Txn(tuple(when), tuple(then))
 
     def _on_answer(self, keys: dict[str, float], answer: Answer | Error) -> None:
-        """Plan again whatever is left: one key of the batch was written meanwhile, or no majority answered."""
+        """Reschedule the remaining keys: a key of the batch was written meanwhile, or no majority replied."""
         self._is_busy = False
         was_raced = isinstance(answer, Answer) and isinstance(answer.result, TxnResult) and self._leads()
         for key, at in keys.items():

@@ -1,10 +1,13 @@
-"""A copy of the cluster's keys on a node that holds no log, for reads that may be a little old.
+"""A read replica of the key-value store on a node without the Raft log, for reads that may be slightly stale.
 
-It begins with the first such read, and ends when there was none for a while. What is committed comes in two ways: the
-leader sends it to all nodes that keep a copy, along the broadcast trees where links are few; and every second the copy
-is compared with a node that holds the log (anti-entropy; as all copies follow one log, comparing a number is enough).
-The first is fast. The second brings what was missed, and alone tells how old the copy may be: a message that comes by
-itself does not say how long it took.
+The replica starts with the first such read, and is dropped after `_IDLE_S` without one. It learns committed changes in
+two ways:
+
+- The leader pushes them to all read replicas, along the broadcast trees where links are few. This is fast.
+- About every second, the replica polls a node that holds the log (anti-entropy). All replicas follow one log, so
+  comparing revisions is enough. The poll repairs what was missed.
+
+Only the poll bounds the staleness, because the receiver of a pushed message cannot know how long it took.
 """
 
 import asyncio
@@ -26,21 +29,21 @@ __all__ = ("KeysCopy",)
 
 _log = logging.getLogger("fdn.coordination.keys_copy")
 _COMPARE_S: Final = 1.0
-_GAP_S: Final = 0.2  # after missed news, compare within this time, so that not all nodes ask at once
-_IDLE_S: Final = 60.0  # without a read it is given up
+_GAP_S: Final = 0.2  # after a missed batch, poll at a random point in this time, to spread the load
+_IDLE_S: Final = 60.0  # the replica is dropped after this time without a read
 _TIMEOUT_S: Final = 5.0
 _encode = msgspec.msgpack.Encoder().encode
 _gets = msgspec.msgpack.Decoder(Get)
 
 
 class KeysCopy:
-    """A local, possibly stale copy of the keys. It belongs to the control plane's loop.
+    """A local, possibly stale replica of the key-value store. It belongs to the control plane's loop.
 
     Args:
-        ask: Asks a node that holds the log: `Asker.ask`.
-        rng: Spreads questions over time.
-        bytes_max: Of keys and values; what is larger is not copied.
-        on_kept: Called when it begins, and when it has ended.
+        ask: Sends a request to a log replica, as `Requester.ask` does.
+        rng: Spreads the polls over time.
+        bytes_max: The limit for keys and values. A larger store is not loaded, and 0 disables the replica.
+        on_kept: Called when `is_kept` has changed.
     """
 
     def __init__(
@@ -56,9 +59,9 @@ class KeysCopy:
         self._rng = rng
         self._bytes_max = bytes_max
         self._on_kept = on_kept
-        self._store: Store | None = None  # None: there is none yet
+        self._store: Store | None = None  # None until the first load
         self._revision = 0
-        self._as_of = -math.inf  # everything that was answered before is in it
+        self._as_of = -math.inf  # the replica contains every write acknowledged before this loop time
         self._read_at = -math.inf
         self._not_before = -math.inf
         self._keeping: asyncio.Task[None] | None = None
@@ -66,11 +69,11 @@ class KeysCopy:
 
     @property
     def is_kept(self) -> bool:
-        """Whether news is wanted."""
+        """Whether this node keeps a replica, and so wants the leader's broadcasts."""
         return self._keeping is not None
 
     def serves(self, max_age_s: float) -> bool:
-        """Whether it can answer, being no older than this (0: however old). If there is no copy, one is begun."""
+        """Return whether the replica is loaded and at most `max_age_s` old (0: any age). Start it if necessary."""
         self._read_at = now = self._loop.time()
         if self._keeping is None and self._bytes_max and now >= self._not_before:
             self._keeping = start_task(self._keep(), self._loop)
@@ -78,13 +81,13 @@ class KeysCopy:
         return self._as_of > -math.inf and (not max_age_s or now - self._as_of <= max_age_s)
 
     def answer(self, question: Question) -> Answer:
-        """Answer a LOCAL_READ. Only if this copy serves."""
+        """Serve a `LOCAL_READ`. Call this only after `serves` has returned true."""
         assert self._store is not None
         rows = self._store.get(_gets.decode(question.body))
         return Answer(question.id, TxnResult(True, (rows,), self._revision), age_s=self._loop.time() - self._as_of)
 
     def on_news(self, news: News) -> None:
-        """The leader has told what was committed."""
+        """Apply a batch of changes that the leader has broadcast. After a gap, poll soon instead."""
         if self._store is None or news.revision <= self._revision:
             return
         if news.since > self._revision:
@@ -94,17 +97,18 @@ class KeysCopy:
         self._revision = news.revision
 
     async def close(self) -> None:
-        """Give it up. Idempotent."""
+        """Drop the replica. Idempotent."""
         await cancel_all(self._keeping)
 
     async def _keep(self) -> None:
+        """Poll until the replica is idle, too large or denied, and then drop it."""
         try:
             while self._loop.time() - self._read_at < _IDLE_S and self._loop.time() >= self._not_before:
                 try:
                     await self._compare()
                 except Denied:  # this node may not read everything
                     self._not_before = self._loop.time() + _IDLE_S
-                except Error as error:  # it gets older meanwhile, and says so
+                except Error as error:  # the replica ages meanwhile, and its replies state their age
                     _log.debug("the copy of the keys cannot be compared: %s", error)
                 self._missed.clear()
                 if await done_within(_COMPARE_S * self._rng.uniform(0.75, 1.25), self._missed.wait()):
@@ -114,8 +118,8 @@ class KeysCopy:
             self._on_kept()
 
     async def _compare(self) -> None:
-        """Take over what is missing."""
-        needed = 0  # the rows of a copy that was just made are of several revisions, up to this one
+        """Fetch and apply everything that the replica lacks."""
+        needed = 0  # the pages of a full load come from several revisions, up to this one
         while True:
             asked_at = self._loop.time()
             age_s, copied = await self._copied(CopyFor(self._revision))
@@ -130,7 +134,10 @@ class KeysCopy:
                 return
 
     async def _begin(self, page: Copied) -> int:
-        """Fetch all rows, page by page. What changes meanwhile is known from the first page's revision on."""
+        """Load all entries, page by page, and return the revision of the last page.
+
+        The replica gets the first page's revision, so the next poll brings the changes made during the load.
+        """
         began, rows, size = page.revision, list[KeyValue](), 0
         while page.rows:
             rows += page.rows
@@ -145,7 +152,7 @@ class KeysCopy:
         return page.revision
 
     async def _copied(self, lacks: CopyFor) -> tuple[float, Copied]:
-        """How old it may be, and what it is."""
+        """Send one catch-up request. Return the maximum staleness of the reply, and its content."""
         answered: asyncio.Future[Answer] = self._loop.create_future()
         self._ask(QuestionKind.COPY, _encode(lacks), _TIMEOUT_S, lambda answer: settle(answered, answer), _COMPARE_S)
         answer = await answered

@@ -1,6 +1,7 @@
-"""`node.kv`: the key-value store over a node's own session. `fdn.coordination.key_value.verbs` holds the verbs.
+"""`node.kv`: the key-value store over a node's own session.
 
-Requests go straight to the bridge as structs, because a system request would convert each of them twice.
+`fdn.coordination.key_value.verbs` holds the methods that it shares with clients. Requests go straight to `Bridge` as
+structs, because a system request would convert each of them twice.
 """
 
 import asyncio
@@ -54,7 +55,7 @@ class Kv(KvVerbs[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
         self._resting = RestingWatches(self._ask_changes, self._WAIT_S)
 
     def _timeout(self, timeout: Duration | None) -> float:
-        self._check()  # each request asks for its time limit first
+        self._check()  # every request computes its time limit first, so the check belongs here
         return before_deadline(self._timeout_s if timeout is None else to_seconds("timeout", timeout))
 
     async def _read(
@@ -66,7 +67,7 @@ class Kv(KvVerbs[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
         return {"rows": answer.result.rows[0], "revision": answer.result.revision, "age_s": answer.age_s}
 
     def _put(self, key: str, value: bytes, ephemeral: bool, *options: Any) -> Awaitable[TxnResult]:
-        """The commonest write skips the maps."""
+        """Commit one write. This commonest case builds the `Txn` directly, without the maps of `_commit`."""
         ttl, guard, timeout = options
         return self._do(Txn(then=(Put(key, value, ephemeral),), guards=_guards(guard)), timeout, ttl)
 
@@ -89,7 +90,7 @@ class Kv(KvVerbs[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
         return found.next
 
     async def _next_changes(self, key: str, prefix: bool, since: int, timeout_s: float = math.inf) -> Changes:
-        """Wait for some changes. After an empty answer, the watch shares one poll with the other idle watches."""
+        """Wait for changes. After an empty reply, the watch shares one long poll with the other idle watches."""
         if timeout_s < math.inf:
             async with asyncio.timeout(timeout_s):
                 return await self._next_changes(key, prefix, since)

@@ -1,7 +1,7 @@
-"""The key-value store for thin clients: system requests on `coordination`, in plain maps that any language can write.
+"""The key-value store for thin clients: system requests on `coordination`, as maps that any language can write.
 
-`docs/spec/0001-wire.md` lists them. A client that wants to be sure of what it asked through one node that died opens a
-session, and numbers its transactions: then it may ask again through any other node.
+`docs/spec/0001-wire.md` lists them. To retry safely after its node has died, a client opens a session and numbers its
+transactions. It may then send a transaction again through any other node, and the state machine deduplicates it.
 """
 
 import asyncio
@@ -96,10 +96,11 @@ class _Txn(_Asked):
     then: tuple[_Operation, ...] = ()
     otherwise: tuple[_Operation, ...] = ()
     guards: tuple[_Guard, ...] = ()
-    session: int = 0  # of the client's own; 0: the answering node's
+    session: int = 0  # the client's own session; 0 for the session of the serving node
     sequence: int = 0
     acknowledged: int = 0
-    ttl_s: Annotated[float, msgspec.Meta(gt=0, le=1e10)] | None = None  # of the keys that it writes
+    # the TTL of the keys that the transaction writes
+    ttl_s: Annotated[float, msgspec.Meta(gt=0, le=1e10)] | None = None
 
 
 class _Watch(_Asked):
@@ -118,16 +119,18 @@ class _Session(_Asked):
 
 
 class _Opened(NamedTuple):
+    """A session that a client has opened at this node, tracked for the limits on their number."""
+
     owner: bytes | str
     ttl_s: float
     ends_at: float  # unless it is renewed
 
 
 class KvRequests:
-    """Answers the `fdn.kv.*` requests of clients. It belongs to the control plane's loop.
+    """Serves the `fdn.kv.*` and `fdn.session.*` requests of clients. It belongs to the control plane's loop.
 
     Args:
-        sessions_max: Sessions that clients may open here. One client may open half of them.
+        sessions_max: The number of sessions that clients may open here. One client may open half of them.
         expiring: Returns a transaction whose keys expire after the given seconds.
     """
 
@@ -146,11 +149,11 @@ class KvRequests:
         self._sweep_at = 0.0
 
     async def answer(self, name: str, payload: Any) -> Any:
-        """Answer one of them.
+        """Serve one request, and return the payload of its reply.
 
         Raises:
-            BadRequest: The payload is not what it takes.
-            Error: As `fdn.coordination.key_value.kv.Kv`.
+            BadRequest: The payload is invalid for this request.
+            Error: Any error that the methods of `fdn.Kv` raise.
         """
         match name:
             case "fdn.kv.get":
@@ -192,7 +195,7 @@ class KvRequests:
         return (await self._ask(QuestionKind.COMMAND, command, wanted.timeout_s)).txn_result()
 
     async def _watch(self, wanted: _Watch) -> dict[str, Any]:
-        if not wanted.since and wanted.wait_s:  # a poll that is repeated must start at the same revision
+        if not wanted.since and wanted.wait_s:  # a retried poll must start at the same revision
             now = await self._watch(msgspec.structs.replace(wanted, wait_s=0.0))
             wanted = msgspec.structs.replace(wanted, since=now["next"])
         question = WatchFor(
@@ -231,6 +234,7 @@ class KvRequests:
             raise
 
     def _make_room(self, owner: bytes | str) -> None:
+        """Forget the expired sessions, and raise `Overloaded` if `owner` may not open another."""
         each_max = self._sessions_max // 2
         now = self._loop.time()
         if len(self._opened) < each_max and now < self._sweep_at:
@@ -252,14 +256,14 @@ class KvRequests:
 
 
 def read_kind(consistency: str) -> QuestionKind:
-    """Return the question for a read with this `consistency=`."""
+    """Return the kind of request for a read with this `consistency=`."""
     if consistency not in _READS:
         raise BadRequest(f"consistency={consistency!r}", hint=f"expected one of {', '.join(_READS)}")
     return _READS[consistency]
 
 
 def transaction_of(steps: Mapping[str, Any], guards: tuple[Guard, ...]) -> Txn:
-    """Check a node's maps of `when`, `then` and `otherwise` as a client's are checked."""
+    """Validate a node's maps of `when`, `then` and `otherwise` like a client's, and return the transaction."""
     return _transaction(read(steps, _Txn), guards)
 
 

@@ -1,11 +1,11 @@
-"""Keeps fdn's own keys out of a deletion whose prefix covers them without naming them, such as the empty prefix.
+"""Protects fdn's reserved keys from a wide deletion, whose prefix covers them without naming them.
 
-The state machine must apply a log entry alike in every version and in every replay, so `Delete` keeps its meaning.
-The node that takes the request replaces such a wide deletion with narrow ones, which stop beside fdn's keys. For the
-keys `apple`, `fig` and `fdn.once/x`, the empty prefix becomes the prefixes `a` and `fi`.
+The empty prefix is an example. The state machine must apply a log entry alike in every version and in every replay, so
+`Delete` keeps its meaning. Instead, the node that receives the request replaces a wide deletion with narrow ones, which
+exclude fdn's keys. For the keys `apple`, `fig` and `fdn.once/x`, the empty prefix becomes the prefixes `a` and `fi`.
 
-The node reads the store to find the narrow prefixes. It adds those of printable ASCII as far as they fit, because
-another writer may create a key between that read and the transaction.
+The node reads the store to find the narrow prefixes. Another writer may create a key between that read and the
+transaction. So the node adds the prefixes of printable ASCII too, as far as they fit.
 """
 
 import itertools
@@ -26,7 +26,7 @@ __all__ = ("covers_own_keys", "spare_own_keys")
 _STEM: Final = "fdn"
 _OWN_PREFIXES: Final = ("fdn.", "fdn/")
 _LIMITS: Final = MachineLimits()
-_SURROGATES: Final = range(0xD800, 0xE000)  # no key holds one
+_SURROGATES: Final = range(0xD800, 0xE000)  # no key contains a surrogate
 
 _Operation: TypeAlias = Put | Delete | Get | Add
 _Rows: TypeAlias = tuple[KeyValue, ...]
@@ -40,12 +40,12 @@ def covers_own_keys(txn: Txn) -> bool:
 
 
 async def spare_own_keys(txn: Txn, read: _Read, commit: _Commit, commit_ahead: _Commit) -> TxnResult:
-    """Carry out a transaction with narrow deletions in place of its wide ones.
+    """Execute a transaction with narrow deletions in place of its wide ones.
 
     Args:
         read: Reads linearizably.
-        commit: Commits the transaction. It is called once, and last, so a client may repeat its numbered request.
-        commit_ahead: Commits a share of a lone deletion that exceeds one transaction.
+        commit: Commits the transaction. It is called once, and last, so a client may retry its numbered request.
+        commit_ahead: Commits an earlier share of a lone deletion that exceeds one transaction.
 
     Raises:
         BadRequest: The narrow deletions do not fit beside the transaction's conditions or other operations.
@@ -84,7 +84,7 @@ def _narrow_deletion(key: str) -> Delete:
 
 
 async def _sample_keys(prefix: str, read: _Read) -> list[str]:
-    """Return one of the user's keys for each narrow deletion under `prefix`. This skip scan reads one row of each."""
+    """Return one user key for each narrow deletion under `prefix`. This skip scan reads one entry of each."""
     keys = []
     start = ""
     while rows := (await read(Get(prefix, prefix=True, start=start, limit=1))).txn_result().rows[0]:
@@ -135,7 +135,7 @@ def _deletions(prefix: str, keys: list[str]) -> list[Delete]:
 
 
 def _folded(branch: Sequence[_Operation], rows: Sequence[_Rows]) -> tuple[_Rows, ...]:
-    """Return the rows of a narrowed branch as those of `branch`."""
+    """Convert the results of a narrowed branch into one result per operation of the original `branch`."""
     left = iter(rows)
     return tuple(
         _joined(list(itertools.islice(left, _width(branch, len(rows))))) if _is_wide(it) else next(left)

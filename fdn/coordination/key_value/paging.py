@@ -16,13 +16,13 @@ ROWS_MAX: Final = 1000  # `MachineLimits.rows_max`: a shorter page is the last o
 async def pages(
     read: Callable[[dict[str, Any]], Awaitable[Any]], prefix: str, start: str = "", limit: int = 0
 ) -> AsyncIterator[dict[str, Any]]:
-    """Yield the answers to a listing, without the rows that it hides. Pages shrink while they exceed one message.
+    """Yield the pages of a listing, without hidden entries. The page size shrinks while a page exceeds a message.
 
     Args:
-        read: Answers the fields of `fdn.kv.get`.
+        read: Takes the fields of `fdn.kv.get`, and returns the reply.
         prefix: The key prefix.
         start: The first key.
-        limit: The maximum number of rows; 0 means no limit.
+        limit: The maximum number of entries; 0 means no limit.
     """
     if type(limit) is not int or limit < 0:
         raise BadRequest(f"limit={limit!r}", hint="expected a number of rows, or 0 for all")

@@ -1,4 +1,8 @@
-"""One poll for the idle watches of a node. It names their keys, and wakes a watch when its key changes."""
+"""One shared long poll for all idle watches of a node, in place of one long poll per watch.
+
+A watch is idle once its own poll has returned no change. The shared poll names the keys of all idle watches, and wakes
+a watch when its key changes. It delivers no changes: the woken watch fetches them with a poll of its own.
+"""
 
 import asyncio
 import contextlib
@@ -19,11 +23,12 @@ _KEY_BYTES_MAX: Final = 16_384  # so that the poll fits into one message
 
 @dataclasses.dataclass(eq=False, slots=True)
 class Rest:
-    """One idle watch. It asks for itself until `is_covered`.
+    """One idle watch. It keeps sending its own polls until `is_covered`.
 
     Attributes:
-        woken: Gets a revision before which the watch has missed nothing, or 0 if its history was discarded.
-        is_covered: Whether a poll has named its key.
+        since: The first revision that the watch has not seen.
+        woken: Resolves to a revision before which the watch has missed nothing, or to 0 if its history was discarded.
+        is_covered: Whether a shared poll has named its key.
     """
 
     key: str
@@ -34,7 +39,12 @@ class Rest:
 
 
 class RestingWatches:
-    """Polls while it has watches. Any failure wakes them all, and each then asks for itself."""
+    """Runs the shared poll while it has watches. Any failure wakes them all, and each then polls by itself.
+
+    Args:
+        ask: Sends one watch request, and returns its reply.
+        wait_s: The longest wait of one poll.
+    """
 
     def __init__(self, ask: Callable[[WatchFor], Awaitable[Changes]], wait_s: float) -> None:
         self._ask = ask
@@ -46,11 +56,11 @@ class RestingWatches:
 
     @property
     def is_full(self) -> bool:
-        """Whether further watches need another poll."""
+        """Whether the keys fill one request, so that further watches need another shared poll."""
         return self._bytes > _KEY_BYTES_MAX
 
     def add(self, key: str, prefix: bool, since: int) -> Rest:
-        """Take a watch from the next poll on. Cancel its `woken` to withdraw it."""
+        """Include a watch from the next poll on. Cancel its `woken` to withdraw it."""
         loop = asyncio.get_running_loop()
         rest = Rest(key, prefix, since, loop.create_future())
         rest.woken.add_done_callback(lambda _: self._remove(rest))
@@ -88,4 +98,4 @@ class RestingWatches:
             else:
                 wake([rest for change in found.changes for rest in self._index.matching(change.key)])
                 since = found.next
-            await asyncio.sleep(0)  # the woken watches leave
+            await asyncio.sleep(0)  # let the woken watches remove themselves before the next poll

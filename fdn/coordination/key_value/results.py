@@ -1,6 +1,7 @@
-"""The results of `kv.delete` and `kv.list`: the released values, with further attributes.
+"""The result types of `kv.delete` and `kv.list`: an int, tuple, list or dict with further attributes.
 
-Each result compares, prints and encodes as its plain value. A pickle holds only that value, so every release loads it.
+Released programs rely on the plain types. So each result compares, prints and encodes as its plain value. A pickle
+holds only that value, so every release can load it.
 """
 
 import enum
@@ -58,7 +59,7 @@ class Deletion(_Integer):
 
 
 class _Listing:
-    """The attribute of each listing.
+    """The base of the results of `kv.list`, which adds `revision`.
 
     Attributes:
         revision: The store's revision at the first page. `kv.watch(prefix, since=revision + 1)` misses no change.

@@ -1,4 +1,4 @@
-"""The checks of keys, values and transactions that nodes and clients share.
+"""The validation and encoding of keys, values and transactions, shared by nodes and clients.
 
 A stored value is bytes. Text is stored as UTF-8, and a typed value as JSON, which any language can read.
 """
@@ -27,8 +27,8 @@ __all__ = (
 )
 
 _TYPED: Final = ("__struct_fields__", "__dataclass_fields__", "model_dump_json")
-_PROPERTIES: Final = ("value", "created", "modified", "version")  # by the numbers of `fdn.Property`
-_OPERATORS: Final = ("equal", "unequal", "less", "greater")  # by the numbers of `fdn.Operator`
+_PROPERTIES: Final = ("value", "created", "modified", "version")  # indexed by the values of `fdn.Property`
+_OPERATORS: Final = ("equal", "unequal", "less", "greater")  # indexed by the values of `fdn.Operator`
 _COMPARED: Final = ("value", "modified", "version", "created")  # a condition compares the first of these that it has
 _IGNORED: Final = {
     "put": ("prefix", "start", "limit"),
@@ -53,10 +53,10 @@ Storable: TypeAlias = bytes | bytearray | memoryview | str | _Struct | _Dataclas
 
 
 def stored(value: Any, warnings: "Callable[[], WarningLog] | None" = None) -> bytes:
-    """Return the bytes of a row's value. A write passes `warnings`, and a comparison does not.
+    """Encode a value for the store. A write passes `warnings`, and a comparison does not.
 
     Raises:
-        BadRequest: The value is not `Storable`, or does not fit its own annotations.
+        BadRequest: The value is not `Storable`, or does not match its own annotations.
     """
     kind = type(value)
     if kind not in (bytes, str) and not hasattr(kind, "__bytes__") and any(hasattr(kind, mark) for mark in _TYPED):
@@ -69,7 +69,7 @@ def stored(value: Any, warnings: "Callable[[], WarningLog] | None" = None) -> by
 
 
 def ttl_seconds(ttl: Duration | None) -> float | None:
-    """Return the seconds of a row's `ttl`, or None for a permanent row."""
+    """Return a key's `ttl` in seconds, or None for a permanent key."""
     refuse_months("ttl", ttl)
     seconds = to_seconds("ttl", ttl, longest=None)
     if seconds is not None and (seconds <= 0 or isinstance(ttl, bool)):
@@ -78,7 +78,7 @@ def ttl_seconds(ttl: Duration | None) -> float | None:
 
 
 def is_shown(key: str, prefix: str) -> bool:
-    """Return whether a listing or watch of `prefix` shows `key`. Expiry rows show only under their own prefix."""
+    """Return whether a listing or watch of `prefix` shows `key`. Expiry records show only under their own prefix."""
     return not key.startswith(EXPIRIES) or prefix.startswith(EXPIRIES)
 
 
@@ -116,7 +116,7 @@ def warn_of_ignored_fields(branches: Iterable[Any], warnings: "Callable[[], Warn
 
     Args:
         branches: The lists `when`, `then` and `otherwise`. Other values are skipped.
-        warnings: Returns the log, which a client loads only when it must.
+        warnings: Returns the warning log, which a client loads lazily.
     """
     for step in [it for branch in branches if isinstance(branch, list | tuple) for it in branch]:
         if not isinstance(step, dict):
@@ -154,7 +154,7 @@ def _checked(step: Mapping[str, Any], warnings: "Callable[[], WarningLog] | None
 
 
 def _condition(compare: Any) -> dict[str, Any]:
-    """Defaults are left out, because older nodes lack some fields."""
+    """Convert an `fdn.Compare` to a map. Defaults are left out, because older nodes lack some fields."""
     if not hasattr(compare, "operator"):
         raise BadRequest(f"{compare!r:.80} is not a condition", hint="expected fdn.Compare, or a map")
     if compare.property not in range(len(_PROPERTIES)) or compare.operator not in range(len(_OPERATORS)):

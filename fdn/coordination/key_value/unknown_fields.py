@@ -1,9 +1,11 @@
-"""Keeps the fields that an update's type does not know, such as the fields of a newer release.
+"""Keeps the fields that the type of a `kv.update` does not know, such as the fields of a newer release.
 
 This is a three-way merge of JSON. The *stored* value loses its unknown fields when it is decoded and encoded, which
-gives the *known* value. Each lost field goes back into the *new* value, unless the update has removed its record.
+gives the *known* value. Each lost field goes back into the *new* value, unless the update has removed the object that
+held it.
 
-The merge never changes what the type reads. A validator may read a former name, for example, and prefer it.
+The merged value must decode to the same object as the new value, or it is not used. For example, a validator may read a
+field's former name, and prefer it to the updated field.
 """
 
 import collections
@@ -22,7 +24,7 @@ _spell: Final = msgspec.json.encode
 
 
 def with_unknown_fields(stored: bytes, new: bytes, kind: Any, on_loss: Callable[[], None]) -> bytes:
-    """Return `new` with the fields of `stored` that `kind` lacks. Call `on_loss` if some of them have no place."""
+    """Return `new` with the fields of `stored` that `kind` lacks. Call `on_loss` if some of them cannot be kept."""
     if kind in (bytes, str) or not new.startswith((b"{", b"[")):
         return new
     decode = row_decoder(kind)
@@ -40,6 +42,7 @@ def with_unknown_fields(stored: bytes, new: bytes, kind: Any, on_loss: Callable[
 
 
 def _merged(stored: Any, known: Any, new: Any, unplaced: list[Any]) -> Any:
+    """Merge one JSON value recursively. Append to `unplaced` the list items whose unknown fields may be lost."""
     if stored == known or not type(stored) is type(known) is type(new):
         return new
     if isinstance(new, dict):

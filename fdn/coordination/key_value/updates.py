@@ -1,6 +1,6 @@
-"""`kv.update`: read, compute and compare-and-set, for nodes and clients.
+"""`kv.update`: optimistic read-modify-write with compare-and-set, for nodes and clients.
 
-The callers of one handle take turns on a key, and each starts from the row that its predecessor wrote. So only
+The callers of one handle take turns on a key, and each starts from the entry that its predecessor wrote. So only
 processes compete, and a process that loses backs off for a few round trips.
 """
 
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
 __all__ = ("Updates",)
 
-# Pauses are counted in round trips of a write. A process near the leader wins every race that it enters. So a winner
-# leaves a gap before its next write, and the gap doubles while other processes write the key too.
+# Delays are counted in round trips of a write. A process near the leader wins every race that it enters. For fairness,
+# a winner leaves a gap before its next write. The gap doubles while other processes write the key too.
 _GAP_TRIPS_LEAST: Final = 6
 _GAP_TRIPS_MAX: Final = 48
 _TURNS_MAX: Final = 16  # writes of one process between two gaps, while its callers wait or it has no rival
@@ -41,14 +41,21 @@ _KEY_BYTES_MAX: Final = 1024  # `MachineLimits.key_bytes_max`
 
 
 class _Written(NamedTuple):
+    """The latest successful write of a handle. It can stand in for the stored entry, which saves a read.
+
+    Attributes:
+        trip_s: The round-trip time of the write.
+        gap_trips: The upper bound of the next gap, in round trips.
+    """
+
     key: str
     value: bytes
     modified: int
     sent_at: float
     trip_s: float
     gap_trips: float = 0.0
-    turns: int = 0  # since the last gap
-    session: bool = False  # true for an ephemeral key, as in a row
+    turns: int = 0  # the writes since the last gap
+    session: bool = False  # true for an ephemeral key, like `KeyValue.session`
 
 
 _NOTHING: Final = _Written("", b"", 0, -math.inf, 0.0)
@@ -63,9 +70,10 @@ class Updates:
         self._may_read_expiries = True
         self._clock = clock = kv._port.steady
         self._blocks = blocks = kv._port.blocks
-        self._chance = (random.Random() if blocks else random.Random(clock())).random  # repeats in virtual time
+        # seeded from the clock, so that runs in virtual time are reproducible
+        self._chance = (random.Random() if blocks else random.Random(clock())).random
         self._lock = threading.Lock()
-        self._queues: dict[str, collections.deque[Any]] = {}  # an event for each caller; the first has its turn
+        self._queues: dict[str, collections.deque[Any]] = {}  # an event for each caller; the first caller has its turn
         self._written: dict[str, _Written] = {}  # for the keys in `_queues`
         self._last = _NOTHING
 
@@ -102,7 +110,8 @@ class Updates:
                 if not result.succeeded:
                     row = next(iter(result.rows[0]), None)
                     conflicts += 1
-                    if conflicts % 2 == 0:  # every second attempt starts at once, from the row in the refusal
+                    # every second attempt starts at once, from the entry that the failed one read
+                    if conflicts % 2 == 0:
                         trips = self._chance() * _BACKOFF_TRIPS
                         await self._wait(self._event(), trips * self._trip_s(sent_at))
                         row = None
@@ -132,12 +141,13 @@ class Updates:
         )
 
     def _stays_ephemeral(self, key: str, ttl: Duration | None) -> bool:
+        """Return whether the update keeps a key ephemeral. Warn if it makes another process's key permanent."""
         if ttl is None and key not in self._kv._own:
             report_permanence(self._warnings, "kv.update")
         return key in self._kv._own and (ttl is None or ttl_seconds(ttl) is not None)
 
     async def _write(self, key: str, put: dict[str, Any], revision: int, options: dict[str, Any]) -> Any:
-        """Compare and set. If the write may end an expiry, the same transaction reads that expiry's row."""
+        """Compare and set. If the write may end an expiry, the same transaction reads the expiry record."""
         when = [cas_condition(key, revision, None)]
         transact = functools.partial(self._kv.txn, when, otherwise=[{"op": "get", "key": key}], **options)
         has_ttl = options["ttl"] is not None
@@ -145,7 +155,7 @@ class Updates:
             return await transact(then=[put])
         try:
             return await transact(then=[put, {"op": "get", "key": EXPIRIES + key}])
-        except Denied:  # an older node demands a permission of its own for the expiry's row
+        except Denied:  # an older node requires a separate permission for the expiry record
             result = await transact(then=[put])
             self._may_read_expiries = False
             return result
@@ -187,6 +197,7 @@ class Updates:
             await done_within(seconds, event.wait())
 
     def _enter(self, key: str) -> Any:
+        """Join the key's queue of callers, and return an event that is set on this caller's turn."""
         turn = self._event()
         with self._lock:
             queue = self._queues.setdefault(key, collections.deque())

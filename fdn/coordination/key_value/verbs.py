@@ -1,7 +1,7 @@
-"""The verbs of the key-value store, written once for nodes and clients.
+"""The methods of the key-value store, written once for nodes and clients.
 
-A subclass supplies the way to consensus: a read, a transaction, and one poll of a watch. It also chooses the released
-types of the results, which are structs on a node, and dicts on a client.
+A subclass supplies the access to consensus: a read, a transaction, and one poll of a watch. It also chooses the public
+result types, which are structs on a node, and dicts on a client.
 
 A script that stores plain values imports this module, so it must load neither asyncio nor msgspec. A blocking client
 runs these coroutines without an event loop, so they await only the subclass and the port.
@@ -61,7 +61,7 @@ class Compacted(Error):
 
 
 class Guarding(Protocol):
-    """What can be given as `guard=`: whatever `acquire` returned, as a lock."""
+    """The type of `guard=`: any hold, such as the result of a lock's `acquire`."""
 
     @property
     def guard(self) -> "Guard": ...
@@ -70,7 +70,7 @@ class Guarding(Protocol):
 class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
     """The base of `fdn.Kv` and `fdn.ClientKv`."""
 
-    _WAIT_S: float  # of one poll of a watch
+    _WAIT_S: float  # the longest wait of one poll of a watch
     _LISTING: Callable[[Iterable[Any]], Any]
     _DELETION_NUMBER: str  # the field of a transaction's result that `delete` returns
 
@@ -391,7 +391,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         result: Any = None
         try:
             result = await self._commit(steps, ttl, guard, timeout)
-        finally:  # a write that has raised may still take effect, but a failed comparison claims no key
+        finally:  # a write that has raised may still take effect; after a result, only its branch has run
             for step in steps["then" if result is None or result.succeeded else "otherwise"]:
                 if step.get("ephemeral"):
                     self._own.note(step.get("key", ""))
@@ -414,7 +414,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
             Compacted: The store has discarded the changes at `since`.
         """
         valid_text("the key", key)
-        since = since or await self._next_revision(key, prefix)  # a repeated poll must start at the same revision
+        since = since or await self._next_revision(key, prefix)  # a retried poll must start at the same revision
         while not (found := await self._next_revisions(key, prefix, since)).compacted:
             for change in found.changes:
                 if is_shown(change.key, key):
@@ -480,12 +480,12 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         return self._commit({"then": [{"op": "put", "key": key, "value": value, "ephemeral": ephemeral}]}, *options)
 
     async def _next_changes(self, key: str, prefix: bool, since: int, timeout_s: float = math.inf) -> Any:
-        """Return the next answer to a poll, through outages. It may hold no change."""
+        """Return the next reply to a poll, retrying through outages. It may hold no change."""
         poll = functools.partial(self._poll, key, prefix, since)
         return await self._port.poll(poll, timeout_s=timeout_s, wait_s=self._WAIT_S)
 
     async def _next_revisions(self, key: str, prefix: bool, since: int) -> Any:
-        """Return the next answer to a poll. Read a revision that exceeds one message in pages."""
+        """Return the next reply to a poll. Read a revision that exceeds one message in pages."""
         try:
             return await self._next_changes(key, prefix, since)
         except BadRequest as error:
@@ -509,7 +509,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
             if not (skip := page.skip):
                 return AttributeDict(changes=changes, next=page.next, compacted=0)
 
-    # -- the way to consensus
+    # -- the access to consensus, which a subclass implements
 
     @abc.abstractmethod
     async def _read(
@@ -521,11 +521,11 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
     async def _commit(
         self, steps: dict[str, Any], ttl: Duration | None, guard: Any, timeout: Duration | None
     ) -> Result:
-        """Carry out a transaction once. `steps` holds the maps of `when`, `then` and `otherwise`."""
+        """Execute a transaction at most once. `steps` holds the maps of `when`, `then` and `otherwise`."""
 
     @abc.abstractmethod
     async def _poll(self, key: str, prefix: bool, since: int, wait_s: float, skip: int | None = None) -> Any:
-        """Wait for changes. The answer has the attributes `changes`, `next` and `compacted`, and `skip` for a page."""
+        """Wait for changes. The reply has the attributes `changes`, `next` and `compacted`, and `skip` for a page."""
 
     @abc.abstractmethod
     async def _next_revision(self, key: str, prefix: bool) -> int:
@@ -533,7 +533,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
 
 
 def _oversized_result(error: BadRequest) -> Any:
-    """Return `count` and `revision` of a write whose former rows exceed one message. Raise any other error."""
+    """Return `count` and `revision` of a write whose previous entries exceed one message. Raise any other error."""
     if reason_of(error) != "too_large" or "count" not in error.facts:
         raise error
     return AttributeDict(error.facts)

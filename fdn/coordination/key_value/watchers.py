@@ -1,4 +1,4 @@
-"""The waiting watches of keys. A watch wakes only when one of its keys changes, not on every write."""
+"""The watch requests that wait on a log replica. A watch wakes only when one of its keys changes."""
 
 import asyncio
 from collections.abc import Callable
@@ -13,7 +13,7 @@ _T = TypeVar("_T")
 
 
 class KeyIndex(Generic[_T]):
-    """Finds the values that are entered under a key, or under one of its prefixes."""
+    """A multimap from exact keys and prefixes to values, which finds all values that match a key."""
 
     def __init__(self) -> None:
         self.exact: dict[str, dict[_T, None]] = {}
@@ -21,13 +21,13 @@ class KeyIndex(Generic[_T]):
         self._lengths: dict[int, int] = {}  # the number of prefixes of each length
 
     def add(self, key: str, exact: bool, value: _T) -> None:
-        """Enter a value."""
+        """Register a value under an exact key, or under a prefix."""
         if not exact and key not in self.prefixes:
             self._lengths[len(key)] = self._lengths.get(len(key), 0) + 1
         (self.exact if exact else self.prefixes).setdefault(key, {})[value] = None
 
     def remove(self, key: str, exact: bool, value: _T) -> None:
-        """Remove an entered value."""
+        """Remove a registered value."""
         table = self.exact if exact else self.prefixes
         del table[key][value]
         if not table[key]:
@@ -36,7 +36,7 @@ class KeyIndex(Generic[_T]):
                 self._lengths[len(key)] = left
 
     def matching(self, key: str) -> list[_T]:
-        """Return the values that a change of `key` concerns."""
+        """Return the values that are registered under `key`, or under a prefix of it."""
         below = (self.prefixes.get(key[:length], ()) for length in self._lengths if length <= len(key))
         return [value for values in (self.exact.get(key, ()), *below) for value in values]
 
@@ -46,14 +46,14 @@ class KeyIndex(Generic[_T]):
 
 
 class Watchers:
-    """The watches on one copy of the state. It belongs to the control plane's loop."""
+    """The waiting watches on one state machine. It belongs to the control plane's loop."""
 
     def __init__(self, machine: Machine, loop: asyncio.AbstractEventLoop) -> None:
         self._machine = machine
         self._loop = loop
         self._index: KeyIndex[asyncio.Future[int]] = KeyIndex()
         self._sets: dict[asyncio.Future[int], Callable[[str], bool]] = {}
-        self._seen = int(machine.index)  # changes up to here were looked through
+        self._seen = int(machine.index)  # the changes up to this revision were processed
 
     def on_applied(self) -> None:
         """Wake the watches whose keys have changed."""
@@ -70,10 +70,10 @@ class Watchers:
             settle(future, first)
 
     async def wait(self, key: str, exact: bool, timeout_s: float) -> int:
-        """Wait until that key, or one that begins with it, has changed, or the time is over.
+        """Wait until `key` has changed, or until the timeout. Unless `exact`, `key` is a prefix.
 
         Returns:
-            The first revision that has to be looked at.
+            The first revision that the caller must check for changes.
         """
         self._index.add(key, exact, future := self._loop.create_future())
         try:

@@ -1,3 +1,3 @@
-"""Leaderless replication: quorum registers and CRDTs. Start with `part`."""
+"""Leaderless replication: quorum registers and CRDTs. Start reading at `fdn.coordination.leaderless.part`."""
 
 __all__ = ()

@@ -25,7 +25,7 @@ _decode_register = msgspec.msgpack.Decoder(Register).decode
 
 
 class LeaderlessBackup(PartBackup):
-    """Reads every member's copies, and restores them on every member, whatever the names of the replicas."""
+    """Reads the replica of every member, and restores the data on every member, whatever `replicas` names."""
 
     def __init__(self, run: BackupRun, part: str) -> None:
         super().__init__(run, part)
@@ -69,6 +69,7 @@ class LeaderlessBackup(PartBackup):
         return await self.kernel.host.run(self._store(await self.kernel.load(LeaderlessPart), record))
 
     async def _begin(self, part: LeaderlessPart, known_roots: list[bytes]) -> bytes:
+        """Prepare this member's records, and return its CRDT root hash. A known root skips the CRDT entries."""
         root = part.eventual.root()
         bodies = () if root in known_roots else part.eventual.batches()
         registers = sorted(part.registers.bequests(""), key=lambda it: it["key"])

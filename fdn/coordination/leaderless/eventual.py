@@ -1,4 +1,4 @@
-"""Replicates this node's CRDTs (counters, sets and maps). It drives the pure core `replica`.
+"""The driver of this node's CRDT replica: it connects the pure core `Replica` to the network and the disk.
 
 A local change is broadcast to all members at once. A member that misses it finds the difference by anti-entropy. Each
 replica is compared with another every few seconds, and when the two first meet.
@@ -40,23 +40,23 @@ __all__ = ("SPACE", "EventualDriver", "Keep")
 
 _log = logging.getLogger(__name__)
 EVENTUAL: Final = "fdn.eventual"
-SPACE: Final = "eventual"  # on the disk
+SPACE: Final = "eventual"  # the namespace of CRDT entries on the disk
 _FORGET_EVERY_S: Final = 60.0
-_MEETINGS: Final = 3  # comparisons that each newcomer causes, about, however many we are
-_AHEAD_S: Final = 86400.0  # that clocks may differ by
-_TOLD_BYTES: Final = 32 << 10  # of what is told at once, unless one value is longer: a broadcast takes 64 KiB
+_MEETINGS: Final = 3  # about this many members compare with a new member, at any cluster size
+_AHEAD_S: Final = 86400.0  # the largest accepted clock skew
+_TOLD_BYTES: Final = 32 << 10  # per broadcast, unless one value is larger; a broadcast carries 64 KiB
 
-Keep = Callable[[Copy | Erase], "asyncio.Future[None] | None"]  # None: there is no disk
+Keep = Callable[[Copy | Erase], "asyncio.Future[None] | None"]  # returns None without a disk
 
 
 class EventualDriver:
     """Drives one node's CRDT replica. It belongs to the control plane's loop.
 
     Args:
-        control: The way to others.
+        control: Sends messages to the other members.
         settings: The section `replicas`.
-        keep: Puts something on the disk.
-        wall: Seconds since 1970.
+        keep: Persists a write. Returns a future of its completion, or None if the node has no disk.
+        wall: Returns the seconds since 1970.
     """
 
     def __init__(
@@ -86,13 +86,13 @@ class EventualDriver:
         self._driven = self._pump.drive(self._replica, self._carry_out)
         self._peers: frozenset[NodeId] = frozenset()
         self._telling: list[VersionedEntry] = []
-        self._ahead = 0  # changes from a time to come
+        self._ahead = 0  # the number of entries dropped for a timestamp in the future
         self._keeping: list[asyncio.Future[None]] = []
         self._last_write: asyncio.Future[None] | None = None  # the disk writes in order
         self._forgetting = loop.call_later(_FORGET_EVERY_S, self._forget)
 
     def restore(self, copy: Copy) -> None:
-        """Take an entry that was stored on the disk."""
+        """Load an entry that was stored on the disk."""
         self._driven.feed(RestoreEntry(VersionedEntry(copy.key, copy.version, copy.value or b"")))
 
     def write_as(self, suffix: str) -> None:
@@ -106,10 +106,10 @@ class EventualDriver:
         self._pump.close()
 
     async def change(self, change: ObjectUpdate) -> None:
-        """Change something; it is on this node's disk, if it has one, when this returns.
+        """Apply a local change, and return once it is on this node's disk, if the node has one.
 
         Raises:
-            Overloaded: There is no room, or the value is too large.
+            Overloaded: The replica is full, or the value is too large.
         """
         self._keeping = []
         try:
@@ -121,7 +121,7 @@ class EventualDriver:
             await each
 
     def read(self, kind: CrdtKind, name: str, key: str | None = None) -> Any:
-        """What this node knows of an object, or of one key or element of it."""
+        """Return the local value of an object, or of one of its keys or elements."""
         return self._replica.read(kind, name, key)
 
     def batches(self) -> Iterator[bytes]:
@@ -129,7 +129,7 @@ class EventualDriver:
         return _batches(self._replica.entries())
 
     async def store(self, sender: str, body: bytes) -> None:
-        """Take a retiring member's entries, and return when they are on the disk.
+        """Merge the entries of a retiring member or a backup, and return when they are on the disk.
 
         Raises:
             Overloaded: This replica has refused an entry.
@@ -146,12 +146,13 @@ class EventualDriver:
         return not self._replica.stats().entries
 
     def root(self) -> bytes:
-        """Nodes with equal roots hold the same."""
+        """Return the root hash of the entries. Replicas with equal roots have equal content."""
         return self._replica.root()
 
     def on_members(self, alive: frozenset[str]) -> None:
-        """Set the other live members. Some nodes compare at once with a returning member; all compare with one
-        periodically.
+        """Set the other live members as peers for anti-entropy.
+
+        A random few members compare with a new peer at once.
         """
         peers = frozenset(map(NodeId, alive))
         fresh, self._peers = peers - self._peers, peers
@@ -161,7 +162,7 @@ class EventualDriver:
                 self._driven.feed(Sync(peer))
 
     def on_message(self, sender: str, body: msgspec.Raw | bytearray) -> None:
-        """Another replica has said something."""
+        """Handle an anti-entropy message or a broadcast from another replica."""
         try:
             message = decode(body)
         except RemoteProtocolError as error:
@@ -179,7 +180,7 @@ class EventualDriver:
                 yield entry
                 continue
             self._ahead += 1
-            if self._ahead & (self._ahead - 1) == 0:  # the first and each doubling
+            if self._ahead & (self._ahead - 1) == 0:  # log the first, and each doubling of the count
                 _log.warning(
                     "%s sent a change with a future timestamp, which is ignored (%d so far): is its clock wrong?",
                     sender,
@@ -206,12 +207,13 @@ class EventualDriver:
         self._telling.append(entry)
 
     def _tell_all(self) -> None:
-        """What changed in one pass of the loop goes out together; what is much goes in several messages."""
+        """Broadcast the local changes of one pass of the loop together, in as many messages as they need."""
         telling, self._telling = self._telling, []
         for body in _batches(telling):
             self._control.broadcast(EVENTUAL, body)
 
     def _forget(self) -> None:
+        """Purge the tombstones that are older than `replicas.removed_s`, and schedule the next purge."""
         self._forgetting = self._loop.call_later(_FORGET_EVERY_S, self._forget)
         self._driven.feed(ForgetRemoved(int((self._wall() - self._settings.removed_s) * 1000)))
 

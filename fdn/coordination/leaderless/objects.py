@@ -1,15 +1,17 @@
-"""Counters, sets and maps that all replicas may change at once, and that end up equal: CRDTs.
+"""The CRDTs: counters, sets and maps that all replicas may change concurrently, and that converge. Pure.
 
-Shapiro, Preguica, Baquero and Zawirski, "Conflict-free Replicated Data Types" (SSS 2011), sent as deltas: a change is
-the few parts of an object that it touches (Almeida, Shoker and Baquero, 2018). A part has a version, and of two the
-later one is kept, from any sender, however often and in whatever order: that alone is how replicas are merged, and so
-merging is commutative, associative and idempotent for all of them.
+They follow Shapiro, Preguica, Baquero and Zawirski, "Conflict-free Replicated Data Types" (SSS 2011), and are sent as
+deltas (Almeida, Shoker and Baquero, 2018). An object consists of versioned entries, and a delta is the few entries that
+a change touches.
 
-- A counter has a part for each node, which only that node changes: the sum of what it has added. Its version takes the
-  place of the two halves of a PN-counter.
-- A set has a part for each element and each node that has added it. To discard an element is to mark those of its parts
-  that were seen: a concurrent add makes a later one, and wins (the OR-set).
-- A map has a part for each key: the last writer wins, by hybrid clocks.
+Replicas merge by one rule: of two versions of an entry, the later wins. The sender, the order and duplicates do not
+matter. So merging is commutative, associative and idempotent for all three types.
+
+- A counter has an entry for each node, which only that node changes: the sum of what it has added. The entry's version
+  replaces the two halves of a PN-counter.
+- A set has an entry for each element and each node that has added it. A discard turns the observed entries of the
+  element into tombstones. A concurrent add creates a later version, and wins (the OR-set).
+- A map has an entry for each key: the last writer wins, by hybrid logical clocks.
 """
 
 import enum
@@ -22,12 +24,13 @@ from fdn.runtime.clocks.hybrid_clock import wall_ms_of
 
 __all__ = ("THERE", "CrdtKind", "ObjectUpdate", "Parts", "StoredPart", "changed", "gone_since_ms", "shown")
 
-THERE: Final = 0  # the second half of a version; whatever is gone has a 1, and so supersedes what it was
+# The second half of a version: 0 for a live entry, and 1 for a tombstone, which so supersedes the same timestamp.
+THERE: Final = 0
 _GONE: Final = 1
 
 
 class CrdtKind(enum.StrEnum):
-    """What an object is."""
+    """The type of a CRDT."""
 
     COUNTER = "counter"
     SET = "set"
@@ -38,11 +41,11 @@ class ObjectUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One requested change of a counter, set or map.
 
     Attributes:
-        kind: Of what.
-        name: Of which.
-        key: Of a map the key, of a set the element.
-        value: Of a map.
-        amount: To be added to a counter.
+        kind: The type of the object.
+        name: The name of the object.
+        key: The key of a map, or the element of a set.
+        value: The value for a map's key.
+        amount: The amount to add to a counter.
         gone: Remove the key or the element.
     """
 
@@ -55,17 +58,22 @@ class ObjectUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class StoredPart(msgspec.Struct, frozen=True, array_like=True):
-    """A part as it is: a time, and whether it is gone; and its value, of one that is gone since when."""
+    """One entry of a CRDT.
+
+    Attributes:
+        version: The hybrid clock's timestamp, and whether the entry is a tombstone.
+        value: The value. A tombstone holds the time of its removal, in milliseconds since 1970.
+    """
 
     version: tuple[int, int]
     value: bytes
 
 
-Parts = Mapping[str, Mapping[str, StoredPart]]  # of one object: by key, and by the node whose part it is
+Parts = Mapping[str, Mapping[str, StoredPart]]  # the entries of one object: by key, then by writer
 
 
 def changed(change: ObjectUpdate, parts: Parts, me: str, time: int) -> Iterator[tuple[str, str, StoredPart]]:
-    """The parts that a change touches, as they are to be: key, writer, and the part."""
+    """Yield the delta of a change: the key, the writer and the new state of each entry that it touches."""
     present = parts.get(change.key, {})
     if change.kind is CrdtKind.COUNTER:
         mine = present.get(me)
@@ -75,7 +83,7 @@ def changed(change: ObjectUpdate, parts: Parts, me: str, time: int) -> Iterator[
         since = b"%d" % wall_ms_of(time)
         for writer, held in present.items():
             if held.version[1] == THERE:
-                # In a set this part is marked, and no later one; in a map the last writer wins.
+                # A set's tombstone covers only the observed version. In a map, the last writer wins.
                 when = held.version[0] if change.kind is CrdtKind.SET else time
                 yield change.key, writer, StoredPart((when, _GONE), since)
     elif change.kind is CrdtKind.SET:
@@ -93,5 +101,5 @@ def shown(kind: CrdtKind, parts: Parts) -> int | list[str] | dict[str, bytes]:
 
 
 def gone_since_ms(held: StoredPart) -> int | None:
-    """When a part was removed, in milliseconds since 1970; None if it is there."""
+    """Return when an entry was removed, in milliseconds since 1970; None if it is no tombstone."""
     return None if held.version[1] == THERE else int(held.value)

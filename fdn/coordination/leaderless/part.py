@@ -1,6 +1,8 @@
 """Leaderless data as a part of a node: quorum registers, CRDTs and their storage.
 
-The first request, the first message of a member, or copies in the data directory load it.
+The part is loaded by the first request, by the first message from a member, or by stored data in the data directory. A
+stateless node holds no replica, and forwards CRDT requests to a member that does. A retiring node first hands its data
+over to up to three other members.
 """
 
 import asyncio
@@ -41,10 +43,12 @@ _LOSS_SHOWN_S: Final = 600.0
 _LIVING: Final = ("alive", "suspect")
 _WHAT: Final = "the eventual data and quorum registers"
 _HEIRS_MAX: Final = 3
-_STORES_MAX: Final = 64  # registers on their way to an heir
+_STORES_MAX: Final = 64  # registers in flight to a successor
 
 
 class _Bequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The payload of `fdn.eventual.store`: one batch of CRDT entries from a retiring member."""
+
     sender: str
     entries: bytes = b""
 
@@ -57,12 +61,12 @@ class _Replicas(msgspec.Struct):
 class _Look(msgspec.Struct, forbid_unknown_fields=True):
     kind: CrdtKind
     name: str
-    key: str | None = None  # only of this one, of a set or a map
+    key: str | None = None  # for a set or a map: read only this element or key
     timeout_s: float = TIMEOUT_S
 
 
 class _Wanted(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    """An `ObjectUpdate`, as clients say it."""
+    """The payload of `fdn.eventual.change`: an `ObjectUpdate` as clients send it."""
 
     kind: CrdtKind
     name: str
@@ -74,6 +78,7 @@ class _Wanted(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 def _affinity(node: str, keeper: str) -> bytes:
+    """Return the rendezvous hash of a stateless node and a member with a replica."""
     return hashlib.blake2b(f"{node} {keeper}".encode(), digest_size=8).digest()
 
 
@@ -100,10 +105,10 @@ class LeaderlessPart(Part):
         self.registers = Registers(cluster, settings, self._keep, loop, rng, wall)
 
     async def start(self) -> None:
-        """Take up what is on the disk.
+        """Load the stored data, and begin a recovery if the file may have lost writes.
 
         Raises:
-            ConfigError: It cannot be read.
+            ConfigError: The storage cannot be read.
         """
         folder = self._identity.folder
         if folder is None or (self._is_stateless and not self._identity.has_copies):
@@ -160,7 +165,7 @@ class LeaderlessPart(Part):
         return StopSafety(("the last lasting copy of the eventual data",) * is_last)
 
     async def _bequeath(self, keepers: Sequence[Member]) -> str:
-        """Store everything on each of `keepers`. Returns the obstacle, or an empty string."""
+        """Store all local data on each of `keepers`. Return why that failed, or "" on success."""
         for keeper in keepers:
             ask = functools.partial(self._control.ask, keeper.node, timeout_s=TIMEOUT_S)
             registers = self.registers.bequests(self._identity.name)
@@ -171,19 +176,23 @@ class LeaderlessPart(Part):
                     await asyncio.gather(
                         *(ask("fdn.quorum.store", it) for it in registers[start : start + _STORES_MAX])
                     )
-                await ask("fdn.eventual.store", {"sender": self._identity.node})  # fails if the keeper retires too
+                await ask("fdn.eventual.store", {"sender": self._identity.node})  # fails if the successor retires too
             except Error as error:
                 return f"{keeper.name}: {error}"
         return ""
 
     def _staying(self) -> list[str]:
+        """Return the names of the live members that can hold a replica, and are not retiring."""
         return [it.name for it in self._keepers() if not is_retiring(it)]
 
     def _keepers(self) -> list[Member]:
         return [it for it in self._members.values() if it.status in _LIVING and not it.is_stateless]
 
     async def _pass_on(self, name: str, payload: Any) -> Any:
-        """Let a member with a replica answer. A node keeps to one member, so that it reads its own changes."""
+        """Forward a request to a member with a replica.
+
+        A node sticks to one member, so that it reads its own writes.
+        """
         if not (able := [it for it in self._keepers() if it.standing is not None and not it.me]):
             raise Unreachable(
                 f"node {self._identity.name} is stateless, and no living member holds eventual data",
@@ -194,7 +203,7 @@ class LeaderlessPart(Part):
         return await self._control.ask(keeper.node, name, payload, TIMEOUT_S)
 
     async def close(self) -> None:
-        """Let go of everything. Idempotent."""
+        """Stop all work, and close the storage. Idempotent."""
         await stop_task(self._bequeathing)
         if self._rollback is not None:
             await self._rollback.close()
@@ -204,7 +213,7 @@ class LeaderlessPart(Part):
             await self._thread.close()
 
     def on_view(self, view: View) -> None:
-        """The cluster looks like this now."""
+        """Update the anti-entropy peers, and cancel the hand-over if this node has stopped retiring."""
         self._members = view.members
         if self._bequeathing is not None and not self.kernel.consensus.is_retiring:
             self._bequeathing.cancel()
@@ -217,11 +226,11 @@ class LeaderlessPart(Part):
             self.eventual.on_message(sender, body)
 
     async def answer(self, name: str, payload: Any) -> Any:
-        """Answer a system request; `docs/spec/0001-wire.md` lists them.
+        """Serve a system request; `docs/spec/0001-wire.md` lists them.
 
         Raises:
-            BadRequest: The payload is not what it takes.
-            Error: As the request says.
+            BadRequest: The payload is invalid for this request.
+            Error: The request has failed.
         """
         match name:
             case "fdn.eventual.change" | "fdn.eventual.read" if self._is_stateless:
@@ -268,6 +277,7 @@ class LeaderlessPart(Part):
     # -- the disk
 
     def _keep(self, write: Copy | Forget) -> "asyncio.Future[None] | None":
+        """Queue a write for the storage thread. Return a future of its completion, or None without a disk."""
         if self._thread is None:
             return None
         kept: asyncio.Future[None] = self._loop.create_future()
@@ -296,4 +306,4 @@ class LeaderlessPart(Part):
         if not kept.done():
             hint = "restart the node"
             kept.set_exception(Error(f"this node's disk has failed: {why}", hint=hint, maybe_carried_out=True))
-            kept.exception()  # not all are waited for
+            kept.exception()  # marks the exception as retrieved, because not every write is awaited

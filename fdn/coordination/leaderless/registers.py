@@ -1,4 +1,9 @@
-"""Reads and writes registers on several members, and holds this node's copies: drives `fdn.consensus.registers`."""
+"""The driver of quorum registers, whose pure core is `fdn.consensus.registers`.
+
+A node has three roles. As a coordinator, it runs a read or write against a quorum of replicas. As a replica, it stores
+values. As a stand-in of a sloppy quorum, it keeps hints: values for an unreachable replica, their owner, which it
+delivers later (hinted handoff).
+"""
 
 import asyncio
 import contextlib
@@ -21,22 +26,26 @@ from fdn.topologies.anti_entropy.tree import digest_of
 
 __all__ = ("RegisterNetwork", "RegisterRequest", "Registers")
 
-_OWN: Final = "own"  # on the disk
+_OWN: Final = "own"  # the namespace on the disk; hints use `_FOR` and their owner's name
 _FOR: Final = "for "
-_PAUSE_S: Final = 0.05  # before a replica is asked again
-_ATTEMPT_S: Final = 1.0  # without an answer
+_PAUSE_S: Final = 0.05  # before a request to a replica is retried
+_ATTEMPT_S: Final = 1.0  # the timeout of one attempt
 _HAND_OVER_S: Final = 1.0
-_REPLICAS_MAX: Final = 1024  # each gets a task of its own, and the names of all
+_REPLICAS_MAX: Final = 1024  # each replica costs a task, and receives the names of all replicas
 _PAGE_BYTES: Final = 256 * 1024
 _PAGE_KEYS: Final = 2000
 
 
 class RegisterRequest(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    """A read or a write. `name` is of the registers, `key` of one of them; `replicas` are names of nodes.
+    """A quorum read or write.
 
     Attributes:
-        r: See `fdn.consensus.registers.Quorum`; 0: a majority, as for `w`.
-        sloppy: Others may stand in for replicas that cannot be reached.
+        name: The name of the set of registers.
+        key: The key of one register in that set.
+        replicas: The names of the nodes that hold the set.
+        r: The read quorum, as in `fdn.consensus.registers.Quorum`; 0 means a majority.
+        w: The write quorum; 0 means a majority.
+        sloppy: Whether other members may stand in for unreachable replicas.
     """
 
     name: str
@@ -50,10 +59,10 @@ class RegisterRequest(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class _Load(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    key: str  # with the registers' name before it
+    key: str  # prefixed with the name of the set of registers
     name: str = ""
-    replicas: tuple[str, ...] = ()  # empty: a hand-over, whose sender need not know them
-    page: bool = False  # asks for the registers of `name` whose keys follow `key`
+    replicas: tuple[str, ...] = ()  # empty in a hand-over, whose sender need not know them
+    page: bool = False  # requests the registers of `name` whose keys follow `key`
 
 
 _Half = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
@@ -67,11 +76,11 @@ class _Store(_Load, forbid_unknown_fields=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class RegisterNetwork:
-    """What is needed of the cluster.
+    """The access to the cluster that `Registers` needs.
 
     Attributes:
-        ask: Sends a system request to a member by name, this node too, with a timeout in seconds.
-        living: The names of the living members that do not retire.
+        ask: Sends a system request to a member by name, which may be this node, with a timeout in seconds.
+        living: Returns the names of the live members that are not retiring.
     """
 
     ask: Callable[[str, str, Any, float], Awaitable[Any]]
@@ -79,13 +88,13 @@ class RegisterNetwork:
 
 
 class Registers:
-    """Runs quorum reads and writes, and serves this node's copies. It belongs to the control plane's loop.
+    """Runs quorum reads and writes, and serves this node's replica. It belongs to the control plane's loop.
 
     Args:
         cluster: Reaches the other members.
         settings: The section `replicas`.
-        keep: Puts something on the disk.
-        wall: Seconds since 1970.
+        keep: Persists a write. Returns a future of its completion, or None if the node has no disk.
+        wall: Returns the seconds since 1970.
     """
 
     def __init__(
@@ -109,23 +118,23 @@ class Registers:
         self._handing: asyncio.Task[None] | None = None
 
     def restore(self, copy: Copy) -> None:
-        """Take a value that was stored on the disk."""
+        """Load a value that was stored on the disk."""
         owner = copy.space.removeprefix(_FOR) if copy.space.startswith(_FOR) else ""
         self._copies.store(copy.key.decode(), Register(copy.version, copy.value), owner)
         if owner:
             self._hand_over_soon()
 
     async def close(self) -> None:
-        """Give up what is under way."""
+        """Cancel the requests in flight and the hinted handoff."""
         await cancel_all(*self._tasks, self._handing)
 
     @property
     def hint_count(self) -> int:
-        """Copies that this node keeps for others."""
+        """The number of values that this node keeps for other replicas."""
         return self._copies.hint_count
 
     def bequests(self, me: str) -> list[dict[str, Any]]:
-        """Return a payload of `fdn.quorum.store` for each register here. This node's own become hints for its name."""
+        """Return a payload of `fdn.quorum.store` for each value here. This node's own values become hints for `me`."""
         held = [(me, self._copies.own()), *((owner, [*self._copies.owed(owner)]) for owner in self._copies.owners())]
         return [
             {"key": key, "stamp": register.stamp, "value": register.value, "owner": owner}
@@ -140,7 +149,7 @@ class Registers:
     # -- as a replica
 
     def load(self, payload: Any) -> Any:
-        """`fdn.quorum.load`: what is held here."""
+        """Serve `fdn.quorum.load`: return the stamp and value of one register, or a page of registers."""
         asked = read(payload, _Load)
         self._check_replicas(asked)
         if asked.page:
@@ -149,7 +158,7 @@ class Registers:
         return [list(register.stamp), register.value]
 
     async def fetch(self, name: str, replica: str) -> None:
-        """Store all registers of a name that another replica holds."""
+        """Fetch and store all registers of a name that another replica holds."""
         fields = {"name": name, "key": "", "page": True}
         while page := await self._cluster.ask(replica, "fdn.quorum.load", fields, TIMEOUT_S):
             await asyncio.gather(*(self.store({"key": key, "stamp": stamp, "value": it}) for key, stamp, it in page))
@@ -165,7 +174,7 @@ class Registers:
         return page
 
     async def store(self, payload: Any) -> bool:
-        """`fdn.quorum.store`: hold this; it is on the disk, if there is one, when this returns."""
+        """Serve `fdn.quorum.store`: store a value, and return once it is on the disk, if there is one."""
         asked = read(payload, _Store)
         self._check_replicas(asked)
         try:
@@ -196,12 +205,12 @@ class Registers:
     # -- quorum reads and writes
 
     async def operate(self, asked: RegisterRequest, new: tuple[bytes | None] | None) -> Operation:
-        """Read, or write `new`; returns the operation once it is done.
+        """Run a quorum read if `new` is None, and else write its one element. Return the finished operation.
 
         Raises:
-            NoQuorum: Too few replicas answered in time; names the silent replicas and the reasons.
-            Conflict: Others have named other replicas.
-            BadRequest: There can be no such quorum, or the value is too large.
+            NoQuorum: Too few replicas replied in time. The error names the silent replicas and the reasons.
+            Conflict: Other callers have named different replicas.
+            BadRequest: The quorum is invalid, or the value is too large.
         """
         if len(asked.replicas) > _REPLICAS_MAX:
             message = f"registers {asked.name!r} have {len(asked.replicas):,} replicas"
@@ -239,7 +248,7 @@ class Registers:
             self._tasks.keep(start_task(self._see_to_one(run, ask), self._loop))
 
     async def _see_to_one(self, run: "_Run", ask: Ask) -> None:
-        """Ask until there is an answer. Once the operation is over, one attempt must do."""
+        """Send one request to a replica, and retry until it replies. Stop retrying once the operation has ended."""
         asked, operation = run.asked, run.operation
         fields = {"name": asked.name, "key": f"{asked.name}/{asked.key}", "replicas": asked.replicas}
         while self._loop.time() < run.ends_at:
@@ -268,7 +277,7 @@ class Registers:
                 run.done.set_result(None)
             return
 
-    # -- what is kept for others
+    # -- hinted handoff
 
     def _hand_over_soon(self) -> None:
         if self._handing is None or self._handing.done():
@@ -279,7 +288,7 @@ class Registers:
             await asyncio.sleep(_HAND_OVER_S)
             living = {*self._cluster.living()}
             for owner in sorted(living.intersection(self._copies.owners())):
-                with contextlib.suppress(Error):  # it is tried again
+                with contextlib.suppress(Error):  # the next round retries
                     for key, register in self._copies.owed(owner):
                         told = {"key": key, "stamp": register.stamp, "value": register.value}
                         await self._cluster.ask(owner, "fdn.quorum.store", told, _ATTEMPT_S)
@@ -288,7 +297,7 @@ class Registers:
 
 
 class _Run:
-    """An operation with a waiting caller."""
+    """A quorum operation with a waiting caller. `why` holds the latest error of each replica."""
 
     def __init__(
         self, operation: Operation, asked: RegisterRequest, done: asyncio.Future[None], ends_at: float

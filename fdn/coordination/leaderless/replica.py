@@ -1,11 +1,13 @@
 """One node's replica of all counters, sets and maps: a pure core over `fdn.topologies.anti_entropy`.
 
-Each part of an object is an entry there. What is changed here is handed out to be broadcast at once; what a member
-missed is found when replicas are compared.
+Each entry of a CRDT is one entry of the anti-entropy core. A local change is returned as an effect, for an immediate
+broadcast. Anti-entropy repairs whatever a member has missed.
 
-The driver's duties are those of `fdn.topologies.anti_entropy.anti_entropy`, and two more: to keep each `EntryChanged`
-and `Forgotten` on the disk, if there is one, and to hand all of it in as `RestoreEntry` at the next start; and to say
-`ForgetRemoved` now and then, so that what was removed long ago makes room.
+The driver has the duties that `fdn.topologies.anti_entropy.anti_entropy` lists, and two more:
+
+- Persist each `EntryChanged` and `Forgotten`, if there is a disk. Feed the stored entries in as `RestoreEntry` at the
+  next start.
+- Feed in `ForgetRemoved` periodically, so that old tombstones free their space.
 """
 
 import heapq
@@ -38,7 +40,7 @@ _decoder: Final = msgspec.msgpack.Decoder(tuple[CrdtKind, str, str, str])
 
 @dataclass(frozen=True, slots=True)
 class Make:
-    """Change something here. `wall_ms` is the time of the machine, since 1970."""
+    """Input: apply a local change. `wall_ms` is the wall clock, in milliseconds since 1970."""
 
     change: ObjectUpdate
     wall_ms: int
@@ -46,21 +48,21 @@ class Make:
 
 @dataclass(frozen=True, slots=True)
 class RestoreEntry:
-    """An entry that was on the disk."""
+    """Input: load an entry from the disk."""
 
     entry: VersionedEntry
 
 
 @dataclass(frozen=True, slots=True)
 class ForgetRemoved:
-    """Forget what was removed before this time, in milliseconds since 1970."""
+    """Input: purge the tombstones from before this time, in milliseconds since 1970."""
 
     before_ms: int
 
 
 @dataclass(frozen=True, slots=True)
 class Forgotten:
-    """An entry is gone here."""
+    """Effect: a tombstone was purged, and must be deleted from the disk."""
 
     entry: VersionedEntry
 
@@ -73,9 +75,9 @@ class Replica:
     """The pure core of one node's CRDT replica.
 
     Args:
-        me: Our node id. What it has written before must have been restored before it writes again.
-        settings: Of the comparing.
-        rng: For that.
+        me: This node's id as a writer. Its earlier entries must be restored before it writes again.
+        settings: The settings of anti-entropy.
+        rng: The random source of anti-entropy.
     """
 
     def __init__(self, me: NodeId, settings: AntiEntropySettings, rng: random.Random) -> None:
@@ -83,14 +85,14 @@ class Replica:
         self._core = AntiEntropy(settings, rng)
         self._clock = HybridClock()
         self._objects: dict[tuple[CrdtKind, str], dict[str, dict[str, StoredPart]]] = {}
-        self._gone: list[tuple[int, bytes]] = []  # a heap of what was removed, and when
+        self._gone: list[tuple[int, bytes]] = []  # a heap of tombstones: removal time and entry key
         self._ignored = 0
 
     def handle(self, input: ReplicaInput, now: float) -> list[ReplicaEffect]:
-        """Take in one input.
+        """Handle one input, and return its effects.
 
         Raises:
-            ValueError: A change is too large, or there is no room for another part.
+            ValueError: A change is too large, or the replica has no capacity for another entry.
         """
         match input:
             case Make(change, wall_ms):
@@ -116,7 +118,7 @@ class Replica:
         return shown(kind, parts if key is None else {key: parts.get(key, {})})
 
     def write_as(self, writer: NodeId) -> None:
-        """Make further changes under another id, because parts of the present id may be lost."""
+        """Make further changes under another id, because entries of the present id may be lost."""
         self._me = writer
 
     def entries(self) -> list[VersionedEntry]:
@@ -124,7 +126,7 @@ class Replica:
         return [*self._core.entries().values()]
 
     def root(self) -> bytes:
-        """Replicas with equal roots hold the same."""
+        """Return the root hash of the entries. Replicas with equal roots have equal content."""
         return self._core.root()
 
     def stats(self) -> AntiEntropyStats:
@@ -143,6 +145,7 @@ class Replica:
         return effects
 
     def _index(self, entry: VersionedEntry) -> None:
+        """Add an entry to the by-object index that reads use, and advance the hybrid clock past it."""
         try:
             kind, name, key, writer = _decoder.decode(entry.key)
             held = StoredPart(entry.version, entry.value)
@@ -150,7 +153,7 @@ class Replica:
             if kind is CrdtKind.COUNTER:
                 int(held.value)
         except (msgspec.MsgspecError, ValueError):
-            self._ignored += 1  # a later version's: it is passed on, and not understood
+            self._ignored += 1  # an entry of a later release: it is replicated, but not interpreted
             return
         self._clock.heard(entry.version[0])
         self._objects.setdefault((kind, name), {}).setdefault(key, {})[writer] = held
@@ -163,7 +166,7 @@ class Replica:
             since_ms, packed = heapq.heappop(self._gone)
             entry = self._core.get(packed)
             if entry is None or gone_since_ms(StoredPart(entry.version, entry.value)) != since_ms:
-                continue  # it came back, or was removed again
+                continue  # the entry was written or removed again
             self._core.handle(Drop(packed), now)
             kind, name, key, writer = _decoder.decode(packed)
             writers = self._objects[kind, name][key]

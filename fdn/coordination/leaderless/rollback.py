@@ -1,7 +1,8 @@
-"""A node's recovery after `copies.sqlite` has lost writes, or may have.
+"""A node's recovery after its file `copies.sqlite` has lost writes, or may have.
 
-Its eventual data gets a new writer, so that a counter's new part cannot replace the lost one. Its registers count for
-no read until it has fetched them from all other replicas. It learns the replicas of a name from the next read.
+The node writes its CRDTs under a new writer id, so that a counter's new entry cannot replace the lost one. Its
+registers count for no quorum read until it has fetched them from all other replicas. It learns the replicas of a name
+from the next read.
 """
 
 import asyncio
@@ -17,18 +18,20 @@ from fdn.values.entropy import random_bytes
 
 __all__ = ("SPACE", "ReplicaRollback")
 
-SPACE: Final = "rollback"  # the empty key holds the last rollback, and each other key a name that has caught up
+# A namespace on the disk. The empty key holds the last rollback; each other key is a name that has caught up.
+SPACE: Final = "rollback"
 _ANSWER_S: Final = 0.5  # less than a reader waits for one replica
 _RETRY_S: Final = 1.0
-_COPIED_WAIT_S: Final = 15.0  # for the other replicas, before a copied file counts as current
+_COPIED_WAIT_S: Final = 15.0  # the longest wait for the other replicas, before a copied file counts as current
 
 
 class ReplicaRollback:
-    """The last rollback of one node's file. It belongs to the control plane's loop.
+    """The recovery from the last rollback of one node's file. It belongs to the control plane's loop.
 
     Args:
         stored: The values of `SPACE`.
-        fetch: Stores all registers of a name that a replica holds.
+        keep: Persists a write.
+        fetch: Takes a name and a replica, and stores all registers of that name which the replica holds.
 
     Attributes:
         waiting: Why each name of registers has not caught up.
@@ -58,10 +61,10 @@ class ReplicaRollback:
         self._keep(self._last)
 
     async def wait_until_current(self, name: str, others: Sequence[str]) -> None:
-        """Return when the registers of a name may be read here.
+        """Return if the registers of a name may be read here. Otherwise start their catch-up, and wait briefly.
 
         Raises:
-            Unreachable: One of the other replicas does not answer.
+            Unreachable: The catch-up is unfinished, as when one of the other replicas does not reply.
         """
         if not self.writer or name in self._current:
             return

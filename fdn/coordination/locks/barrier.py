@@ -37,7 +37,7 @@ class Barrier(Claimable):
             DeadlineExceeded: Participants were missing after `timeout`. The caller stops counting as arrived.
         """
         hold = await self.acquire(timeout=timeout)
-        # The claim is released later; the other participants have gone on, so this one does too.
+        # After an error, the claim is released later. The other participants have gone on, so this one does too.
         with contextlib.suppress(Error):
             await hold.release()
         return hold.token

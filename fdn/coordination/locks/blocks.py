@@ -2,7 +2,10 @@
 
 A block need not end on the task or thread where it began. A web framework resumes a dependency on any thread, and
 asyncio closes an abandoned generator in a new task. But a `with` statement enters and exits from one frame, so the
-frame identifies the block. An exit stack uses two frames. The task or thread then decides, and at last the age.
+frame identifies the block.
+
+An exit stack enters and exits from different frames. The block is then found by its task or thread. If that fails too,
+the oldest block is taken.
 """
 
 import sys
@@ -15,7 +18,7 @@ BlockPlace: TypeAlias = tuple[object, object]  # a frame, and its task or thread
 
 
 def block_place(user: object) -> BlockPlace:
-    """Return the place of the `with` statement that has called this function's caller."""
+    """Return the frame that called this function's caller, which runs the `with`, and its task or thread."""
     return sys._getframe(1).f_back, user
 
 
@@ -30,7 +33,7 @@ class OpenBlocks(Generic[_T]):
         return any(block[1] == user for block in self._open.values())
 
     def add(self, place: BlockPlace, hold: _T) -> None:
-        """Note the beginning of a block."""
+        """Record the beginning of a block."""
         self._open[object()] = (*place, hold)
 
     def pop(self, place: BlockPlace) -> _T | None:

@@ -1,7 +1,7 @@
 """Tracks how long locks have been held and queue items have waited. Pure.
 
-The log holds no times. Each log holder therefore notes on its own clock when it applies a change. A node that has
-started later than a change knows only a lower bound of the age.
+The log holds no times of application. Each log replica therefore notes on its own clock when it applies a change. A
+node that has started later than a change knows only a lower bound of the age.
 """
 
 import bisect
@@ -12,7 +12,7 @@ from fdn.consensus.claims import ClaimKind, ClaimQueue
 __all__ = ("ClaimAges",)
 
 _RESOLUTION_S: Final = 0.1
-_RESOLUTION_SHARE: Final = 0.02  # of the age
+_RESOLUTION_SHARE: Final = 0.02  # old marks are thinned out to this share of their age
 _MARKS_MAX: Final = 2048
 
 
@@ -24,7 +24,7 @@ class ClaimAges:
         self._held_since: dict[tuple[ClaimKind, str], dict[int, float]] = {}  # by the number of the claim
 
     def on_line(self, line: ClaimQueue, now: float) -> None:
-        """Note a change of a lock, semaphore, election, barrier or queue."""
+        """Record a change of a lock, semaphore, election, barrier or job queue."""
         if now - self._marks[-1][1] >= _RESOLUTION_S:
             self._marks.append((line.changed, now))
             if len(self._marks) > _MARKS_MAX:
@@ -38,7 +38,8 @@ class ClaimAges:
         if not line.holders:
             return 0.0
         known = self._held_since.setdefault((line.kind, line.name), {})
-        return now - known.setdefault(line.holders[0].number, self._applied_at(line.changed))  # from a snapshot
+        # a holder that came from a snapshot has no recorded time
+        return now - known.setdefault(line.holders[0].number, self._applied_at(line.changed))
 
     def waited_s(self, line: ClaimQueue, now: float) -> float:
         """Return the seconds for which the oldest waiter has waited; 0 without a waiter."""

@@ -1,4 +1,4 @@
-"""The problems of job queues and locks, as the leader of consensus sees them. Pure."""
+"""Detects the problems of job queues and locks on the Raft leader: backlogs, failed items and long holds. Pure."""
 
 import shlex
 from collections.abc import Iterator
@@ -16,12 +16,12 @@ __all__ = ("ClaimWatch",)
 
 _LATE_S: Final = 30.0
 _STUCK_S: Final = 600.0
-_NEW_S: Final = 60.0  # for which a failed item is new
+_NEW_S: Final = 60.0  # a failed item counts as new for this time
 _FAILED: Final = failed_queue("")
 
 
 class ClaimWatch:
-    """Follows the queues during one leadership.
+    """Samples the wait queues during one term of leadership.
 
     Args:
         hold_warn_s: Seconds from which a hold is unusually long; 0 for never.
@@ -35,7 +35,7 @@ class ClaimWatch:
         self._queues: dict[str, Backlog] = {}
 
     def problems(self, machine: Machine, ages: ClaimAges, now: float) -> Iterator[Problem]:
-        """Take a sample of each queue, and judge the queues and locks."""
+        """Take a sample of each job queue, and yield the problems of queues and locks."""
         known, self._queues, before, self._sampled_at = self._queues, {}, self._sampled_at, now
         for line in (each for each in machine.lines if not each.name.startswith("fdn.")):
             if line.kind is ClaimKind.QUEUE and line.items:
@@ -65,7 +65,7 @@ class ClaimWatch:
 
 
 def _is_exclusive(line: ClaimQueue) -> bool:
-    """Whether a holder keeps others out. A leader of an election, and a permit with spares beside it, may stay."""
+    """Return whether a long hold is a problem: it is for a lock, and for a semaphore with waiters."""
     is_full = line.kind is ClaimKind.LOCK or (line.kind is ClaimKind.SEMAPHORE and bool(line.waiting))
     return is_full and bool(line.holders) and line.holders[0].token > 0
 

@@ -1,7 +1,7 @@
 """The system requests with which thin clients use locks, semaphores, elections, barriers and queues, as plain maps.
 
-`docs/spec/0001-wire.md` lists them. What a client holds stands on a session of its own (`fdn.session.open`), which it
-renews through any node.
+`docs/spec/0001-wire.md` lists them. On the wire, a wait queue is called a "line". A client's claims belong to a session
+of its own (`fdn.session.open`), which it renews through any node.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ _UNTIL: Final = {"held": Until.HELD, "gone": Until.GONE, "left": Until.LEFT, "ch
 
 
 class _Asked(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    """`sequence` and `acknowledged` number the requests of `session`, so that one may be asked again elsewhere."""
+    """The common fields. `sequence` and `acknowledged` number a session's requests, for safe retries at any node."""
 
     kind: ClaimKind = ClaimKind.LOCK
     name: str = ""
@@ -76,7 +76,11 @@ class _Resize(_Asked, forbid_unknown_fields=True, kw_only=True):
 
 
 class ClaimRequests:
-    """Answers the `fdn.line.*` requests of clients. It belongs to the control plane's loop."""
+    """Serves the `fdn.line.*` requests of clients. It belongs to the control plane's loop.
+
+    Args:
+        is_confirmed: Whether the cluster's upgrade is confirmed, so that `UNSEEN` and `Leave.unseen` may be used.
+    """
 
     def __init__(
         self,
@@ -89,14 +93,14 @@ class ClaimRequests:
         self._loop = loop
         self._retries = retries
         self._is_confirmed = is_confirmed
-        self._entering: dict[int, asyncio.Future[int]] = {}  # by session, the number of its newest claim in a queue
+        self._entering: dict[int, asyncio.Future[int]] = {}  # by session, the number of its newest job queue claim
 
     async def answer(self, name: str, payload: Any) -> Any:
-        """Answer one of them.
+        """Serve one request, and return the payload of its reply.
 
         Raises:
-            BadRequest: The payload is not what it takes.
-            Error: As `fdn.coordination.locks.claims.ClaimService`.
+            BadRequest: The payload is invalid for this request.
+            Error: Any error that `fdn.coordination.locks.claims.ClaimService` raises.
         """
         match name:
             case "fdn.line.enter":
@@ -128,6 +132,10 @@ class ClaimRequests:
         return list(map(_shown, found.lines))
 
     async def _enter(self, wanted: _Enter) -> dict[str, Any] | None:
+        """Add a claim.
+
+        A job queue claim is completed even if the request is cancelled, so that `_withdraw` finds it.
+        """
         if not wanted.session:
             raise BadRequest("a claim without session", hint="open one with fdn.session.open, and renew it")
         fields = _fields(wanted, ClaimWanted._fields) | {"value": bytes_of(wanted.value)}
@@ -167,6 +175,7 @@ class ClaimRequests:
         return {"met": found.met, "lines": [_shown(line) | {"changed": line.changed} for line in found.lines]}
 
     async def _do(self, operation: LineOperation, asked: _Asked) -> Any:
+        """Execute an operation: in the client's session if the request is numbered, and else in this node's."""
         if not asked.sequence:
             return (await carry_out(self._requester, operation, bounded(asked.timeout_s))).result
         command = Do(asked.session, asked.sequence, asked.acknowledged, operation)

@@ -1,4 +1,4 @@
-"""The requests that wait for a change of a lock or another primitive. Each wakes only for the change that it awaits."""
+"""The server side of long polls on wait queues. Each poll wakes only for the change that it awaits."""
 
 import asyncio
 from collections.abc import Collection, Iterable
@@ -14,14 +14,14 @@ from fdn.coordination.requests.messages import LineFor, LineIs, LineShown, Until
 
 __all__ = ("ClaimWaits",)
 
-_SHOWN_MAX: Final = 100  # claims of each sort
+_SHOWN_MAX: Final = 100  # the most holders, and the most waiters, in a reply
 
 
 class ClaimWaits:
-    """The waiting requests on one state machine's lines. It belongs to the control plane's loop.
+    """The long polls on the wait queues of one state machine. It belongs to the control plane's loop.
 
     Args:
-        machine: This node's.
+        machine: This node's state machine.
     """
 
     def __init__(self, machine: Machine, loop: asyncio.AbstractEventLoop) -> None:
@@ -34,7 +34,7 @@ class ClaimWaits:
         return sum(map(len, self._waiting.values()))
 
     def on_line(self, line: ClaimQueue, settled: Collection[int]) -> None:
-        """A line has changed; see `fdn.consensus.claims.ClaimTable`."""
+        """Wake the polls whose condition a change has met. `settled` lists the admitted and the removed claims."""
         for future, wanted in self._waiting.get((line.kind, line.name), {}).items():
             if wanted.until in (Until.HELD, Until.GONE) and wanted.number not in settled:
                 continue
@@ -42,7 +42,7 @@ class ClaimWaits:
                 future.set_result(None)
 
     async def wait(self, wanted: LineFor) -> LineIs:
-        """Wait for the requested condition, at most for the request's timeout, and return the line's state."""
+        """Wait for the requested condition, at most for the request's `wait_s`, and return the wait queue's state."""
         key = (wanted.kind, wanted.name)
         if wanted.until is not Until.NOW and wanted.wait_s > 0 and not _is_met(self._lines.get(*key), wanted):
             future = self._loop.create_future()

@@ -18,7 +18,7 @@ from fdn.values.raw_values import valid_text
 __all__ = ("Claimable",)
 
 _log = logging.getLogger("fdn.coordination.claimable")
-_CLOSING_S: Final = 0.01  # for asyncio to close a generator that its task has left inside a block
+_CLOSING_S: Final = 0.01  # lets asyncio close a generator that its task has abandoned inside a block
 
 
 class Claimable(Handle):
@@ -102,10 +102,10 @@ class Claimable(Handle):
         Raises:
             Conflict: The hold was lost, and `error` is None.
         """
-        was_held = hold.state is not LeaseState.EXPIRED  # which is known without a majority, too
+        was_held = hold.state is not LeaseState.EXPIRED  # an expiry is known without a majority, too
         try:
             if isinstance(error, NoQuorum):
-                hold._ticket.leave()  # waiting for the answer would delay this error past the caller's deadline
+                hold._ticket.leave()  # waiting for the reply would delay this error past the caller's deadline
             else:
                 was_held = await hold.release(done=error is None)
         except Error as late:

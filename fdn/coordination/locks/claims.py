@@ -1,6 +1,7 @@
-"""The waits and holds of locks, semaphores, elections, barriers and queues, written once for nodes and clients.
+"""Acquiring and holding locks, semaphores, elections, barriers and queues, written once for nodes and clients.
 
-A caller that stops waiting leaves nothing behind. A caller whose lease ends during its wait stands in line anew.
+A caller that stops waiting withdraws its claim, and so leaves nothing behind. A caller whose lease ends during its wait
+joins the wait queue again, under a new lease.
 
 A client's lock imports this module, so it must load neither asyncio nor msgspec. A blocking client runs these
 coroutines without an event loop, so they await only the subclass, the ticket and the port.
@@ -26,8 +27,8 @@ if TYPE_CHECKING:
 
 __all__ = ("ClaimService", "Hold", "on_hold_var")
 
-_EXPLAIN_S: Final = 0.5  # to find the holders for the error of a failed wait
-# A workflow sets it, because its unloading ends the holds of its code.
+_EXPLAIN_S: Final = 0.5  # the time limit for finding the holders, which the error of a failed wait names
+# Called with each new hold's ticket. A workflow sets it, because unloading a workflow ends the holds of its code.
 on_hold_var: Final = contextvars.ContextVar[Callable[[ClaimTicket], None] | None]("fdn_on_hold", default=None)
 
 
@@ -137,9 +138,9 @@ class Hold(Handle):
 
 
 class ClaimService(abc.ABC):
-    """Acquires and observes the claims of one node or client. A subclass supplies the way to consensus."""
+    """Acquires and observes the claims of one node or client. A subclass supplies the access to consensus."""
 
-    WAIT_S: float  # of one long poll
+    WAIT_S: float  # the longest wait of one long poll
 
     def __init__(self, port: "Port") -> None:
         self.port = port
@@ -148,7 +149,7 @@ class ClaimService(abc.ABC):
         """Wait until the claim is admitted. Return None if it must not wait, or if a draining node takes no item.
 
         Args:
-            wanted: The claim to make.
+            wanted: The parameters of the claim.
             ttl: The seconds of the lease; None uses the default.
             delay: The lock delay: seconds for which the lock stays unavailable after the lease expires.
             timeout: The seconds to wait; None uses the default.
@@ -181,7 +182,7 @@ class ClaimService(abc.ABC):
         return None
 
     async def watch(self, wanted: ClaimWanted) -> "AsyncIterator[LineShown | None]":
-        """Yield a line's state now and after each change; None while it is unused."""
+        """Yield a wait queue's state now and after each change; None while it is unused."""
         seen = -1
         while seen < 0 or not self.port.is_closed():  # another poll would reopen the client
             poll = functools.partial(self.poll_line, wanted, "changed", seen)
@@ -191,7 +192,7 @@ class ClaimService(abc.ABC):
         raise Error("this client was closed during a watch", hint="end the watch before closing the client")
 
     async def wait_left(self, wanted: ClaimWanted, token: int, timeout: float | None) -> None:
-        """Return when no claim holds the line with this token. It raises as `enter` does."""
+        """Return when no claim holds the primitive with this token. It raises as `enter` does."""
         poll = functools.partial(self.poll_line, wanted, "left", token)
         left_s = self.ends_at(timeout) - self.port.steady()
         if not (await self.port.poll(poll, _is_met, timeout_s=left_s, wait_s=self.WAIT_S)).met:
@@ -219,6 +220,7 @@ class ClaimService(abc.ABC):
             raise await self._too_late(ticket.wanted)
 
     async def _too_late(self, wanted: ClaimWanted) -> Error:
+        """Return the error for a wait that has timed out. It names the holders if they can be read quickly."""
         try:
             lines = await self.look(wanted.kind, wanted.name, _EXPLAIN_S)
         except NoQuorum as error:
@@ -242,7 +244,7 @@ class ClaimService(abc.ABC):
             holders=holders,
         )
 
-    # -- the way to consensus
+    # -- the access to consensus, which a subclass implements
 
     @abc.abstractmethod
     async def _open(self, wanted: ClaimWanted, ttl: float | None, delay: float, ends_at: float) -> ClaimTicket | None:
@@ -254,19 +256,19 @@ class ClaimService(abc.ABC):
 
     @abc.abstractmethod
     async def do(self, operation: "Push | Resize", timeout: float | None = None) -> Any:
-        """Add a queue item, or resize a semaphore."""
+        """Execute an operation that adds a queue item or resizes a semaphore, and return its result."""
 
     @abc.abstractmethod
     async def postpone(self, name: str, value: bytes) -> None:
-        """Copy a queue's item to its dead-letter queue, from which workers take it up again."""
+        """Copy a job queue item to the dead-letter queue, and schedule its automatic retry."""
 
     @abc.abstractmethod
     async def look(self, kind: str, name: str = "", timeout: float | None = None) -> "tuple[LineShown, ...]":
-        """Return the state of one line, or of all lines of its kind. An unused name has no line."""
+        """Return the state of one wait queue, or of all of this kind. An unused name has no wait queue."""
 
     @abc.abstractmethod
     async def poll_line(self, wanted: ClaimWanted, until: str, number: int, wait_s: float) -> "LineIs":
-        """Wait until the line has `changed` from the revision `number`, or the holders of that token have `left`."""
+        """Long-poll a wait queue until it has `changed` from revision `number`, or that token's holders have `left`."""
 
 
 def _is_met(found: "LineIs") -> bool:

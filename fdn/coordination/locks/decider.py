@@ -1,6 +1,6 @@
-"""One node decides for the cluster, under a lease that fences its writes.
+"""A lease in the key-value store that lets one node decide for the cluster, and fences that node's writes.
 
-The lease is an ephemeral row with the holder's id, so it ends with the holder's session. Each write compares the
+The lease is an ephemeral entry with the holder's id, so it ends with the holder's session. Each write compares the
 lease's revision. A holder that was replaced while it was frozen or cut off therefore writes nothing.
 """
 
@@ -15,7 +15,7 @@ class Decider:
     """One node's view of a lease. The caller chooses the candidate, and calls one method at a time.
 
     Args:
-        key: The lease's row.
+        key: The key of the lease.
         me: This node's id.
 
     Attributes:
@@ -34,17 +34,17 @@ class Decider:
         return None if lease.revision and lease.revision == self._lease.revision else lease
 
     def adopt(self, lease: StoredRow) -> None:
-        """Take the result of `read`, after reading the rows that the lease guards."""
+        """Accept the result of `read`. Call this after reading the entries that the lease guards."""
         self._lease, self.holder = lease, (lease.value or b"").decode(errors="replace")
 
     async def write(self, unchanged: Collection[StoredRow], values: Mapping[str, bytes | None], *, take: bool) -> int:
-        """Write `values`, unless the lease or a row of `unchanged` has changed. With `take`, take or keep the lease.
+        """Write `values`, unless the lease or an entry of `unchanged` has changed. `take` takes or keeps the lease.
 
         Returns:
             The new revision, or 0 if another writer came first.
         """
         lease, key = self._lease, self._lease.key
-        self._lease = StoredRow(key)  # the outcome may stay unknown
+        self._lease = StoredRow(key)  # forget the lease, because the outcome of the write may stay unknown
         own = {key: self._me.encode()} if take else {}
         revision = await self._rows.replace([*unchanged, lease], {**values, **own}, ephemeral=own)
         if revision and take:

@@ -12,7 +12,7 @@ from fdn.values.entropy import random_bytes
 
 __all__ = ("Gate", "Latch")
 
-_FAILED_MAX: Final = 4096  # countdowns of one node or client that wait for their retry
+_FAILED_MAX: Final = 4096  # the failed countdowns that one node or client remembers for their retry
 
 
 class Latch(Handle):
@@ -25,9 +25,11 @@ class Latch(Handle):
     def __init__(self, kv: Kv, name: str, count: int) -> None:
         self._kv = kv
         self._key = f"fdn.latch/{name}"
-        self._receipts = f"{self._key}/fdn.counted/"  # the prefix of one key for each countdown of the closed latch
+        # A receipt is a key that deduplicates one countdown. Receipts exist only while the latch is closed.
+        self._receipts = f"{self._key}/fdn.counted/"
         self._count = count
-        self._failed: dict[str, str] = kv._port.kept(Latch, lambda _: {})  # the latch's key, by receipt
+        # the latch's key, by the receipt of a failed countdown
+        self._failed: dict[str, str] = kv._port.kept(Latch, lambda _: {})
 
     def __repr__(self) -> str:
         return f"<latch {self._key!r} count={self._count}>"
@@ -50,7 +52,7 @@ class Latch(Handle):
         return left
 
     async def _count_once(self, receipt: str, *, is_retry: bool, timeout: Duration | None) -> int:
-        """Count unless the receipt exists. An open latch keeps no receipts, so a retry leaves it as it is."""
+        """Count down unless the receipt exists. An open latch keeps no receipts, so a retry leaves it as it is."""
         is_uncounted = Compare(receipt, Property.VERSION, Operator.EQUAL, ABSENT)
         when = [is_uncounted, Compare(self._key, Property.VALUE, Operator.GREATER, value=b"0")]
         then: list[Put | Add | Get] = [Put(receipt, b""), Add(self._key, -1)]

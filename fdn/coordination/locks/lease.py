@@ -1,9 +1,11 @@
 """A lease as its holder sees it: safe, in jeopardy, or expired. Pure.
 
-The cluster counts a session's time from when the leader heard its owner. The owner counts from when it sent, which is
-earlier, and gives up a little sooner because clocks drift. So a holder that acts only under an unexpired lease never
-overlaps with the next holder. The exception is a process that is paused between checking and writing; fencing tokens
-cover that case. Chubby (OSDI 2006), section 2.8.
+The cluster counts a session's TTL from when the leader received the owner's renewal. The owner counts from when it sent
+the renewal, which is earlier, and gives up a little sooner because clocks drift. So a holder that acts only under an
+unexpired lease never overlaps with the next holder.
+
+The exception is a process that is paused between checking and writing; fencing tokens cover that case. See Chubby (OSDI
+2006), section 2.8.
 """
 
 import dataclasses
@@ -15,9 +17,10 @@ from fdn._dataclass import dataclass
 
 __all__ = ("HeldLease", "Lease", "LeaseState")
 
-_DRIFT_MAX: Final = 0.01  # by how much two clocks may differ in speed
-_TICK_S: Final = 0.001  # past the change: a clock that is read a hair before it would have to be read again and again
-_CALM: Final = 0.6  # of the time; renewals go out at a third of it, so the second one is late then
+_DRIFT_MAX: Final = 0.01  # the largest relative difference between the rates of two clocks
+_TICK_S: Final = 0.001  # added to a wait, so that the waiter wakes after the change and does not spin
+# The share of the TTL for which a lease is safe. Renewals go out at each third, so a confirmation is overdue by then.
+_CALM: Final = 0.6
 
 
 class LeaseState(enum.StrEnum):
@@ -40,9 +43,8 @@ class Lease:
 
     Attributes:
         ttl_s: How long the session may be silent.
-        sent_at: When the last sign of life that was confirmed had been sent, in seconds of a clock that goes on while
-            the machine sleeps.
-        is_over: The cluster says so, or it was closed.
+        sent_at: When the last confirmed renewal was sent, in seconds of a clock that advances while the machine sleeps.
+        is_over: Whether the cluster has reported the session's end, or the owner has closed it.
     """
 
     ttl_s: float
@@ -50,8 +52,9 @@ class Lease:
     is_over: bool = False
 
     def renewed(self, sent_at: float, now: float) -> "Lease":
-        """Return the lease after a confirmed renewal sent at this time. An expired lease stays so: its holder may have
-        seen that.
+        """Return the lease after the confirmation of a renewal that was sent at `sent_at`.
+
+        An expired lease stays expired, because its holder may already have seen the expiry.
         """
         if self.state(now) is LeaseState.EXPIRED:
             return self.ended()
@@ -62,13 +65,13 @@ class Lease:
         return dataclasses.replace(self, is_over=True)
 
     def state(self, now: float) -> LeaseState:
-        """How it stands."""
+        """Return the state of the lease at the time `now`."""
         if self.is_over or now >= self._expires_at:
             return LeaseState.EXPIRED
         return LeaseState.SAFE if now < self.sent_at + self.ttl_s * _CALM else LeaseState.JEOPARDY
 
     def next_deadline(self, now: float) -> float | None:
-        """When the state changes if nothing is heard; None once it is expired."""
+        """Return when the state changes unless a renewal is confirmed; None once the lease has expired."""
         match self.state(now):
             case LeaseState.SAFE:
                 return self.sent_at + self.ttl_s * _CALM
@@ -78,7 +81,7 @@ class Lease:
                 return None
 
     def left_s(self, now: float) -> float:
-        """Seconds until it expires if nothing is heard."""
+        """Return the seconds until the lease expires, unless a renewal is confirmed."""
         return 0.0 if self.is_over else max(0.0, self._expires_at - now)
 
     @property
@@ -90,9 +93,9 @@ class HeldLease:
     """One session that is kept alive. Another thread may read `lease` and `state` at any time.
 
     Attributes:
-        session: Its handle.
-        lease: How long it lives for certain: a value, and replaced by the next one.
-        users: The number of its claims. Their holders update it.
+        session: The handle of the session.
+        lease: The current immutable lease, which each renewal replaces.
+        users: The number of claims under the session. Their holders update it.
     """
 
     def __init__(self, session: int, lease: Lease, clock: Callable[[], float]) -> None:
@@ -103,11 +106,11 @@ class HeldLease:
 
     @property
     def state(self) -> LeaseState:
-        """How it stands now."""
+        """The current state of the lease."""
         return self.lease.state(self._clock())
 
     def next_change_s(self) -> float | None:
-        """Seconds until the state changes if nothing is heard; None once it is expired."""
+        """Return the seconds until the state changes, unless a renewal is confirmed; None once it has expired."""
         now = self._clock()
         due = self.lease.next_deadline(now)
         return None if due is None else due - now + _TICK_S

@@ -20,9 +20,9 @@ from fdn.errors import DeadlineExceeded, Error, NoQuorum
 __all__ = ("HeldLease", "LeaseKeeper")
 
 _log = logging.getLogger("fdn.coordination.lease_keeper")
-_RENEWALS: Final = 3  # within a session's time
-_OPEN_S: Final = 5.0  # for the answer to the opening of one, at least
-_GOODBYE_S: Final = 0.25  # to end the sessions of a node that stops; else they end by themselves
+_RENEWALS: Final = 3  # per session TTL
+_OPEN_S: Final = 5.0  # the minimum timeout for opening a session
+_GOODBYE_S: Final = 0.25  # for closing the sessions when the node stops; otherwise they expire
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -31,8 +31,8 @@ class LeaseKeeper:
 
     Args:
         name: This node's name, shown as the owner of its claims.
-        clock: Seconds; it goes on while the machine sleeps.
-        is_well: Whether the user's loop turns.
+        clock: Returns seconds of a clock that advances while the machine sleeps.
+        is_well: Whether the user's loop is running.
     """
 
     def __init__(
@@ -48,21 +48,21 @@ class LeaseKeeper:
         self._loop = loop
         self._clock = clock
         self._is_well = is_well
-        self._kept: dict[tuple[float, float], asyncio.Future[HeldLease]] = {}  # by ttl and delay
-        self._timers: dict[HeldLease, asyncio.TimerHandle] = {}  # also of those that `_kept` has replaced
+        self._kept: dict[tuple[float, float], asyncio.Future[HeldLease]] = {}  # by TTL and lock delay
+        self._timers: dict[HeldLease, asyncio.TimerHandle] = {}  # includes the leases that `_kept` has replaced
 
     async def take(self, ttl_s: float, delay_s: float, timeout_s: float) -> HeldLease:
-        """Return a session for a claim. It is kept while claims use it, and a while longer.
+        """Return a session for a claim. It is renewed while claims use it, and for one TTL longer.
 
         Args:
-            ttl_s: How long this node may be silent before it ends.
-            delay_s: How long its locks stay unavailable after it expires.
-            timeout_s: Seconds to open one, if there is none.
+            ttl_s: How long this node may be silent before the session ends.
+            delay_s: How long the session's locks stay unavailable after it expires.
+            timeout_s: The time limit for opening a session, if none exists.
 
         Raises:
             NoQuorum: No majority can be reached.
-            DeadlineExceeded: There was no answer in time.
-            BadRequest: They are out of bounds.
+            DeadlineExceeded: No reply came in time.
+            BadRequest: `ttl_s` or `delay_s` is out of bounds.
         """
         key, ends_at = (ttl_s, delay_s), self._loop.time() + timeout_s
         while True:
@@ -73,12 +73,12 @@ class LeaseKeeper:
             if not known.done():
                 raise self._requester.late(False)
             if isinstance(known.exception(), NoQuorum | DeadlineExceeded):
-                continue  # it had less time than this one has
+                continue  # the shared attempt timed out before this caller's deadline
             if known.result().state is not LeaseState.EXPIRED:
                 return known.result()
 
     async def close(self) -> None:
-        """End them all, if that can be done at once. Idempotent."""
+        """End all sessions, as far as that is possible at once. Idempotent."""
         for held, timer in self._timers.items():
             timer.cancel()
             held.lease = held.lease.ended()
@@ -113,6 +113,7 @@ class LeaseKeeper:
         return opened
 
     def _renew(self, held: HeldLease, used_at: float) -> None:
+        """Renew a lease and schedule its next renewal, unless it has expired or was unused for one TTL."""
         ttl_s, now = held.lease.ttl_s, self._clock()
         if held.state is LeaseState.EXPIRED:
             del self._timers[held]

@@ -1,7 +1,8 @@
-"""A node's way to consensus for its claims. `fdn.coordination.locks.claims` holds the waits and holds.
+"""The node's implementation of `ClaimService` and `ClaimTicket`: how its claims reach consensus.
 
-Claims with one `ttl` and lock delay share a lease, which outlives each of them. So an operation that enters or leaves
-a line must complete even without a waiting caller: a claim that is granted too late is released when it is answered.
+Claims with the same `ttl` and lock delay share a lease, which outlives each of them. An abandoned claim would therefore
+never expire. So an operation that adds or removes a claim must complete even without a waiting caller. A claim that is
+granted too late is released when its reply arrives.
 """
 
 import asyncio
@@ -30,10 +31,11 @@ from fdn.values.entropy import wall_ms
 
 __all__ = ("NodeClaimService",)
 
-_QUEUES_MAX: Final = 4096  # whose last check for retries is remembered
-_SETTLE_S: Final = 3600.0  # for an operation that must complete without a waiting caller; the lease ends long before
-_REFUSED_PAUSE_S: Final = 0.1  # before a release that an overloaded node has refused is repeated
-_WATCHED: Final = frozenset({"lock", "semaphore", "queue"})  # leadership is meant to last
+_QUEUES_MAX: Final = 4096  # the number of job queues whose last check for retries is remembered
+# The timeout of an operation that must complete without a waiting caller. The lease ends long before.
+_SETTLE_S: Final = 3600.0
+_REFUSED_PAUSE_S: Final = 0.1  # before the retry of a release that an overloaded node has refused
+_WATCHED: Final = frozenset({"lock", "semaphore", "queue"})  # checked for leaks; leadership is meant to last
 _KINDS: Final = {kind.value: kind for kind in ClaimKind}
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -55,12 +57,13 @@ class NodeClaimService(ClaimService):
         self.hold_warn_s = hold_warn_s
         self.timeout_s = port.timeout_s
         self.takers = QueueTakers()
-        self.asked_ms = 0  # of the latest claim
-        self.leftovers: dict[tuple[ClaimKind, str], set[asyncio.Future[None]]] = {}  # by line; each ends with its claim
+        self.asked_ms = 0  # the time of the latest claim; strictly increasing
+        # By wait queue: one future for each abandoned claim, which resolves when that claim is gone.
+        self.leftovers: dict[tuple[ClaimKind, str], set[asyncio.Future[None]]] = {}
         self._check = check
         self._ttl_s = ttl_s
         self._leases: dict[tuple[float, float], HeldLease] = {}
-        self._checked_at: dict[str, float] = {}  # by queue
+        self._checked_at: dict[str, float] = {}  # by job queue
 
     def ends_at(self, timeout: float | None) -> float:
         """Return the end of a wait, which also ends with the deadline of the running code."""
@@ -98,7 +101,7 @@ class NodeClaimService(ClaimService):
         return await self._ask(question, wait_s and wait_s + self.timeout_s)
 
     async def check_retries(self, name: str, wait_s: float = 0.0) -> None:
-        """Let the failed items of a queue return if their pause is over, and wait up to `wait_s` for them."""
+        """Start the retry of a job queue's failed items if it is due, and wait up to `wait_s` for it."""
         now = self.port.steady()
         if now >= self._checked_at.get(name, now - CHECK_S) + CHECK_S / 2:
             if len(self._checked_at) >= _QUEUES_MAX:
@@ -113,8 +116,10 @@ class NodeClaimService(ClaimService):
 
 
 class _NodeTicket(ClaimTicket):
-    _left: "asyncio.Future[Answer]"  # once it is released
-    _leftover: "asyncio.Future[None] | None" = None  # while the claim is given up, and may still exist
+    """A claim of this node. Its operations go through `Bridge`, and continue after their caller has given up."""
+
+    _left: "asyncio.Future[Answer]"  # the reply to the release, once that has begun
+    _leftover: "asyncio.Future[None] | None" = None  # set while an abandoned claim may still exist
     _has_left = False
     _end_watch: Callable[[], object] = bool
 
@@ -220,18 +225,20 @@ class _NodeTicket(ClaimTicket):
         self._end_watch()
 
     def _give_back(self) -> None:
+        """Abandon a claim that its caller never held, and remove it in the background."""
         if self.number and not self.is_over:
             self.is_over = True
             self._note_leftover()
             self._settle(Leave(*self._line, self.number, False, self._service.bridge.is_confirmed))
 
     def _note_leftover(self) -> None:
-        """Hold the node's new claims on this line back, until `_on_left`."""
+        """Block the node's new claims on this wait queue until `_on_left`."""
         if self._leftover is None and not self._has_left:
             self._leftover = asyncio.get_running_loop().create_future()
             self._service.leftovers.setdefault(self._line, set()).add(self._leftover)
 
     def _on_left(self) -> None:
+        """Record that the claim is gone, and unblock the new claims that wait for that."""
         self._has_left = True
         if (leftover := self._leftover) is not None:
             self._leftover = None
@@ -242,24 +249,25 @@ class _NodeTicket(ClaimTicket):
                 del self._service.leftovers[self._line]
 
     def _settle(self, operation: LineOperation) -> "asyncio.Future[Answer]":
-        """Carry out an operation, however long that takes."""
+        """Execute an operation to completion, even if its caller stops waiting."""
         answered = self._service.bridge.do(operation, _SETTLE_S)
         answered.add_done_callback(functools.partial(self._on_settled, operation))
         return answered
 
     def _on_settled(self, operation: LineOperation, answered: "asyncio.Future[Answer]") -> None:
+        """Retry a removal that was refused or has an unknown outcome, and else record that the claim is gone."""
         error = None if answered.cancelled() else answered.exception()  # a waiting caller has already got the error
         if not isinstance(operation, Leave):
             return
         if _is_forgotten(error):
-            self._settle(operation)  # it does no harm twice
+            self._settle(operation)  # a removal is idempotent
         elif isinstance(error, Overloaded):  # other claims keep the lease alive, so this claim would never expire
             answered.get_loop().call_later(_REFUSED_PAUSE_S, self._settle, operation)
         else:
             self._on_left()
 
     def _undo(self, operation: Enter, entered: "asyncio.Future[Any]") -> None:
-        """Give back a claim that was made after its caller stopped waiting."""
+        """Remove a claim that may have been created after its caller stopped waiting."""
         if entered.cancelled():
             self._on_left()
         elif _is_forgotten(entered.exception()):
@@ -272,10 +280,11 @@ class _NodeTicket(ClaimTicket):
             self._give_back()
 
     async def _within(self, answered: "asyncio.Future[Any]", ends_at: float) -> Claim | None:
+        """Return the operation's result, or raise a timeout error at `ends_at`. The operation is never cancelled."""
         if not answered.done():
             await self._service.bridge.wait(answered, ends_at)
         if not answered.done():
-            raise await self._service.bridge.why_late()  # the operation goes on without its caller
+            raise await self._service.bridge.why_late()  # the operation continues without its caller
         claim: Claim | None = answered.result().result
         return claim
 

@@ -10,20 +10,21 @@ __all__ = ("once",)
 
 
 async def once(kv: Kv, lock: Lock, name: str, work: Callable[[], Awaitable[bytes | str]]) -> bytes:
-    """Return the result of the first successful run of `work`. It is kept under `fdn.once/NAME` in the key-value store.
+    """Return the result of the first successful run of `work`. It is kept under `fdn.once/NAME` in the store.
 
-    If it raises, or its node dies, the next caller runs it. So `work` must be safe to repeat after a partial run.
+    If `work` raises, or its node dies, the next caller runs it. So `work` must be safe to run again after a partial
+    run.
 
     Args:
-        kv: This node's.
-        lock: Held while it is done.
+        kv: This node's key-value store.
+        lock: Held while `work` runs.
         name: The cluster-wide name of the work.
-        work: What is to be done.
+        work: The function to run.
 
     Raises:
-        DeadlineExceeded: Another node does it, and was not done in time.
-        Conflict: The lock was lost meanwhile, and another node may be running it.
-        Error: As `Kv.put`.
+        DeadlineExceeded: Another node is running the work, and has not finished in time.
+        Conflict: The lock was lost meanwhile, and another node may be running the work.
+        Error: Any error that `Kv.put` raises.
     """
     key = f"fdn.once/{name}"
     row = await kv.get(key)

@@ -17,18 +17,18 @@ from fdn.repetition import any_error, repeat
 __all__ = ("SingletonTimer",)
 
 _log = logging.getLogger("fdn.coordination.duty")
-_PAUSE_S: Final = 1.0  # after something that may pass, such as no majority
+_PAUSE_S: Final = 1.0  # after an error, such as a missing majority
 
 
 class SingletonTimer:
-    """Campaigns in an election again and again, and runs something only while this node leads.
+    """Campaigns in an election continuously, and lets a timer's handler run only while this node leads.
 
-    What runs when leadership is lost is cancelled, before another node can lead: as far as a lease can tell, see
-    `fdn.coordination.locks.lock.Lock`.
+    When leadership is lost, the running handlers are cancelled before another node can lead. That holds within the
+    limits of a lease; see `fdn.coordination.locks.lock.Lock`.
 
     Args:
-        name: For the log.
-        election: Makes the election, once the node runs.
+        name: The timer's name, for the log.
+        election: Creates the election, once the node runs.
     """
 
     def __init__(self, name: str, election: Callable[[], Election]) -> None:
@@ -39,19 +39,19 @@ class SingletonTimer:
         self._runs: set[asyncio.Task[Any]] = set()
 
     def begin(self, take_over: Callable[[Hold], Awaitable[None]] | None = None) -> None:
-        """Stand for election from now on. After each win, no run begins until `take_over` has returned."""
+        """Start campaigning. After each win, no run begins until `take_over` has returned."""
         self._campaign = start_task(self._lead(take_over), name=f"fdn-singleton-timer-{self._name}")
 
     async def close(self) -> None:
-        """Lead no more. Idempotent."""
+        """Stop campaigning. Idempotent."""
         await stop_task(self._campaign)
 
     def is_ours(self) -> bool:
-        """Whether this node may begin anything of it now."""
+        """Return whether this node may start a run now: it leads, and its lease is safe."""
         return self._hold is not None and self._hold.state is LeaseState.SAFE
 
     def is_held(self) -> bool:
-        """Whether this node has the lease, also while it cannot reach the majority."""
+        """Return whether this node has the lease, even while it cannot reach the majority."""
         return self._hold is not None
 
     def bound(self, handler: Callable[..., Any]) -> Callable[..., Any]:

@@ -4,8 +4,8 @@ Invariants:
 
 - A claim belongs to a lease: a session that ends, with all its claims, when its owner is silent for too long.
 - Each ticket ends once: by `withdraw` if its caller has never held it, and else by `release` or `leave`.
-- A claim that its owner has given up is a leftover until the cluster confirms its end. `join` waits for the owner's
-  leftovers on the line, so that a retry never counts twice, and never waits behind itself.
+- A claim that its owner has abandoned is a leftover until the cluster confirms its end. `join` waits for the owner's
+  leftovers in the same wait queue, so that a retry never counts twice, and never waits behind itself.
 - A ticket never refers to its `Hold`, so that a node notices a hold that was dropped without a release.
 """
 
@@ -19,14 +19,14 @@ from fdn.errors import Conflict
 
 __all__ = ("SHOWN_OF_CLAIM", "SHOWN_OF_LINE", "ClaimTicket", "ClaimWanted", "Pause", "lost")
 
-# The fields that an answer to `fdn.line.look` has under their own names.
+# The fields that a reply to `fdn.line.look` copies under their own names.
 SHOWN_OF_CLAIM: Final = ("token", "value", "permits", "shared", "party", "asked_ms")
 SHOWN_OF_LINE: Final = ("name", "size", "held", "waits", "items")
 Pause: TypeAlias = Callable[[float], Awaitable[object]]
 
 
 class ClaimWanted(NamedTuple):
-    """The first fields of `fdn.consensus.claims.Enter`, which a client's lock must not import."""
+    """The parameters of a claim: the first fields of `Enter`, whose module a client's lock must not import."""
 
     kind: str
     name: str
@@ -46,7 +46,8 @@ class ClaimTicket(abc.ABC):
     """A claim as its owner knows it.
 
     Attributes:
-        number: The claim's number in its line; 0 before `join`.
+        wanted: The parameters of the claim.
+        number: The claim's number in its wait queue; 0 before `join`.
         token: The fencing token; 0 while the claim waits.
         value: The queue item, or the published value.
         attempt: The number of deliveries of a queue item.
@@ -70,7 +71,7 @@ class ClaimTicket(abc.ABC):
 
     @abc.abstractmethod
     async def join(self, ends_at: float) -> bool:
-        """Enter the line. Return False if the claim must not wait, or if the lease has ended."""
+        """Add the claim to its wait queue. Return False if it may not wait for admission, or if the lease has ended."""
 
     @abc.abstractmethod
     async def poll(self, until: str, wait_s: float) -> bool:
@@ -82,11 +83,11 @@ class ClaimTicket(abc.ABC):
 
     @abc.abstractmethod
     def hand_over(self, hold: object) -> bool:
-        """End the wait. Return False if the caller must not get this hold."""
+        """Finish the wait, before `hold` goes to the caller. Return False if the caller must not get it."""
 
     @abc.abstractmethod
     async def withdraw(self) -> None:
-        """End a claim that its caller has never held. After a failure, this goes on in the background."""
+        """End a claim that its caller has never held. After a failure, the removal continues in the background."""
 
     @abc.abstractmethod
     async def release(self, done: bool) -> bool:

@@ -1,7 +1,6 @@
-"""The autopilot's driver: it supplies the cluster's state, and carries out the changes of voters and learners.
+"""The autopilot's driver: it supplies the cluster's state, and executes the changes of voters and learners.
 
-Every holder of the log tracks health, so that the next leader knows how long a member has been dead. Only the leader
-decides.
+Every log replica tracks health, so that the next leader knows how long a member has been dead. Only the leader decides.
 """
 
 import asyncio
@@ -27,8 +26,8 @@ from fdn.settings import ConsensusSettings
 __all__ = ("CHANGE_S", "AutopilotDriver", "candidates", "first_voters")
 
 _log = logging.getLogger("fdn.coordination.steering")
-CHANGE_S: Final = 90.0  # for a change of members; newcomers have to catch up
-_LOOK_S: Final = 1.0  # between two decisions
+CHANGE_S: Final = 90.0  # the timeout of a membership change, in which new members must catch up
+_LOOK_S: Final = 1.0  # the interval between two decisions
 _VOTERS_MIN: Final = 3  # the smallest group that survives a failure
 
 
@@ -36,10 +35,10 @@ class AutopilotDriver:
     """Runs the autopilot for one member. It belongs to the control plane's loop.
 
     Args:
-        consensus: Knows the cluster.
-        group: Whose members are steered.
+        consensus: Supplies the cluster's members and the settings.
+        group: The Raft group whose membership is managed.
         on_look: Called before each decision.
-        on_changed: Called when a change has ended, well or not.
+        on_changed: Called when a change has succeeded or failed.
     """
 
     def __init__(
@@ -61,7 +60,7 @@ class AutopilotDriver:
         self._timer: asyncio.Handle = loop.call_later(_LOOK_S, self._look)
 
     async def close(self) -> None:
-        """Decide nothing any more. Idempotent."""
+        """Stop deciding, and cancel the running changes. Idempotent."""
         self._timer.cancel()
         await cancel_all(*self._changes)
 
@@ -70,7 +69,7 @@ class AutopilotDriver:
         self._autopilot.give_up(NodeId(node))
 
     def on_view(self) -> None:
-        """Decide at once if the group survives no failure, because a new member may end that."""
+        """Decide at once if the group has too few voters to survive a failure, and enough members exist for more."""
         is_fragile = len(self._group.configuration.voters) < _VOTERS_MIN <= len(self._consensus.members)
         if is_fragile and not self._changes and not self._timer.cancelled():
             self._timer.cancel()
@@ -81,7 +80,7 @@ class AutopilotDriver:
         self._on_look()
         status = self._group.status()
         members = self._consensus.members
-        # A dead member's standing is forgotten.
+        # A dead member's Raft status is dropped, so remember which dead members were visitors.
         dead = {node for node in self._visitors if node in members and members[node].status == "dead"}
         self._visitors = visitors(members) | dead.intersection(status.configuration.members)
         known = _staying(self._consensus, status.configuration, self._visitors)
@@ -99,12 +98,12 @@ class AutopilotDriver:
 
 
 def first_voters(consensus: LazyConsensus, backers: Collection[str]) -> tuple[NodeId, ...]:
-    """Return the voters of the group that this node founds: its `backers`, or else three present members."""
+    """Return the voters of the group that this node bootstraps: its `backers`, or else up to three members."""
     me = NodeId(consensus.identity.node)
     visiting = visitors(consensus.members)
     known = _staying(consensus, Configuration((me,)), visiting)
     target = consensus.settings.consensus.voters_target
-    able = known.keys() | visiting  # `expect` needs its backers
+    able = known.keys() | visiting  # with `expect`, even a backer that is a visitor votes
     others = sorted(NodeId(node) for node in able if node in backers and node != me)[: target - 1]
     added = others or reinforcements(frozenset([me]), known, min(_VOTERS_MIN, target))
     return tuple(sorted([me, *added]))
@@ -113,6 +112,10 @@ def first_voters(consensus: LazyConsensus, backers: Collection[str]) -> tuple[No
 def _staying(
     consensus: LazyConsensus, configuration: Configuration, visiting_ids: Collection[str]
 ) -> dict[NodeId, Candidate]:
+    """Return the autopilot's candidates, without the non-voters that are stopping or only visiting.
+
+    One visitor may stay as a tie-breaker. Any other visitor that is a voter already is flagged with `is_visitor`.
+    """
     known = candidates(consensus.members, consensus.foreign, configuration.members)
     for node, member in consensus.members.items():
         if (member.state is NodeState.DRAINING or is_retiring(member)) and node not in configuration.voters:
@@ -146,13 +149,13 @@ def candidates(
 ) -> dict[NodeId, Candidate]:
     """Return the members that may hold the log.
 
-    A dead member whose name a living one has is not among them: that node has lost its data directory and come back
-    under a new id, so the old one never will. A member whose storage failed counts as dead.
+    A dead member is left out if a live member has its name. That node has lost its data directory and returned under a
+    new id, so the old id will never return. A member whose storage has failed counts as dead.
 
     Args:
         members: The cluster, by node id.
         foreign: Members that belong to a cluster with another id.
-        holders: The present holders of the log.
+        holders: The present log replicas.
     """
     successors = {member.name for member in members.values() if member.status == "alive"}
     found = {}
@@ -160,9 +163,9 @@ def candidates(
         node, standing = NodeId(member.node), member.standing
         if member.status == "left" or (member.status == "dead" and member.name in successors):
             continue
-        if standing is None and node not in holders:  # what a dead member said of itself is forgotten
+        if standing is None and node not in holders:  # a dead member's Raft status is dropped
             continue
-        is_handing_over = is_retiring(member) and node in holders  # it orders its own removal
+        is_handing_over = is_retiring(member) and node in holders  # it requests its own removal
         if standing is None or is_handing_over or not (standing.aside or member.node in foreign):
             is_witness = standing is not None and standing.witness
             is_alive = member.status == "alive" and not problem_of(member, STORAGE)

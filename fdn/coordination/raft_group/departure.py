@@ -1,9 +1,10 @@
 """Gives up or passes on a node's Raft vote when the node stops gracefully.
 
-An even number of voters tolerates no more failures than one voter fewer, so the node gives up its vote. A node without
-`data_dir` always does, because it never returns as the same member. The only voter first makes another member a voter.
-
-Stored data never comes to depend on processes without `data_dir` alone: the last voter with one keeps its vote.
+- An even number of voters tolerates no more failures than one voter fewer, so a voter of such a group gives up its
+  vote.
+- A node without `data_dir` always gives it up, because it never returns as the same member.
+- The only voter first makes another member a voter.
+- The last voter with a `data_dir` keeps its vote, so that stored data never depends on memory alone.
 """
 
 import asyncio
@@ -22,12 +23,12 @@ _RETRY_S: Final = 0.02
 
 
 def is_volatile(standing: Standing | None) -> bool:
-    """Whether a member says that it would hold the log in memory only."""
+    """Return whether a member reports that it would hold the log in memory only."""
     return standing is not None and standing.storage == "memory" and not standing.witness
 
 
 def change_before_stop(me: str, configuration: Configuration, members: Mapping[str, Member]) -> dict[str, str]:
-    """The payload of the next `fdn.raft.change` request; empty if the voters stay as they are."""
+    """Return the payload of the next `fdn.raft.change` request; empty if the voters stay as they are."""
     voters = set[str](configuration.voters)
     if me not in voters:
         return {"remove": me} if me in configuration.outgoing else {}
@@ -80,7 +81,7 @@ async def give_up_vote(
                     return True  # an earlier attempt has removed this node
                 except (BadRequest, Denied):
                     raise
-                except Error as error:  # an election or another change is under way
+                except Error as error:  # an election or another change is in progress
                     problem = error.message
                 await asyncio.sleep(_RETRY_S)
     except (TimeoutError, Error) as error:

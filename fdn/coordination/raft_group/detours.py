@@ -1,7 +1,7 @@
-"""Consensus messages between two members whose link is broken go over a third member.
+"""Relaying for consensus: messages between two members whose link is broken take a detour over a third member.
 
 A peer that stays silent after a message is probed: directly at first, then over a few relays. The first relay that
-returns the echo carries Raft's messages and requests in both directions, until a direct probe is answered again.
+returns the echo carries Raft's messages and consensus requests in both directions, until a direct probe succeeds again.
 Both protocols tolerate loss, duplicates and reordering, so a change of route needs no handover.
 
 A relay forwards only what comes directly from its origin, and only directly to its target, so nothing can loop.
@@ -25,17 +25,20 @@ __all__ = ("DETOUR", "Detours")
 
 _log = logging.getLogger("fdn.coordination.detours")
 DETOUR: Final = "fdn.detour"
-# Ticks of silence, each an election timeout: a failed leader is replaced before any relay is asked.
+# Thresholds in ticks of silence. A tick is one election timeout, so a failed leader is replaced before any relay is
+# probed.
 _PROBE_DIRECTLY: Final = 2
 _PROBE_RELAYS: Final = 3
 _GIVE_UP: Final = 8
-_STARVED_FACTOR: Final = 16  # for the length of a tick: on a machine without processors, every peer is silent
+_STARVED_FACTOR: Final = 16  # stretches a tick: on a machine that is short of CPU, every peer seems silent
 
 
 class _Step(enum.IntEnum):
+    """The type of a detour message. `CARRY` wraps a consensus message."""
+
     PROBE = 0
     ECHO = 1  # returns on the path of its probe
-    CHOSEN = 2  # the origin uses this relay, and asks the target to use it too
+    CHOSEN = 2  # the origin uses this relay, and requests that the target use it too
     CARRY = 3
 
 
@@ -55,8 +58,8 @@ class Detours:
     """Sends one member's consensus messages, directly or over a relay. It belongs to the control plane's loop.
 
     Args:
-        consensus: Knows the members and the links to them.
-        deliver: Takes the origin, protocol and body of a message that came over a relay.
+        consensus: Supplies the members and the links to them.
+        deliver: Called with the origin, protocol and body of a message that came over a relay.
         on_rerouted: Called with a peer that has a new relay; messages on the former route may be lost.
     """
 
@@ -77,11 +80,11 @@ class Detours:
         self._deliver = deliver
         self._on_rerouted = on_rerouted
         self._relays: dict[str, str] = {}  # by peer
-        self._silent_ticks: dict[str, int] = {}  # by peer, since the first message that it has not followed with one
+        self._silent_ticks: dict[str, int] = {}  # by peer: the ticks since the first unanswered message to it
         self._timer: asyncio.TimerHandle | None = None
 
     def send(self, peer: str, protocol: str, body: bytes) -> bool:
-        """Send a message without waiting. Returns False if no link takes it."""
+        """Send a message without waiting. Return False if no link accepts it."""
         if self._is_enabled:
             self._silent_ticks.setdefault(peer, 0)
             if self._timer is None:
@@ -91,11 +94,11 @@ class Detours:
         return self._control.send(peer, protocol, body)
 
     def next_hop(self, peer: str) -> str:
-        """The relay to a peer, or the peer itself."""
+        """Return the relay to a peer, or the peer itself."""
         return self._relays.get(peer, peer)
 
     def heard(self, peer: str) -> None:
-        """Note that a consensus message of this peer has arrived."""
+        """Record that a consensus message from this peer has arrived."""
         self._silent_ticks.pop(peer, None)
         if self._timer is None or self._silent_ticks or self._relays:
             return
@@ -109,7 +112,7 @@ class Detours:
         cancel(self._timer)
 
     def on_message(self, sender: str, body: msgspec.Raw | bytearray) -> None:
-        """Take a message of the protocol `DETOUR`.
+        """Handle a message of the protocol `DETOUR`.
 
         Raises:
             ValueError: The message is malformed.
@@ -168,7 +171,7 @@ class Detours:
                 continue
             if ticks >= _PROBE_DIRECTLY or peer in self._relays:
                 self._post(peer, _Step.PROBE, peer)
-            # In a crowd the peer is slow for every member, and each relay would cost it another connection.
+            # In a join storm the peer is slow for every member, and each relay would cost it another connection.
             if ticks >= _PROBE_RELAYS and (peer in self._relays or not self._control.is_crowded()):
                 for relay in self._candidates(peer):
                     self._post(relay, _Step.PROBE, peer)
@@ -176,7 +179,7 @@ class Detours:
             self._tick_later()
 
     def _candidates(self, peer: str) -> list[str]:
-        """The relay in use alone at first, so that a peer with nothing to say keeps its route; then random members."""
+        """Return the relays to probe: first only the current one, so an idle peer keeps its route; then random ones."""
         if peer in self._relays and self._silent_ticks[peer] == _PROBE_RELAYS:
             return [self._relays[peer]]
         members = self._consensus.members.values()
@@ -184,7 +187,7 @@ class Detours:
         return self._rng.sample(able, min(len(able), self._consensus.settings.relay.candidates))
 
     def _may_relay(self, node: str) -> bool:
-        """A relay could read and forge what it carries, so a member that a rule restricts is never one."""
+        """Return whether a member may relay. A relay can read and forge messages, so no restricted member may."""
         restrict = self._consensus.restrict
         return self._is_peer(node) and (restrict is None or restrict(node) is None)
 

@@ -1,7 +1,8 @@
 """The driver of this node's Raft member: the core, its storage thread, its state machine, and the waiting requests.
 
-`Persist` goes to the storage thread, and the core hears `Persisted` when it is done. Proposals of one pass of the loop
-go to the core together, and so share a write and a message.
+The pure core `Raft` turns inputs into effects, and this module executes the effects. `Persist` goes to the storage
+thread, and the core gets `Persisted` when the write is durable. The proposals of one pass of the loop go to the core
+together, and so share a write and a message. The leader also expires the sessions that were not renewed.
 """
 
 import asyncio
@@ -78,41 +79,46 @@ from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotLeader
 __all__ = ("STARVED_PATIENCE_S", "Group", "GroupStorage", "state_of")
 
 _log = logging.getLogger("fdn.coordination.group")
-STARVED_PATIENCE_S: Final = 5.0  # on a machine without processors, each election would only add to the load
-_LATE_S: Final = 0.02  # a loop that is turned later than this was held up
-_JUMP_S: Final = 0.005  # of a machine that slept, or was paused with its clock; less than a lease allows for drift
-_LOOKS_AT_CLOCKS: Final = 3  # this thread may have been stopped between the one and the other
+# The leader's silence that a member tolerates on a machine that is short of CPU, where each election would only add to
+# the load.
+STARVED_PATIENCE_S: Final = 5.0
+_LATE_S: Final = 0.02  # a timer that fires this much too late means that the loop was blocked
+# A larger jump between the clocks means that the machine slept or was paused. A lease allows for more drift than this.
+_JUMP_S: Final = 0.005
+_LOOKS_AT_CLOCKS: Final = 3  # this thread may be preempted between reading the two clocks
 
 
 class Group:
     """One running member of a Raft group. All of it belongs to one loop.
 
     Args:
-        me: This node.
-        opened: What the storage found.
-        storage: Where the log lies.
-        send: Sends an encoded message to a peer, if there is a way to it; never waits.
-        loop: The control plane's.
+        me: This node's id.
+        opened: The durable state that the storage has loaded.
+        storage: Writes the log and the snapshots.
+        send: Sends an encoded message to a peer, if there is a route to it. It never waits.
+        loop: The control plane's loop.
         rng: The source of randomness.
         changes_max: The number of recent changes that are kept for watches.
-        boottime: Seconds of a clock that goes on while the machine sleeps; leases do not survive a jump between it and
-            the loop's.
+        boottime: Returns seconds of a clock that advances while the machine sleeps. Leases do not survive a jump
+            between that clock and the loop's.
         disk_wait_s: Real seconds for which the loop may block for the write of a lone entry.
-        on_changed: Told of each change of role, term or leader.
-        on_applied: Called when the state has changed.
+        on_changed: Called with each change of role, term or leader.
+        on_applied: Called when the state machine has changed.
         on_members: Called when a change of members was committed.
-        new_stamp: Returns the data that names a new leadership.
+        is_starved: Whether the machine is short of CPU.
+        new_stamp: Returns the data that identifies a new leadership.
 
     Attributes:
-        electable: The only candidates that this member helps to elect while its log is in doubt; otherwise None.
-        may_lead_alone: Asked before the only voter elects itself or replicates, while its log is in doubt.
-        accepts: Asked about each message whose sender's log ends in another leadership than this log.
+        electable: While this log may be rolled back: the only candidates that this member helps to elect. Otherwise
+            None.
+        may_lead_alone: Consulted before the only voter elects itself or replicates, while `electable` is set.
+        accepts: Decides on each message whose sender's log ends in another leadership than this log.
         before_send: Called with the receiver of each message.
         applied: The term and index of the last entry that this member is known to have applied, in any process.
         has_followed: Whether this member has known a leader since its start.
         malformed: The number of malformed messages.
         ages: How long locks have been held, and items have waited.
-        on_line: Told of lines that have changed; see `fdn.consensus.claims.ClaimTable`.
+        on_line: Called with each wait queue that has changed; see `fdn.consensus.claims.ClaimTable`.
     """
 
     def __init__(
@@ -161,7 +167,7 @@ class Group:
         self._leads = False
         self._requests = 0
         self._proposed: list[Proposal] = []
-        self._waiting: dict[int, Callable[[Any], None]] = {}  # what to call with the outcome, or an `Error`
+        self._waiting: dict[int, Callable[[Any], None]] = {}  # by request: the callback for its result or `Error`
         self._elections: set[asyncio.Future[NodeId]] = set()  # the callers that wait for a leader
         self._expiring: dict[int, tuple[LogIndex, ...]] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -180,7 +186,7 @@ class Group:
         self.malformed = 0
 
     def start(self, state: MachineState | None = None, *, is_founder: bool = False) -> None:
-        """Begin; `state` is that of the snapshot which the storage names, if it has one: see `state_of`."""
+        """Start the member. `state` is the content of the stored snapshot, if there is one; see `state_of`."""
         if is_founder:
             self._raft.campaign_at(self._loop.time())
         if state is not None:
@@ -188,7 +194,7 @@ class Group:
         self._rearm(self._loop.time())
 
     def close(self) -> None:
-        """Leave the group. Waiting requests fail with an unknown outcome. Idempotent."""
+        """Stop this member. Waiting requests fail with an unknown outcome. Idempotent."""
         self._closed = True
         cancel(self._timer)
         for request in list(self._waiting):
@@ -196,10 +202,10 @@ class Group:
         for known in self._elections:
             settle(known, closed())
 
-    # -- what others tell
+    # -- inputs from peers and the storage
 
     def receive(self, sender: NodeId, body: bytes | bytearray | msgspec.Raw) -> None:
-        """A message came in. What is none is counted and dropped."""
+        """Handle a Raft message from a peer. A malformed message is counted and dropped."""
         try:
             message = decode(body)
         except RemoteProtocolError:
@@ -224,22 +230,22 @@ class Group:
         self._give(PersistFailed("", Cause.LOG_FORKED))
 
     def lost(self, peer: NodeId, detail: str = "") -> None:
-        """The connection to a peer ended, or it is held dead."""
+        """Report to the core that the connection to a peer has ended, or that the peer is considered dead."""
         self._give(ConnectionLost(peer, detail))
 
     def storage_failed(self, error: StorageError) -> None:
-        """Nothing is known of the disk any more: this member takes part in nothing, until its log opens again."""
+        """Stop this member after a failed write, which leaves the disk's state unknown. Only a reopened log resumes."""
         self._give(PersistFailed(str(error)))
 
-    # -- what this node asks
+    # -- requests
 
     async def propose(self, command: Command, timeout_s: float) -> Result:
-        """Put a command into the log, and return what came of it once it is applied here.
+        """Append a command to the log, and return its result once it is applied here.
 
         Raises:
-            NotLeader: Ask the one named; nothing was done.
-            Overloaded: Too much is under way; nothing was done.
-            NoQuorum: It did not get through in time, and may yet; names whom the leader does not hear.
+            NotLeader: This node is not the leader; nothing was done. The error names the leader, if one is known.
+            Overloaded: Too many requests are in flight; nothing was done.
+            NoQuorum: The command was not committed in time, but may still be. The error names the silent voters.
             Error: This node's part in consensus has ended.
         """
         answer = self._loop.create_future()
@@ -263,32 +269,32 @@ class Group:
         return request
 
     def flush(self) -> None:
-        """Put the submitted commands into the log."""
+        """Propose the submitted commands to the core, as one batch."""
         if self._proposed:
             proposed, self._proposed = self._proposed, []
             self._give(Propose(tuple(proposed)))
 
     async def get(self, wanted: Get, timeout_s: float, *, lease: bool = False) -> tuple[KeyValue, ...]:
-        """Read what is there, having seen everything that was answered before this was called (linearizable).
+        """Read linearizably: the result reflects every write that was acknowledged before this call.
 
         Args:
             wanted: The key or prefix to read.
             timeout_s: Seconds to wait for the leader and a majority.
-            lease: A lease of the leader will do, if there is one: no round trip, and right as long as clocks drift no
-                more than `RaftSettings.clock_drift_max`.
+            lease: Rely on the leader's lease, if it has one. This saves a round trip, and is correct while clocks drift
+                no more than `RaftSettings.clock_drift_max`.
 
         Raises:
-            NoQuorum: No majority confirmed in time that this is the newest.
-            Error: As `propose`.
+            NoQuorum: No majority confirmed in time that this node's state is current.
+            Error: As for `propose`.
         """
         await self.confirm(timeout_s, lease=lease)
         return self._machine.get(wanted)
 
     async def confirm(self, timeout_s: float, *, lease: bool = False) -> None:
-        """Return when this node's state holds everything that was answered before this was called.
+        """Wait until this node has applied every write that was acknowledged before this call: a read barrier.
 
         Raises:
-            As `get`.
+            Error: As for `get`.
         """
         began_at = self._loop.time()
         gives_up_at = began_at + timeout_s
@@ -299,19 +305,19 @@ class Group:
             try:
                 await self._wait(request, answer, gives_up_at - self._loop.time())
             except NotLeader:
-                continue  # it was lost just then; a read may be made again
+                continue  # the leader has just changed; a read is safe to retry
             self._confirmed_at = max(self._confirmed_at, began_at)
             return
 
     async def refresh(self, max_age_s: float, timeout_s: float) -> float:
-        """Return how old this node's state may be, in seconds; infinity if it was never confirmed.
+        """Return the maximum staleness of this node's state, in seconds; infinity if it was never confirmed.
 
         Args:
-            max_age_s: If it may be older, it is confirmed first; 0 takes it as it is.
-            timeout_s: Seconds for that.
+            max_age_s: If the state may be older than this, `confirm` runs first. 0 accepts any age.
+            timeout_s: The time limit for `confirm`.
 
         Raises:
-            As `get`, if it has to be confirmed.
+            Error: As for `get`, if the state has to be confirmed.
         """
         if max_age_s > 0 and self._loop.time() - self._confirmed_at > max_age_s:
             await self.confirm(timeout_s)
@@ -339,7 +345,7 @@ class Group:
             self._elections.discard(known)
 
     def get_local(self, wanted: Get) -> tuple[tuple[KeyValue, ...], LogIndex]:
-        """What this node holds, however old, and the revision of it."""
+        """Read from this node's state, however stale. Return the entries and the state's revision."""
         return self._machine.get(wanted), self._machine.index
 
     async def change_members(
@@ -349,14 +355,14 @@ class Group:
         timeout_s: float,
         witnesses: Iterable[NodeId] = (),
     ) -> None:
-        """Make these the voters and the learners; returns when the change is complete.
+        """Set the voters and the learners, and return when the change is complete.
 
-        `witnesses` are those of the new voters that shall hold no data.
+        `witnesses` names the new voters that shall hold no data.
 
         Raises:
-            Conflict: Another change is under way.
-            BadRequest: It makes no sense.
-            Error: As `propose`.
+            Conflict: Another change is in progress.
+            BadRequest: The new configuration is invalid.
+            Error: As for `propose`.
         """
         request, answer = self._await()
         self._give(ChangeMembers(request, frozenset(voters), frozenset(learners), frozenset(witnesses)))
@@ -373,21 +379,21 @@ class Group:
         await self._wait(request, answer, timeout_s)
 
     def take_snapshot(self) -> None:
-        """Take a snapshot now, and drop the log before it, unless one is under way or there is nothing new."""
+        """Take a snapshot now and compact the log, unless a snapshot is in progress or nothing has changed."""
         self._give(SnapshotWanted())
 
     def renew(self, handle: int) -> bool:
-        """The owner of a session was heard, by the leader. False: it has ended, or will, or this node does not lead."""
+        """Renew a session. Return False if it has ended or is expiring, or if this node is not the leader."""
         session = self._machine.sessions.of(handle)
         return session is not None and self._leases.renew(session.number, self._loop.time())
 
     @property
     def machine(self) -> Machine:
-        """The state: to be read only."""
+        """The state machine. Callers must not modify it."""
         return self._machine
 
     def status(self) -> RaftStatus:
-        """Where this member stands."""
+        """Return the status of the Raft core."""
         return self._raft.status()
 
     @property
@@ -431,11 +437,11 @@ class Group:
         return (self._raft.leader or "") if self.applied[0] == self._raft.term else ""
 
     def acknowledged(self) -> Mapping[NodeId, tuple[int, int]]:
-        """For each member, the term and index that it acknowledged while this node led."""
+        """Return, for each member, the term and index that it acknowledged while this node was the leader."""
         return self._raft.acknowledged()
 
     def unheard(self) -> list[NodeId]:
-        """The voters that this node, if it leads, has not heard for an election timeout."""
+        """Return the voters that have been silent for an election timeout. Only a leader knows any."""
         status = self._raft.status()
         limit = self._settings.election_timeout_s
         return sorted(
@@ -444,9 +450,10 @@ class Group:
             if node in status.peers and status.peers[node].contact_age_s > limit
         )
 
-    # -- requests
+    # -- pending requests
 
     def _ask(self, done: Callable[[Any], None]) -> int:
+        """Register the callback of a new request, and return the request's number."""
         if self._closed:
             raise closed()
         self._requests += 1
@@ -454,6 +461,7 @@ class Group:
         return self._requests
 
     def _await(self) -> tuple[int, "asyncio.Future[Any]"]:
+        """Register a new request, and return its number and the future of its outcome."""
         answer = self._loop.create_future()
         return self._ask(lambda outcome: settle(answer, outcome)), answer
 
@@ -467,6 +475,7 @@ class Group:
             self._waiting.pop(request, None)
 
     def _no_answer(self, timeout_s: float) -> Error:
+        """Return the error for a request that has timed out: `NoQuorum` if voters or a leader are missing."""
         status = self._raft.status()
         voters = ", ".join(status.configuration.voters) or "nobody"
         unheard = self.unheard()
@@ -488,7 +497,7 @@ class Group:
         expired = self._expiring.pop(answer.request, None)
         if expired is not None:
             if answer.outcome is RequestOutcome.REFUSED:
-                # Not at once: whatever refused it, such as a change of leaders, lasts.
+                # Retry after a delay: the cause of the refusal, such as a change of leader, lasts a while.
                 self._leases.undone(expired, self._loop.time() + self._settings.heartbeat_interval_s)
         else:
             self._tell(answer.request, answer.index if answer.outcome is RequestOutcome.DONE else error_of(answer))
@@ -501,6 +510,7 @@ class Group:
     # -- the core
 
     def _is_held_back(self) -> bool:
+        """Return whether this only voter must not lead yet, because its log may be rolled back."""
         return self.electable is not None and self.is_only_voter and not self.may_lead_alone()
 
     def _transmit(self, send: Send) -> None:
@@ -509,10 +519,11 @@ class Group:
             self._send(send.peer, encode(msgspec.structs.replace(send.message, history=self.log.identity)))
 
     def _give(self, item: Input) -> None:
+        """Feed one input to the core, execute its effects in order, and set the timer."""
         if self._closed:
             return
         now = self._loop.time()
-        # Before a read is served under a lease that ended meanwhile.
+        # Detect a clock jump first, so that no read is served under a lease that has ended meanwhile.
         if abs(self._boottime() - now - self._jump) > _JUMP_S:
             if self._has_jumped():
                 self._give(ClockJumped())
@@ -548,6 +559,7 @@ class Group:
         return later
 
     def _send_leading(self, effects: list[Effect]) -> None:
+        """Send the messages at the head of `effects`, and remove them from the list."""
         while effects and type(send := effects[0]) is Send:
             del effects[0]
             self._transmit(send)
@@ -607,7 +619,7 @@ class Group:
             at = due if (due := self._raft.next_deadline()) is not None else math.inf
             if self._leads and (due := self._leases.next_deadline()) is not None:
                 at = min(at, due)
-        if at < self._timer_at and not self._closed:  # an earlier timer stays, and looks again
+        if at < self._timer_at and not self._closed:  # an earlier timer stays, and sets the next one when it fires
             self._arm(at)
 
     def _arm(self, at: float) -> None:
@@ -615,12 +627,13 @@ class Group:
         self._timer, self._timer_at = self._loop.call_at(at, self._on_time), at
 
     def _look_early(self) -> None:
-        """Do now what a timer would do soon, which saves a follower the wake-up."""
+        """Run a timer that is due soon right now, which saves a follower one wake-up."""
         if self._timer is not None and self._timer_at < self._loop.time() + self._settings.election_timeout_s / 2:
             self._timer.cancel()
             self._on_time()
 
     def _on_time(self) -> None:
+        """Expire the overdue sessions, and tick the core if its deadline has come."""
         self._timer, self._timer_at = None, math.inf
         now = self._loop.time()
         expired = self._leases.expired(now)
@@ -634,7 +647,7 @@ class Group:
             late_s = now - due
             may_wait = self._raft.role is RaftRole.FOLLOWER and not self._raft.is_behind
             if late_s > _LATE_S and not self._is_late and may_wait:
-                # This process did not run: the leader's signs of life may lie in its sockets, unread.
+                # This process was stalled, so the leader's heartbeats may be unread in its sockets. Delay the election.
                 self._is_late = True
                 grace_s = min(late_s, self._settings.election_timeout_s / 2)
                 self._arm(now + grace_s)

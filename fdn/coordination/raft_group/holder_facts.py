@@ -1,6 +1,7 @@
-"""The facts that each holder of the log stores about all holders, and what they prove about a log.
+"""The progress that each log replica stores about all replicas, as evidence that a log was rolled back.
 
-A restored directory is consistent in itself, so only the facts of other members can show that it is old.
+A data directory that was restored from a backup is consistent in itself. So only the records of other members can show
+that it is old: it lacks an acknowledged entry, or has counted too few starts.
 """
 
 from collections.abc import Mapping
@@ -18,20 +19,26 @@ __all__ = ("HolderFacts", "Reached", "evidence_against", "read_facts", "summary_
 
 
 class Reached(msgspec.Struct, frozen=True, array_like=True):
-    """How far one holder is known to have come."""
+    """The known progress of one log replica.
+
+    Attributes:
+        starts: The number of times that its member has started.
+    """
 
     starts: Count = 0
     entry: tuple[Count, Count] = NO_ENTRY  # the term and index of the last committed entry that it acknowledged
-    led_alone_at: Count = 0  # only passed on, for members of 0.3.0
+    led_alone_at: Count = 0  # only forwarded, for members of 0.3.0
 
 
 class HolderFacts(msgspec.Struct, frozen=True):
     """The content of `acknowledged.json`.
 
     Attributes:
-        starts: The starts of this directory; None while unknown, as after an upgrade.
-        has_forked: Whether the log is stopped for good, because it has forked from voters that tell no lineage.
-        gave_way: Until the member has caught up: the index of the fork, and a committed tenure of the other history.
+        starts: The number of starts from this directory; None while unknown, as after an upgrade.
+        reached: The known progress of each log replica, by node id.
+        has_forked: Whether the log is stopped for good, because it has forked from voters that report no lineage.
+        gave_way: Set from the discarding of a forked log until the member has caught up: the index of the fork, and a
+            committed tenure of the winning history.
     """
 
     starts: Count | None
@@ -42,7 +49,7 @@ class HolderFacts(msgspec.Struct, frozen=True):
 
 
 def read_facts(file: Path) -> HolderFacts:
-    """Return the stored facts. A missing or damaged file has none: the other holders know the same facts."""
+    """Return the stored facts. A missing or damaged file yields none: the other replicas know the same facts."""
     try:
         return msgspec.json.decode(verified(file.read_bytes()), type=HolderFacts)
     except (OSError, ValueError):
@@ -70,7 +77,7 @@ def summary_of(node: str, log: Log, term: int, applied: tuple[int, int], reached
 
 
 def evidence_against(log: Log, starts: int | None, known: Reached) -> str:
-    """Return why a directory is older than what is `known` of its member; empty if it is not."""
+    """Return why a directory is older than the `known` progress of its member, or "" if it is not."""
     if not log.holds(*known.entry):
         return f"it lacks entry {known.entry[1]}, which it had acknowledged"
     if starts is not None and known.starts > starts:

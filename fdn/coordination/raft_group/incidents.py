@@ -1,4 +1,4 @@
-"""The lasting record of lost writes. Each incident is a file, and a problem until an operator removes that file.
+"""The durable record of lost writes. Each incident is a file, and a problem until an operator removes that file.
 
 The first line of a file describes the incident, and each further line names a key. No line holds a value.
 """
@@ -27,7 +27,7 @@ class LogIncident(msgspec.Struct, frozen=True):
 
     Attributes:
         kind: `diverged` if this node has discarded the writes; `rolled_back` if it only knows that they are missing.
-        text: What is known of the writes.
+        text: A description of the lost writes.
         examples: Some of their keys.
     """
 

@@ -1,6 +1,7 @@
-"""The share of consensus that belongs to the kernel: every member gossips its standing and adopts the cluster id.
+"""The side of consensus that runs on every node: it gossips the node's Raft status, and adopts the cluster id.
 
-The rest is the part `fdn.coordination.part`, which a node imports only when it uses consensus.
+It belongs to the kernel. The rest of consensus is the part `fdn.coordination.part`, which a node imports only when it
+first uses consensus.
 """
 
 import asyncio
@@ -34,17 +35,18 @@ RAFT: Final = "fdn.raft"
 
 
 class LazyConsensus:
-    """This node's standing in consensus, and its way to the consensus part. It is a layer of the control plane.
+    """This node's Raft status, and its access to the lazily loaded consensus part. It is a control plane layer.
 
     Args:
         load: Loads a part by name.
 
     Attributes:
         awake: This node's consensus member, once the part has started.
-        founding: Decides whether this node founds the group.
+        founding: Decides whether this node bootstraps the group.
         members: The cluster, by node id.
-        first_voters: The voters of a new group. They travel with its id, so that they can elect without the founder.
-        is_retiring: Whether this node hands its votes and copies over.
+        first_voters: The voters of a new group. They are gossiped with its id, so that they can elect a leader without
+            the bootstrapper.
+        is_retiring: Whether this node is handing its votes and replicas over.
         foreign: Members that belong to a cluster with another id.
         restrict: Returns a member's access check, or None for an unrestricted member. Without it, all members are
             unrestricted.
@@ -77,7 +79,7 @@ class LazyConsensus:
         self._loop = loop
         self._load = load
         self._has_app = False
-        self._may_visit = False  # until the node has met the members, and has decided
+        self._may_visit = False  # whether it is still undecided if this node is a visitor
         self._visits = False
         self._problems: dict[str, str] = {}
         self._stood: tuple[str, int, tuple[str, ...], bool] = ("", 0, (), False)
@@ -85,7 +87,10 @@ class LazyConsensus:
         self._tasks = TaskSet()
 
     def note_purpose(self, *, has_app: bool, is_command: bool) -> None:
-        """Note, before `start`, whether the node runs an app, and whether `fdn run` has started it."""
+        """Record, before `start`, whether the node runs an app, and whether `fdn run` has started it.
+
+        A node that does neither, and has no role in storage, may be a visitor: a short-lived member that avoids a vote.
+        """
         settings = self.settings
         self._has_app = has_app and not settings.data_dir
         self._may_visit = not (
@@ -94,7 +99,7 @@ class LazyConsensus:
         self._visits = self._may_visit and settings.joins
 
     def start(self) -> None:
-        """Gossip this node's standing, and follow the views of the control plane."""
+        """Gossip this node's Raft status, and follow the views of the control plane."""
         self.control.links.watch_rivals(self.founding.on_rival)
         self.founding.start(self.control.view().members)
         self.stand()
@@ -114,15 +119,15 @@ class LazyConsensus:
         return self.awake
 
     async def ask_store(self, request: str, payload: Any) -> Any:
-        """Answer a request of the key-value store with this node's own rights."""
+        """Execute a request to the key-value store with this node's own permissions, and return the reply."""
         return await (await self.member()).answer(request, payload)
 
     def answers(self) -> dict[str, Answer]:
-        """Return the system requests that do not load the part."""
+        """Return the handlers of the system requests that do not load the part."""
         return {"fdn.raft.aside": self._step_aside, "fdn.upgrade.confirm": self._confirm_upgrade}
 
     def _step_aside(self, aside: Any) -> None:
-        """Hold the log again, or not any more, whatever the autopilot would like."""
+        """Exclude this node from the log replicas, or admit it again. This overrides the autopilot's choice."""
         if self.settings.stateless and not aside:
             raise Conflict(f"node {self.identity.name} is stateless", hint="restart it without that setting first")
         self.identity.aside = bool(aside)
@@ -152,23 +157,23 @@ class LazyConsensus:
         """Store and gossip that this cluster holds another cluster's backup, for the advice when two groups meet."""
         if at > self.identity.restored_at:
             self.identity.restored_at = at
-            with contextlib.suppress(OSError):  # after a restart, the members tell it again
+            with contextlib.suppress(OSError):  # after a restart, the node learns it again from the members' gossip
                 self.identity.keep()
             self.stand(*self._stood)
 
     def retire(self, is_retiring: bool) -> None:
-        """Tell the members that this node takes no votes and copies, or that it takes them again."""
+        """Announce that this node accepts no votes and replicas, or that it accepts them again."""
         self.is_retiring = is_retiring
         self.stand(*self._stood)
 
     def on_join(self) -> None:
-        """A node without seeds joins a cluster after its start, and so may be a visitor."""
+        """Become a visitor if a lone node without a Raft group joins a cluster after its start, and may be one."""
         if self._may_visit and not self._visits and not self.identity.cluster_id and len(self.members) <= 1:
             self._visits = True
             self.stand(*self._stood)
 
     def keep(self, task: "asyncio.Task[None]") -> None:
-        """Cancel this one in the end, if it still runs."""
+        """Track a task, so that `close` cancels it."""
         self._tasks.keep(task)
 
     def close(self) -> None:
@@ -190,7 +195,7 @@ class LazyConsensus:
         self.stand(*self._stood)
 
     def stand(self, role: str = "", term: int = 0, voters: tuple[str, ...] = (), copies: bool = False) -> None:
-        """Tell the cluster, if anything of it is new; see `Standing`."""
+        """Gossip this node's Raft status, if it has changed. `Standing` describes the fields."""
         settings, self._stood = self.settings, (role, term, voters, copies)
         self.control.stand(
             Standing(
@@ -216,14 +221,14 @@ class LazyConsensus:
             )
         )
 
-    # -- the control plane tells
+    # -- control plane callbacks
 
     def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> bool:
         """Consume the messages of members with another cluster id, so that no part gets them."""
         return sender in self.foreign
 
     def on_lost(self, node: str, detail: str) -> None:
-        """Do nothing: a lost connection does not change this node's standing."""
+        """Do nothing: a lost connection does not change this node's Raft status."""
 
     def on_view(self, view: View) -> None:
         """Adopt the cluster id that members gossip, and note the members that gossip another one."""
@@ -251,6 +256,7 @@ class LazyConsensus:
             self.confirm(adopted(self.identity.confirmed, filter(self._may_confirm, telling)))
 
     def _may_confirm(self, member: Member) -> bool:
+        """Return whether a member's gossip counts for the confirmation of an upgrade."""
         if member.standing is None or member.node in self.foreign or member.status not in ("alive", "suspect"):
             return False
         if not member.standing.confirmed:
@@ -275,6 +281,7 @@ class LazyConsensus:
             done(decided["revision"], "")
 
     def _on_cluster_id(self, member: Member, cluster_id: str) -> None:
+        """Adopt a member's cluster id if this node has none. Otherwise record the member as a rival."""
         mine = self.identity.cluster_id
         if not mine:
             self.first_voters = member.standing.first_voters if member.standing else ()

@@ -1,7 +1,8 @@
-"""Opens a member's log on its storage thread, and says what to do when that fails.
+"""Opens a member's log on its storage thread, and decides whether it may be reopened after a failure.
 
-A write that finds no room is rolled back, and leaves the files as they were. So the log opens again once its disk has
-room. After any other failure, the system may have discarded written pages, and the node needs its operator.
+A write that fails on a full disk is rolled back, and leaves the files as they were. So the log is reopened once its
+disk has free space. After any other failure, the operating system may have discarded written pages, and the node needs
+its operator.
 """
 
 import asyncio
@@ -51,8 +52,8 @@ async def open_log(
 
     Args:
         identity: Names the node and its data directory.
-        founding: The configuration of a new log; empty for a member that is added to a group. It is dropped if
-            the node learns the id of another founder while the log opens.
+        founding: The configuration of a new log; empty for a member that is added to a group. It is dropped if the node
+            learns the cluster id of another bootstrapper while the log opens.
         cluster_id: The id of the group that `founding` belongs to.
         on_failure: Called when a later write fails.
         applied: Returns the term and index of the last applied entry, on any thread.
@@ -79,7 +80,7 @@ async def open_log(
         if identity.cluster_id not in ("", cluster_id):
             founding = Configuration()
         if not identity.has_log and _is_unused(opened) and opened.durable.snapshot.configuration != founding:
-            # A founding was overtaken, or cut short by a crash. Its voters must not serve under another group's id.
+            # A bootstrap lost a race, or was cut short by a crash. Its voters must not serve under another group's id.
             await thread.close()
             if folder is not None:
                 shutil.rmtree(folder / LOG_FOLDER)
@@ -98,7 +99,7 @@ async def open_log(
 
 
 def is_full_disk(error: StorageError) -> bool:
-    """Return whether a write has failed only for lack of room."""
+    """Return whether a write has failed only because the disk is full."""
     cause = error.__cause__
     if isinstance(cause, OSError):
         return cause.errno == errno.ENOSPC
@@ -106,7 +107,7 @@ def is_full_disk(error: StorageError) -> bool:
 
 
 async def await_room(folder: Path) -> None:
-    """Wait until a full disk has room for the log again."""
+    """Wait until a full disk has enough free space for the log again."""
     free_bytes = 0
     while free_bytes < _ROOM_BYTES:
         await asyncio.sleep(_ROOM_CHECK_S)

@@ -1,4 +1,4 @@
-"""The ways in which a member's log can be unusable, each worded with its remedy for `Standing.problems`."""
+"""The problem texts for a member whose log is unusable, each with its remedy. `Standing.problems` gossips them."""
 
 from typing import Final
 
@@ -24,7 +24,7 @@ _WAY_OUT: Final = "start the other voters; if none is left, stop all nodes and r
 
 
 def storage_problem(group: Group) -> str:
-    """The problem of a member whose disk hangs or whose Raft core has stopped; otherwise an empty string."""
+    """Return the problem of a member whose disk hangs or whose Raft core has stopped; otherwise ""."""
     if not group.is_stopped:
         return f"the disk has finished no write for {_HANG_S:g} s; check it" if group.disk_silent_s >= _HANG_S else ""
     change = group.status().history[-1]
@@ -36,7 +36,7 @@ def storage_problem(group: Group) -> str:
 
 
 def renewal_of(folder: str) -> str:
-    """The remedy for a log that is beyond repair."""
+    """Return the remedy for a log that is beyond repair."""
     return (
         f"move {folder} aside as a whole, and keep it until the node votes again: the node comes back as a new member "
         "and fetches the data from the other voters; restore a backup only if no other voter is left"
@@ -44,7 +44,7 @@ def renewal_of(folder: str) -> str:
 
 
 def old_log(evidence: str) -> str:
-    """The problem of a member whose log was rolled back or cut short."""
+    """Return the problem of a member whose log was rolled back or cut short."""
     return (
         f"the log of consensus is older than it was ({evidence}), so the node does not vote until it has caught up; "
         f"{_WAY_OUT}"
@@ -52,16 +52,16 @@ def old_log(evidence: str) -> str:
 
 
 def other_history(names: str) -> str:
-    """The problem of a member without a leader, while the logs cannot tell which history goes on."""
+    """Return the problem of a member without a leader, while the logs do not decide which history continues."""
     return f"the log of consensus has another history than that of {names}, as after a restore; {_WAY_OUT}"
 
 
 def storage_failed(detail: object) -> str:
-    """The problem of a member that cannot write its log."""
+    """Return the problem of a member that cannot write its log."""
     return f"the storage of consensus failed: {detail}; free or repair the disk, then restart the node"
 
 
 def problem_of(member: Member | None, *kinds: str) -> str:
-    """The first problem of these kinds that a member reports, or an empty string."""
+    """Return the first problem of these kinds that a member reports, or ""."""
     problems = {} if member is None or member.standing is None else member.standing.problems
     return next((problems[kind] for kind in kinds if kind in problems), "")

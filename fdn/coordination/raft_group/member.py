@@ -1,7 +1,10 @@
-"""This node's membership in consensus: its start, its copy of the log, and its route to the leader.
+"""This node's member of consensus: it wires up the requester, opens the Raft log, and routes messages.
 
-`fdn.coordination.founding.rule` decides which node founds the group; a node that holds a log continues with it. The
-leader's autopilot chooses the other holders. A member opens its log when the leader first writes to it.
+Every node that uses consensus has a `ConsensusMember`, and can send requests. Only a log replica, which is a voter or a
+learner, also has a `Group` and serves requests.
+
+`fdn.coordination.founding.rule` decides which node bootstraps the group; a node that has a stored log resumes with it.
+The leader's autopilot chooses the other replicas. Such a member opens its log when the leader first writes to it.
 """
 
 import asyncio
@@ -83,30 +86,30 @@ from fdn.values.entropy import random_bits, wall_ms
 __all__ = ("ConsensusMember",)
 
 _log = logging.getLogger("fdn.coordination.seat")
-_LEASE_BEATS: Final = 2  # so that it holds until the next heartbeat is answered, however late that is
+_LEASE_BEATS: Final = 2  # the leader's lease in heartbeat intervals; it must last until the next heartbeat's reply
 _GOODBYE_S: Final = 0.5
 _FOUNDING_S: Final = 0.5
-_AFTER_FAILURE_S: Final = 5.0  # before a log that could not be set aside is opened and judged again
-_ADMIT_LOSS_S: Final = 0.5  # after a lost link, so that a failing one causes no busy loop
-_DIRECT: Final = "\0"  # before a requester's id: its answers go over its direct link
+_AFTER_FAILURE_S: Final = 5.0  # before a log that could not be set aside is opened and checked again
+_ADMIT_LOSS_S: Final = 0.5  # the delay before a peer is notified of a lost link; it prevents a busy loop
+_DIRECT: Final = "\0"  # a prefix of a requester's id: the replies go over its direct link
 _UNUSED: Final = "it has not begun: consensus starts at its first use, such as `fdn kv put KEY VALUE`"
 _VOLATILE: Final = "; if they have ended without a data_dir, stop all nodes and start them again"
 
 
 class ConsensusMember:
-    """This node's share of the Raft group, with or without a log. It belongs to the control plane's loop.
+    """This node's side of the Raft group, with or without a log. It belongs to the control plane's loop.
 
     Args:
-        consensus: Knows the members, the settings and the data directory.
-        boottime: See `Group`.
-        wall: Seconds since 1970.
-        is_time_confirmed: Returns whether `wall` rests on more than this machine's clock.
+        consensus: Supplies the members, the settings and the data directory.
+        boottime: Returns seconds of a clock that advances while the machine sleeps.
+        wall: Returns the seconds since 1970.
+        is_time_confirmed: Returns whether `wall` is confirmed by more than this machine's clock.
 
     Attributes:
-        requester: For what this node itself asks.
-        retries: Gives failed queue items back to their workers.
-        leases: On which its locks stand.
-        group: This node's copy of the log, if it holds one.
+        requester: Sends this node's own requests.
+        retries: Returns failed job queue items to their workers.
+        leases: Keeps the sessions of this node's claims alive.
+        group: This node's replica of the log, if it holds one.
         sweeper: Deletes expired keys, if this node holds the log.
         incidents: The lost writes that this node knows of.
     """
@@ -132,9 +135,9 @@ class ConsensusMember:
         self._is_time_confirmed = is_time_confirmed
         self.sweeper: Sweeper | None = None
         self._me = NodeId(consensus.identity.node)
-        self._leader = ""  # as others say
+        self._leader = ""  # according to gossip
         self._term = 0
-        self._voters: tuple[str, ...] = ()  # as the leader said last
+        self._voters: tuple[str, ...] = ()  # according to the leader's latest gossip
         self._is_wanted = False
         self._said: tuple[Any, ...] = ()
         self._told_leader: NodeId | None = None
@@ -171,7 +174,7 @@ class ConsensusMember:
         )
         self.requester.on_overdue = lambda: self._probes.probe(self._known_voters())
         self._copy = KeysCopy(self.requester.ask, loop, rng, own.copy_bytes_max, self._stand_soon)
-        self._copiers: tuple[str, ...] = ()  # the nodes that follow commits to keep a copy
+        self._copiers: tuple[str, ...] = ()  # the nodes with a read replica, which want the change feed
         self._teller: NewsTeller | None = None
         self.leases = LeaseKeeper(consensus.identity.name, self.requester, loop, boottime, self._control.is_well)
         self._kv_requests = KvRequests(self.requester, loop, own.client_sessions_max, self.expiring)
@@ -182,10 +185,10 @@ class ConsensusMember:
     # -- life cycle
 
     async def start(self) -> None:
-        """Go on with the log, if there is one.
+        """Resume with the stored log, if there is one.
 
         Raises:
-            ConfigError: It cannot be used; says why.
+            ConfigError: The log cannot be used.
         """
         self.incidents.load()
         folder = self._identity.folder
@@ -208,7 +211,7 @@ class ConsensusMember:
             and group.status().role is RaftRole.LEADER
             and len(group.status().configuration.voters) > 1
         ):
-            with contextlib.suppress(Error):  # they will find out
+            with contextlib.suppress(Error):  # without a transfer, the other voters hold an election
                 await group.transfer(None, _GOODBYE_S)
 
     def give_up_voter(self, node: str) -> None:
@@ -229,7 +232,7 @@ class ConsensusMember:
         return change_before_stop(self._me, known, self._consensus.members)
 
     async def close(self) -> None:
-        """Let go of everything. A close that runs out of time still frees the log for the next start. Idempotent."""
+        """Close the log and all components. A cancelled close still frees the log for the next start. Idempotent."""
         try:
             await self._close()
         except asyncio.CancelledError:
@@ -268,13 +271,13 @@ class ConsensusMember:
         if self._thread is not None:
             await self._thread.close()
 
-    # -- what can be asked of it
+    # -- requests and properties
 
     async def answer(self, name: str, payload: Any) -> Any:
-        """Answer a system request.
+        """Serve a system request for Raft, a wait queue, a session or the key-value store.
 
         Raises:
-            Error: As the request says.
+            Error: The request has failed.
         """
         if name.startswith("fdn.raft."):
             return await self._raft_requests.answer(name, payload)
@@ -294,17 +297,17 @@ class ConsensusMember:
         return with_expiry(txn, ttl_s, self._wall())
 
     async def ask_member(self, node: str, request: str, payload: Any, timeout_s: float) -> Any:
-        """Pass a system request on to the leader, or to the relay that reaches it. Raises what the leader does."""
+        """Forward a system request to the leader, or to the relay that reaches it. The leader's errors are raised."""
         return await self._control.ask(self._detours.next_hop(node), request, payload, timeout_s)
 
     @property
     def me(self) -> NodeId:
-        """This node."""
+        """This node's id."""
         return self._me
 
     @property
     def cluster_id(self) -> str:
-        """Empty before consensus has begun."""
+        """The id of the Raft group; empty before the bootstrap."""
         return self._identity.cluster_id
 
     def takes_new_commands(self) -> bool:
@@ -313,19 +316,19 @@ class ConsensusMember:
         return self._identity.may_write("0.2.0") and not any(it.is_outdated for it in members if it.status != "left")
 
     def name_of(self, node: str) -> str:
-        """A node's name for people, or its id if it is not known."""
+        """Return a node's display name, or its id if the node is unknown."""
         member = self._consensus.members.get(node)
         return node if member is None else member.name
 
     def is_to_witness(self, node: str) -> bool:
-        """Whether a member says that it would hold no data."""
+        """Return whether a member reports that it is a witness, which would hold no data."""
         member = self._consensus.members.get(node)
         return member is not None and member.standing is not None and member.standing.witness
 
     # -- called by LazyConsensus
 
     def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> None:
-        """A member has sent something for this member."""
+        """Dispatch a member's message by its protocol: Raft, detour, rollback evidence, or requests and replies."""
         if protocol == RAFT:
             self._detours.heard(sender)
             if self.group is not None and self._rollback is not None:
@@ -333,7 +336,7 @@ class ConsensusMember:
                     self._rollback.ask(sender)
                 self.group.receive(NodeId(sender), body)
             elif self._identity.cluster_id and not self._settings.stateless:
-                self._open_soon()  # the leader wants us to hold the log
+                self._open_soon()  # the leader wants this node to hold the log
             return
         try:
             if protocol == DETOUR:
@@ -359,7 +362,7 @@ class ConsensusMember:
             self.requester.ask_again(sender)
 
     def on_lost(self, node: str, detail: str) -> None:
-        """The connection to a member ended, or it is held dead."""
+        """Handle the end of the connection to a member, or its being declared dead."""
         if self.group is not None:
             self._loop.call_later(_ADMIT_LOSS_S, self._admit_loss, node)
         if detail == UNDELIVERED:  # Raft and the commands have timers of their own
@@ -372,13 +375,13 @@ class ConsensusMember:
         self.requester.on_lost(node)
 
     def _admit_loss(self, node: str) -> None:
-        """Tell a member that answers may be lost. They take this node's link, so the member has noticed nothing."""
+        """Notify a member that replies may be lost. They travel on this node's link, so it has noticed nothing."""
         if not self._closed and self._is_up(node):
             self._detours.send(node, PROTOCOL, encode(Answers(())))
 
     def on_view(self) -> None:
-        """The cluster looks different."""
-        leader, term = "", 0  # not the last known term: a restore takes the terms back
+        """Handle a new membership view: update the leader, voters and read replicas, and bootstrap if that is due."""
+        leader, term = "", 0  # not the last known term: a restore lowers the terms
         copiers = []
         for member in self._consensus.members.values():
             standing = member.standing
@@ -399,28 +402,28 @@ class ConsensusMember:
         if self.group is None and (self._is_wanted or self._settings.expect):
             self._found_if_due()
         elif self._is_witness():
-            self._stand_soon()  # its log does not tell who votes: the leader does
+            self._stand_soon()  # a witness's log does not name the voters; the leader's gossip does
 
-    # -- routes, for the requester
+    # -- `LeaderRoutes`, for the requester
 
     def leader(self) -> str:
-        """See `fdn.coordination.requests.requester.LeaderRoutes`."""
+        """Return the leader that the local Raft core knows, or else the one from gossip; "" if there is none."""
         if self.group is not None and self.group.known_leader is not None:
             return self.group.known_leader
         return self._leader
 
     def holder(self, question: Question) -> str:
-        """See `fdn.coordination.requests.requester.LeaderRoutes`."""
+        """Return the node for a request that needs no leader: this node if it can serve it, or else a log replica."""
         wants_copy = question.about is QuestionKind.LOCAL_READ and not self._holds_data()
         if self._serves_reads() or (wants_copy and self._copy.serves(question.max_age_s)):
             return self._me
         able = [node for node in self._voters if node != self._me and self._has_data(node)]
         if question.about is QuestionKind.COPY and able:
-            return self._rng.choice(able)  # there may be many copies
+            return self._rng.choice(able)  # spread the load: there may be many read replicas
         return self.leader() or next(iter(able), "")
 
     def ask(self, node: str, questions: Sequence[Question]) -> bool:
-        """See `fdn.coordination.requests.requester.LeaderRoutes`."""
+        """Send requests to a node, which may be this node. Return False if there is no route to it now."""
         if node == self._me:
             self._on_questions(node, questions)
             return True
@@ -436,7 +439,7 @@ class ConsensusMember:
         )
 
     def why_not(self) -> str:
-        """See `fdn.coordination.requests.requester.LeaderRoutes`."""
+        """Describe why consensus is unavailable: missing voters, no leader, or no bootstrap yet; "" without a cause."""
         voters = self._known_voters()
         if voters:
             missing = [self.name_of(node) for node in voters if not self._is_up(node) or self._probes.is_silent(node)]
@@ -462,16 +465,17 @@ class ConsensusMember:
         return self._voters
 
     def begin(self) -> None:
-        """See `fdn.coordination.requests.requester.LeaderRoutes`."""
+        """Record that consensus is wanted, and bootstrap the group if that is due."""
         self._is_wanted = True
         if self.group is None and self._opening is None:
             self._found_if_due()
 
-    # -- founding
+    # -- bootstrap
 
     def _found_if_due(self) -> None:
+        """Apply the bootstrap rule: bootstrap here, request it of another node, or keep waiting."""
         if self._me in self._consensus.first_voters and not problem_of(self._consensus.members.get(self._me), STORAGE):
-            self._open_soon()  # the founder may have died before its first message
+            self._open_soon()  # the bootstrapper may have died before its first message
         if self._is_opening() or self._identity.cluster_id or self._closed:
             return
         decision = self._consensus.founding.decide()
@@ -483,12 +487,13 @@ class ConsensusMember:
         if self._is_opening():  # `back` has published a view, for which this method has run already
             return
         if self._settings.expect and self._founding_timer is None and not decision.voters:
-            self._founding_timer = self._loop.call_later(_FOUNDING_S, self._look_again)  # a seed's answer is no view
+            # poll, because a seed's reply causes no new view
+            self._founding_timer = self._loop.call_later(_FOUNDING_S, self._look_again)
         if decision.voters:
             self._opening = start_task(self._found(decision.voters), self._loop)
             self._opening.add_done_callback(self._on_opened)
         elif decision.founder:
-            self._control.send(decision.founder, PROTOCOL, encode(Questions(())))  # an empty batch asks it to found
+            self._control.send(decision.founder, PROTOCOL, encode(Questions(())))  # an empty batch requests a bootstrap
 
     def _is_opening(self) -> bool:
         return self._opening is not None
@@ -501,7 +506,7 @@ class ConsensusMember:
     async def _found(self, backers: Sequence[str]) -> None:
         cluster_id = new_cluster_id(wall_ms() / 1000)
         await self._open(first_voters(self._consensus, backers), cluster_id)
-        if self._identity.cluster_id == cluster_id:  # otherwise another node has founded while the log opened
+        if self._identity.cluster_id == cluster_id:  # otherwise another node has bootstrapped while the log opened
             self._consensus.confirm(self._identity.confirmed or founding_version(self._consensus.members.values()))
             _log.info("consensus of cluster %s begins here", cluster_id)
 
@@ -520,6 +525,7 @@ class ConsensusMember:
             self._consensus.report(STORAGE, storage_failed(error.__cause__ or error))
 
     async def _open(self, voters: Sequence[str], cluster_id: str, facts: HolderFacts | None = None) -> None:
+        """Open the log, and start the Raft member and the components that need a log. `voters` configures a new log."""
         is_founder = bool(voters) and not self._identity.cluster_id
         founding = Configuration(tuple(map(NodeId, voters)))
         thread, opened, state = await open_log(
@@ -582,7 +588,7 @@ class ConsensusMember:
         return (0, 0) if (group := self.group) is None else group.applied
 
     def _stand_aside(self, first: int, winner: LogSummary, facts: HolderFacts) -> None:
-        """Stop using a log of another history at once. Requests go to the other holders until an empty log is open."""
+        """Stop using a forked log at once, and replace it. Requests go to other replicas until an empty log is open."""
         if self._closed or self.group is None or self._opening is not None:
             return
         _log.warning("consensus: this node sets its log aside: %s has another history", self.name_of(winner.node))
@@ -626,7 +632,10 @@ class ConsensusMember:
             self._awaiting_room = start_task(self._rejoin_with_room(self._identity.folder), self._loop)
 
     async def _rejoin_with_room(self, folder: Path) -> None:
-        """Begin again from the stored log, as a new process would. Until then, the group has one spare voter less."""
+        """Restart from the stored log once the disk has free space, as a new process would.
+
+        Until then, the group has one working voter less.
+        """
         with contextlib.suppress(OSError):  # the disk has failed in another way, and the problem stays
             await await_room(folder)
             if self.group is not None and self._opening is None:
@@ -652,7 +661,8 @@ class ConsensusMember:
         if restrict is None:
             self._control.broadcast(PROTOCOL, body, self._copiers)
             return
-        for node in self._copiers:  # not along the trees: a forwarding node may lack permission to read it
+        # not along the broadcast trees: a forwarding node may lack permission to read the keys
+        for node in self._copiers:
             object_to = restrict(node)
             if object_to is None or object_to("read", beginning("")) is None:
                 self._control.send(node, PROTOCOL, body)
@@ -672,7 +682,7 @@ class ConsensusMember:
             self._control.tell(
                 LeaderChanged(changed.at, leader, self.name_of(leader), changed.term, changed.cause.value)
             )
-        # The core is in the middle of a step: what follows from this may ask it again.
+        # The core is in the middle of a step, and the reactions to this change may call it again.
         self._loop.call_soon(self._after_change)
 
     def _after_change(self) -> None:
@@ -686,11 +696,11 @@ class ConsensusMember:
             self._loop.call_soon(self._stand)
 
     def _stand(self) -> None:
-        """Tell the cluster where we stand, if that is new."""
+        """Gossip this node's Raft status if it has changed, and pin the links to the other log replicas."""
         role, term, voters = "", 0, tuple[str, ...]()
         self._report_problems()
         if self.group is not None and not self._holds_data():  # its disk has failed, or the leader has removed it
-            self.requester.on_lost(self._me)  # watches that wait here move to another holder
+            self.requester.on_lost(self._me)  # watches that wait here move to another replica
         if self._is_stopped():
             self._control.pin(())
         elif self._is_witness():
@@ -735,7 +745,7 @@ class ConsensusMember:
             self._stand()
 
     def _is_witness(self) -> bool:
-        """Whether this node votes, or would, and holds no data. Until its voice is first needed its log is empty."""
+        """Return whether this node is a witness. A witness's log is empty until its vote is first needed."""
         if self.group is None:
             return False
         known = self.group.configuration
@@ -748,22 +758,30 @@ class ConsensusMember:
         return known.may_lead(self._me) or self._me in known.learners
 
     def _serves_reads(self) -> bool:
-        """Whether this log may answer. It may not while a peer disputes it, or before it has met a running leader."""
+        """Return whether this log may serve requests.
+
+        Until this member has known a leader, it may not if a peer has another history. Nor may it if a leader is
+        running and the check for a rollback is unfinished.
+        """
         if self.group is None or self._rollback is None or not self._holds_data():
             return False
         if self.group.has_followed:
             return True
         return not self._rollback.rivals and not (self._leader and self.group.electable is not None)
 
-    # -- questions
+    # -- serving requests
 
     def _on_questions(self, sender: str, questions: Sequence[Question], reply_to: str = "") -> None:
+        """Serve a batch of requests from the log or the read replica, or refuse it.
+
+        An empty batch requests a bootstrap.
+        """
         if not questions:
             self.begin()
             return
         member = self._consensus.members.get(sender)
         if member is not None and member.status == "dead":
-            return  # no answer would reach it, so it must not keep its sessions and locks alive
+            return  # no reply would reach it, so it must not keep its sessions and locks alive
         if self._consensus.restrict is not None:
             questions = self._allowed(sender, questions, self._consensus.restrict(sender))
         if self._responder is not None and self._serves_reads():
@@ -777,7 +795,7 @@ class ConsensusMember:
     def _allowed(
         self, sender: str, questions: Sequence[Question], object_to: Callable[[str, str], Error | None] | None
     ) -> Sequence[Question]:
-        """Those that a member may ask; it is told why it may not ask the others."""
+        """Return the requests that a member is permitted to make, and refuse the others with the reason."""
         if object_to is None:
             return questions
         allowed = []

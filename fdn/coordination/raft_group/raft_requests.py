@@ -1,6 +1,6 @@
 """The system requests behind `fdn raft`: a member's Raft status, and an operator's changes to the group.
 
-System requests on `coordination`; those that only the leader can answer are passed on to it.
+They arrive on the `coordination` channel. A request that only the leader can serve is forwarded to it.
 """
 
 import asyncio
@@ -25,18 +25,18 @@ _OF_THE_LEADER: Final = frozenset({"fdn.raft.peers", "fdn.raft.transfer", "fdn.r
 
 
 class RaftRequests:
-    """Answers the `fdn.raft.*` requests. It belongs to the control plane's loop."""
+    """Serves the `fdn.raft.*` requests. It belongs to the control plane's loop."""
 
     def __init__(self, member: "ConsensusMember", loop: asyncio.AbstractEventLoop) -> None:
         self._member = member
         self._loop = loop
 
     async def answer(self, name: str, payload: Any) -> Any:
-        """Answer one of them.
+        """Serve one request, and return the payload of its reply.
 
         Raises:
-            BadRequest: The payload is not what it takes.
-            Error: It cannot be done; says why.
+            BadRequest: The payload is invalid for this request.
+            Error: The request has failed.
         """
         member, given = self._member, payload or {}
         if not isinstance(given, dict):
@@ -56,7 +56,7 @@ class RaftRequests:
                 return self._peers(group.status())
             case "fdn.raft.transfer":
                 target = given.get("target")
-                if target != member.me:  # else it is done
+                if target != member.me:  # otherwise the target is the leader already
                     await group.transfer(None if target is None else NodeId(str(target)), _TIMEOUT_S)
                 return {"leader": await group.leader(_TIMEOUT_S)}
             case "fdn.raft.change":
@@ -139,7 +139,7 @@ class RaftRequests:
         return {"voters": after.voters, "learners": after.learners}
 
     async def _digest(self, group: Group) -> dict[str, Any]:
-        """BLAKE3 of the state, and at which index that is."""
+        """Return the BLAKE3 digest of the state machine, and the log index of that state."""
         index, pieces = group.machine.index, group.machine.dump()
         if group.status().role is RaftRole.STOPPED:
             raise Conflict("this member has stopped: its disk failed", hint="its log says more")

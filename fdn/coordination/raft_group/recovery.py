@@ -1,6 +1,8 @@
-"""Offline recovery after the permanent loss of a majority. It works on the surviving data directories of stopped nodes.
+"""Offline recovery after the permanent loss of a majority. It works on the data directories of stopped nodes.
 
-See `fdn.consensus.recovery` for what is lost, and what may turn out to have been done.
+`fdn raft recover` chooses the best surviving log, and makes its node the only member of a new group. The other
+directories then join that group. `fdn.consensus.recovery` explains which writes can be lost, and which unacknowledged
+writes can take effect.
 """
 
 import re
@@ -36,14 +38,14 @@ class Remnant:
 
 
 class Remains:
-    """Data directories, opened and locked while this is entered.
+    """The surviving data directories. As a context manager, it opens and locks them, and chooses the best log.
 
     Args:
-        folders: Of nodes that are stopped.
+        folders: The data directories of stopped nodes.
 
     Attributes:
-        best: Whose log goes furthest; None if nothing can, or need be, founded on these.
-        why_none: Why not.
+        best: The directory whose log goes furthest; None if a recovery from these is impossible or needless.
+        why_none: Why `best` is None.
     """
 
     def __init__(self, folders: Iterable[Path]) -> None:
@@ -82,7 +84,7 @@ class Remains:
             identity.release()
 
     def _survivor(self, stored: StoredLog) -> Survivor:
-        """Judge a log by the facts of all directories of its history, as its node would after a start."""
+        """Check a log for a rollback, as a starting node would: against the facts of all logs of its history."""
         mine, logs = stored.summary, [it.stored.summary for it in self._remnants]
         is_old = stored.facts.has_forked or any(
             evidence_against(stored.log, stored.facts.starts, it.stored.facts.reached.get(mine.node, Reached()))
@@ -93,7 +95,7 @@ class Remains:
         return survey(NodeId(mine.node), stored.durable, msgspec.structs.replace(mine, is_rolled_back=is_old))
 
     def reach(self) -> str:
-        """Say which log is the newest, and up to when its data reaches; empty if no directory holds data."""
+        """Describe which log is the newest, and when it was last written; "" if no directory holds data."""
         with_data = [it for it in self._remnants if it.identity.node not in it.stored.log.configuration.witnesses]
         if not with_data:
             return ""
@@ -106,7 +108,7 @@ class Remains:
         )
 
     def others(self) -> list[NodeIdentity]:
-        """Return the directories beside the chosen one, also those without a log.
+        """Return the directories other than the chosen one, including those without a log.
 
         Raises:
             ConfigError: A directory belongs to another cluster than the chosen one.
@@ -123,7 +125,7 @@ class Remains:
         return [identity for identity in self._visited if identity is not chosen]
 
     def survey(self) -> list[dict[str, Any]]:
-        """What each holds, for people."""
+        """Return a summary of each log, for the operator."""
         return [
             {
                 "name": each.identity.name,
@@ -139,10 +141,10 @@ class Remains:
 
 
 def recover_from(remnant: Remnant) -> str:
-    """Make this node the only member of a new cluster; returns the id of that.
+    """Make this directory's node the only member of a new cluster, and return that cluster's id.
 
     Raises:
-        ConfigError: It cannot be written.
+        ConfigError: The directory cannot be written.
     """
     cluster_id = new_cluster_id(time.time(), recovered=True)
     try:
@@ -156,7 +158,9 @@ def recover_from(remnant: Remnant) -> str:
 
 
 def follow_recovery(identity: NodeIdentity, cluster_id: str) -> None:
-    """Let a stopped node join a recovered cluster. It keeps its id, streams and copies, and fetches the log anew.
+    """Let a stopped node join a recovered cluster. It keeps its id, streams and leaderless data, but not its log.
+
+    The node fetches the log anew after its start.
 
     Raises:
         ConfigError: `cluster_id` is no id of a recovered cluster, or the directory cannot be written.

@@ -2,11 +2,15 @@
 
 Raft assumes that a disk never forgets. A restore breaks that assumption in two ways:
 
-- The log is *old*. The holders share facts about each other, and a starting member asks for them before it votes.
-  A rolled-back member votes again after a linearizable read, which proves that it holds every committed entry.
-- The log has *another history*. Every Raft message names its sender's last leadership. A member that ends in another
-  one accepts the message only after it has compared the logs. The sender's summary travels ahead, so this costs no
-  round trip. Neither messages nor facts cross a fork.
+- The log is *old* (rolled back). The log replicas share facts about each other's progress, and a starting member
+  requests them before it votes. A rolled-back member votes again after a linearizable read, which proves that it holds
+  every committed entry.
+- The log has *another history* (it has forked). Every Raft message names the last leadership in its sender's log. If
+  the receiver's log ends in another leadership, it accepts the message only after comparing the logs. The sender's
+  summary travels ahead of the message, so this costs no round trip. Neither messages nor facts cross a fork.
+
+A log is *in doubt* from the member's start until these checks have passed. Meanwhile `Group.electable` restricts the
+member's votes.
 """
 
 import asyncio
@@ -42,30 +46,34 @@ __all__ = ("ACKNOWLEDGED", "RollbackGuard")
 
 ACKNOWLEDGED: Final = "fdn.acknowledged"
 _TICK_S: Final = 1.0  # changed facts are shared and stored at this interval
-_PATIENCE_ELECTIONS: Final = 4  # election timeouts for which a starting member waits for silent holders
+_PATIENCE_ELECTIONS: Final = 4  # election timeouts for which a starting member waits for silent replicas
 _CONFIRM_S: Final = 5.0
 
 
 class _Exchange(msgspec.Struct, frozen=True, array_like=True):
+    """A message of the protocol `ACKNOWLEDGED`: the sender's facts about all replicas, and a summary of its log."""
+
     reached: dict[str, Reached]
     wants_answer: bool
-    last_entry: tuple[Count, Count]  # of the sender's log
+    last_entry: tuple[Count, Count]  # the term and index of the last entry in the sender's log
     is_rolled_back: bool
     halves: tuple[tuple[str, ...], ...] = ()  # the voters that the sender's log names
     summary: LogSummary | None = None  # older releases send and read only the fields above
 
 
 class RollbackGuard:
-    """Decides whom one holder of the log hears and elects. It belongs to the control plane's loop.
+    """Decides whose Raft messages a log replica accepts, and for whom it may vote.
+
+    It belongs to the control plane's loop.
 
     Args:
-        consensus: Knows the members and the data directory.
-        group: This member's log.
-        send: Sends a peer, protocol and body; returns whether a link took the message.
-        is_witness: Whether this member holds no data. A witness cannot catch up, so it is not judged.
+        consensus: Supplies the members and the data directory.
+        group: This node's Raft member.
+        send: Takes a peer, a protocol and a body; returns whether a link accepted the message.
+        is_witness: Whether this member holds no data. A witness cannot catch up, so it is not checked for a rollback.
         on_changed: Called when `evidence` has changed.
         stand_aside: Discards the log. It takes the index of the fork, the winner, and the facts for the empty log.
-        incidents: Shows the losses that this member finds.
+        incidents: Reports the losses that this member finds.
 
     Attributes:
         evidence: Why this member counts as rolled back; empty if it does not.
@@ -97,13 +105,13 @@ class RollbackGuard:
         self._reached: dict[str, Reached] = {}
         self._shared: dict[str, Reached] = {}
         self._saved = HolderFacts(None, {})
-        self._summaries: dict[str, LogSummary] = {}  # the latest of each running peer
-        self._answers: dict[str, LogSummary] = {}  # those that came while this log was in doubt
-        self._told: dict[str, int] = {}  # the identity of this log in the latest summary for each peer
+        self._summaries: dict[str, LogSummary] = {}  # the latest summary of each running peer
+        self._answers: dict[str, LogSummary] = {}  # the summaries that arrived while this log was in doubt
+        self._told: dict[str, int] = {}  # by peer: this log's identity in the latest summary sent to it
         self._asked_at: dict[str, float] = {}
         self._lead: tuple[str, int, float] = ("", 0, 0.0)  # a peer, its term, and when it first claimed to lead
         self._waits_until = math.inf
-        self._lost_entry: tuple[int, int] = NO_ENTRY  # acknowledged here, and missing in the whole group
+        self._lost_entry: tuple[int, int] = NO_ENTRY  # acknowledged by this member, but missing in the whole group
         self._has_forked = False
         self._gave_way: tuple[int, Tenure] | None = None
         self._saving: asyncio.Task[None] | None = None
@@ -113,7 +121,7 @@ class RollbackGuard:
         self.rivals: set[str] = set()
 
     def start(self, *, is_new: bool, facts: HolderFacts | None = None) -> None:
-        """Begin to ask. `is_new` says that the log was just created, and `facts` replace the stored ones."""
+        """Start the checks. `is_new` means that the log was just created; `facts` replace the stored facts."""
         self._group.accepts = self._accepts
         self._group.before_send = self._introduce
         if facts is None:
@@ -144,7 +152,7 @@ class RollbackGuard:
         self._file = None
 
     def on_message(self, sender: str, body: msgspec.Raw | bytearray) -> None:
-        """Take a message of the protocol `ACKNOWLEDGED`.
+        """Handle a peer's facts and summary: discard this log if it loses a fork, and otherwise merge the facts.
 
         Raises:
             ValueError: The message is malformed.
@@ -171,20 +179,21 @@ class RollbackGuard:
             self._merge(message.reached)
         leads_alone = self._group.is_only_voter and self._group.known_leader == self._me
         if message.summary is None and leads_alone and self.evidence and told.voters - {self._me}:
-            self._has_forked = True  # an older release tells no lineage, and would take this log for its own
+            self._has_forked = True  # an older release reports no lineage, and would mistake this log for its own
             self._group.give_up()
-        if self.evidence or not is_after_election:  # a sync would delay the first commit, and the next tick saves
+        # an fsync would delay the first commit, and the next tick saves anyway
+        if self.evidence or not is_after_election:
             self._save_soon()
         if message.wants_answer:
             self._tell(sender, wants_answer=False)
         if message.is_rolled_back and self._group.known_leader == self._me:
-            self._group.lost(NodeId(sender))  # makes the leader look for the end of that log again
+            self._group.lost(NodeId(sender))  # makes the leader probe for the end of that log again
         if self._group.electable is not None:
             self._answers[sender] = told
             self.ask(sender)
 
     def summary(self) -> LogSummary:
-        """Return what this member tells of its log."""
+        """Return the summary of this member's log that its peers receive."""
         group = self._group
         if self._has_forked:  # a stopped log is never the newest
             return LogSummary(node=self._me, last_entry=NO_ENTRY, halves=((self._me,),), is_rolled_back=True)
@@ -196,10 +205,11 @@ class RollbackGuard:
         )
 
     def ask(self, contact: str = "") -> None:
-        """Ask the holders that have not answered, and let this member vote once none is left.
+        """Request the facts of the replicas that have not replied, and let this member vote once all have.
 
         Args:
-            contact: A holder that has just sent a message. The wait for silent holders begins with the first contact.
+            contact: A replica that has just sent a message. The timeout for silent replicas begins with the first
+                contact.
         """
         if self._group.electable is None:
             return
@@ -219,7 +229,7 @@ class RollbackGuard:
             self._request(node)
 
     def share(self) -> None:
-        """Store the facts that have changed. The leader also sends them to the other holders."""
+        """Store the facts that have changed. The leader also sends them to the other replicas."""
         self._sample()
         if self._reached != self._shared and self._group.known_leader == self._me:
             self._tell_all()
@@ -237,9 +247,10 @@ class RollbackGuard:
         for node in sorted(self.rivals):
             self._request(node)
 
-    # -- another history
+    # -- a forked log
 
     def _has_kept_lead(self, told: LogSummary) -> bool:
+        """Return whether a rival has claimed to lead for longer than a leader could without a majority."""
         if told.leader != told.node or told.node not in self.rivals:
             return False
         now = self._loop.time()
@@ -249,11 +260,12 @@ class RollbackGuard:
         return now - self._lead[2] > patience_s + STARVED_PATIENCE_S
 
     def _introduce(self, peer: str) -> None:
+        """Send this log's summary ahead of a Raft message, unless the peer has a current one."""
         if self._told.get(peer) != self._group.log.identity:
             self._tell(peer, wants_answer=False)
 
     def _accepts(self, sender: str, message: Message) -> bool:
-        """Whether Raft may see a message. Raft repeats a dropped one, and a new summary arrives meanwhile."""
+        """Return whether Raft may see a message. Raft resends a dropped one, and a new summary arrives meanwhile."""
         if not message.history:
             return True  # from an older release
         told, mine = self._summaries.get(sender), self.summary()
@@ -263,7 +275,7 @@ class RollbackGuard:
         return not (isinstance(message, PreVote | RequestVote) and distrusts(mine, told, self._summaries.values()))
 
     def _heirs(self) -> tuple[str, ...]:
-        """The members that hold the history to which this one gave way, and so all that it has acknowledged of it."""
+        """Return the members that hold the winning history, and so all of it that this member has acknowledged."""
         if self._gave_way is None:
             return ()
         index, tenure = self._gave_way
@@ -276,10 +288,10 @@ class RollbackGuard:
             if it.last_entry[1] >= index and (tenure.term, tenure.nonce) in ((at.term, at.nonce) for at in it.lineage)
         )
 
-    # -- an old log
+    # -- a rolled-back log
 
     def _ahead(self) -> tuple[str, ...]:
-        """The members that get the first chance to lead, because this log lacks their committed entries.
+        """Return the members that get the first chance to lead, because this log lacks their committed entries.
 
         The facts lag by a tick, so a majority of old logs may not know that they are old.
         """
@@ -290,6 +302,7 @@ class RollbackGuard:
         return tuple(it.node for it in peers if it.last_entry[1] >= committed)
 
     def _judge(self, mine: Reached) -> None:
+        """Mark this log as rolled back if it is behind the progress that is known of this member."""
         if self.evidence or self._has_forked or self._is_witness() or self._timer.cancelled():
             return
         known = Reached(mine.starts) if mine.entry <= self._lost_entry else mine
@@ -297,12 +310,20 @@ class RollbackGuard:
             self._doubt(evidence, known.entry)
 
     def _doubt(self, evidence: str, entry: tuple[int, int]) -> None:
+        """Stop voting because of `evidence`, and start catching up.
+
+        `entry` is the last one known to be acknowledged.
+        """
         self.evidence = evidence
         self._group.electable = ()
         self._catching_up = start_task(self._catch_up(entry), self._loop)
         self._on_changed()
 
     async def _catch_up(self, entry: tuple[int, int]) -> None:
+        """Retry a linearizable read until it succeeds, and vote again.
+
+        Record an incident if `entry` is still missing.
+        """
         self._tell_all()
         pause_s = self._consensus.settings.consensus.election_timeout_s
         await repeat(lambda: self._group.confirm(_CONFIRM_S), pause_s, when=any_error)
@@ -318,7 +339,10 @@ class RollbackGuard:
         self._on_changed()
 
     def _may_lead_alone(self) -> bool:
-        """Whether no running holder knows of further voters. The only voter needs no vote, so `electable` misses it."""
+        """Return whether no running replica knows of further voters.
+
+        The only voter needs no other vote, so `electable` alone does not restrain it.
+        """
         voters = self._running_voters()
         if self.evidence:
             return not voters and not any(it.voters - {self._me} for it in self._answers.values())
@@ -331,6 +355,7 @@ class RollbackGuard:
         return [node for node in self._holders() if roles.get(node) in ("leader", "voter")]
 
     def _admit(self) -> None:
+        """End the doubt: let this member vote freely, and count this start."""
         self._group.electable = None
         self._gave_way = None
         self._answers.clear()
@@ -341,7 +366,7 @@ class RollbackGuard:
     # -- the facts
 
     def _holders(self, contact: str = "") -> list[str]:
-        """The other holders that may be running. An old log may not name them all, so their records count too."""
+        """Return the other replicas that may be running. An old log may not name them all, so gossip counts too."""
         members = self._consensus.members.values()
         holders = {it.node for it in members if it.standing is not None and it.standing.role}
         gone = {it.node for it in members if it.status in ("dead", "left")}
@@ -353,6 +378,7 @@ class RollbackGuard:
         self._merge({node: Reached(entry=entry) for node, entry in self._group.acknowledged().items()})
 
     def _merge(self, reached: dict[str, Reached]) -> None:
+        """Merge reported progress into the known progress, by maximum, and check this member's own log against both."""
         merged = {}
         for node in sorted({*self._group.configuration.members, self._me}):
             known, told = self._reached.get(node, Reached()), reached.get(node, Reached())
@@ -364,7 +390,7 @@ class RollbackGuard:
         self._reached = merged
 
     def _is_possible(self, entry: tuple[int, int]) -> bool:
-        """Whether an entry may belong to this history. One of a lost history would hide later facts for good."""
+        """Return whether an entry may belong to this history. One of a lost history would hide later facts for good."""
         group = self._group
         if self.evidence or not group.working_leader or group.log.holds(*entry):
             return True

@@ -1,4 +1,4 @@
-"""Carries out the storage effects of a Raft core on the storage thread: log writes and snapshots."""
+"""Executes the storage effects of a Raft core on the storage thread: log writes and snapshots."""
 
 import logging
 from collections.abc import Callable
@@ -37,7 +37,7 @@ _T = TypeVar("_T")
 
 
 class GroupStorage(Protocol):
-    """What a group needs of `fdn.runtime.loops.storage_thread.StorageThread`."""
+    """The methods of `fdn.runtime.loops.storage_thread.StorageThread` that a `Group` needs."""
 
     def write(self, write: Write, done: Callable[[], None] = lambda: None) -> None: ...
 
@@ -51,7 +51,7 @@ class StorageDriver:
 
     Args:
         machine: The state that snapshots save and restore.
-        give: Passes each result to the Raft core.
+        give: Feeds each result to the Raft core.
     """
 
     def __init__(
@@ -61,10 +61,10 @@ class StorageDriver:
         self._machine = machine
         self._limits = limits
         self._give = give
-        self._restoring: Snapshot | None = None  # the newest that was to be loaded
+        self._restoring: Snapshot | None = None  # the newest snapshot whose load was requested
 
     def persist_within(self, wait_s: float, effect: Persist) -> bool:
-        """Start a write. Returns True if it finished within `wait_s`; the caller then tells the core."""
+        """Start a write. Return True if it has finished within `wait_s`; the caller then notifies the core."""
         return self._storage.write_within(wait_s, effect, lambda: self._give(Persisted(effect.token)))
 
     def carry_out(self, effect: Persist | StoreChunk | Compact | TakeSnapshot | ReadChunk | Restore) -> None:
@@ -92,13 +92,13 @@ class StorageDriver:
 
     def _load(self, snapshot: Snapshot, token: int) -> None:
         self._give(Persisted(token))
-        if not snapshot.size:  # a witness's
+        if not snapshot.size:  # a witness's snapshot is empty
             self._give(Restored(snapshot.index))
             return
 
         def loaded(state: MachineState | StorageError) -> None:
             if snapshot is not self._restoring:
-                return  # a newer one has come meanwhile, and may have taken this one's file away
+                return  # a newer snapshot has arrived, and may have deleted this one's file
             if isinstance(state, StorageError):
                 self._give(PersistFailed(str(state)))
                 return
@@ -116,10 +116,10 @@ class StorageDriver:
 
 
 def state_of(files: Storage, snapshot: Snapshot, limits: MachineLimits) -> MachineState:
-    """What a snapshot holds. It takes long if there is much, and so is not for the loop.
+    """Read the state in a snapshot. This blocks for long on a large state, so never call it on the loop.
 
     Raises:
-        LogCorrupted: It is not there, or cannot be read.
+        LogCorrupted: The snapshot is missing, or cannot be read.
     """
     try:
         return read_state(files.read_snapshot(snapshot), limits)

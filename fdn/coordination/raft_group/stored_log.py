@@ -1,7 +1,8 @@
-"""Work on a log that no Raft member has open: its summary, and its replacement by an empty log. All of it blocks.
+"""Offline work on a log that no Raft member has open: its summary, and its replacement by an empty log.
 
-`set_aside` empties the log last, in one transaction. After a crash before that step, the member finds the
-fork again and repeats the steps under the same names. The folder of the log never vanishes, so the node keeps its id.
+All functions here block. `set_aside` empties the log last, in one transaction. After a crash before that step, the
+member finds the fork again, and repeats the steps under the same names. The folder of the log never vanishes, so the
+node keeps its id.
 """
 
 import contextlib
@@ -26,14 +27,14 @@ from fdn.runtime.membership.identity import ACKNOWLEDGED_FILE, LOG_FOLDER
 __all__ = ("FORMER_LOG", "UNCOMPARED", "StoredLog", "compare_former_log", "set_aside")
 
 FORMER_LOG: Final = f"{LOG_FOLDER}.before-recovery"
-UNCOMPARED: Final = "uncompared"  # a file in the former log, until its writes were looked for in the recovered log
+UNCOMPARED: Final = "uncompared"  # a marker file in the former log, until that log was compared with the recovered one
 
 
 class StoredLog:
     """An opened log with its facts. Its methods raise `StorageError` or `OSError`.
 
     Attributes:
-        written_at: The time of the last entry, for people.
+        written_at: The time of the last entry, formatted for display.
     """
 
     def __init__(self, path: Path, node: str) -> None:
@@ -45,7 +46,7 @@ class StoredLog:
         self.facts = read_facts(path / Path(ACKNOWLEDGED_FILE).name)
         self.summary = summary_of(node, self.log, self.durable.term, opened.applied, self.facts.reached)
         self.written_at = _shown(opened.written_ms)
-        if not opened.written_ms:  # an older release has stored no time, and a copy may have renewed that of the file
+        if not opened.written_ms:  # an older release has stored no time, and copying may have updated the file's mtime
             self.written_at = f"{_shown(int((path / 'mark').stat().st_mtime * 1000))} or earlier"
 
     def close(self) -> None:
@@ -68,7 +69,10 @@ class StoredLog:
         write_incident(self._path.parent, name, LogIncident("diverged", text), keys)
 
     def _changed_keys(self, first: int) -> list[str]:
-        """Replay the log, and return the user's keys first. A snapshot shows no deleted key."""
+        """Replay the log, and return the keys changed from index `first` on, with the user's keys first.
+
+        A key that was deleted before the snapshot is not found.
+        """
         machine = Machine(MachineLimits())
         if self.log.snapshot.size:
             machine.take(state_of(self.storage, self.log.snapshot, MachineLimits()))

@@ -1,4 +1,4 @@
-"""Removes a retiring node from the consensus group: one membership change at a time, as the leader confirms each."""
+"""Removes a retiring node from the Raft group, by one membership change at a time, each confirmed by the leader."""
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -20,7 +20,7 @@ _VOTE: Final = "the vote in consensus"
 
 
 async def hand_over_vote(member: "ConsensusMember", consensus: "LazyConsensus") -> Sequence[PendingMove]:
-    """Ask the leader for the next change. The result is empty when the group no longer lists this node."""
+    """Request the next change from the leader. The result is empty when the group no longer lists this node."""
     if member.group is None and not consensus.identity.has_log:
         return ()
     what = _VOTE
@@ -49,7 +49,7 @@ def next_step(
 
     Args:
         me: This node's id.
-        roles: The role of each holder of the log, by node id.
+        roles: The role of each log replica, by node id.
         members: The cluster, by node id.
         voters_target: The number of voters that the cluster wants.
     """
@@ -72,7 +72,7 @@ def next_step(
 
 
 def safety_of_stop(me: str, voters: Collection[str], members: Mapping[str, Member]) -> StopSafety:
-    """Return whether the other living voters form a majority, and whether one of the voters stores the log."""
+    """Return what stopping this node would cost: the majority of the voters, or the last log on a disk."""
     if me not in voters:
         return StopSafety()
     others = [members.get(node) for node in voters if node != me]

@@ -1,4 +1,4 @@
-"""The requests of a `Requester` as coroutines, for code on the control plane's loop."""
+"""Coroutine wrappers for the callback API of `Requester`, for code on the control plane's loop."""
 
 import asyncio
 import functools
@@ -19,7 +19,7 @@ _encode = msgspec.msgpack.Encoder().encode
 async def answer_to(
     requester: Requester, about: QuestionKind, question: Any, timeout_s: float, max_age_s: float = 0.0
 ) -> Answer:
-    """Send a question or a whole command, and return its answer. A refusal by the state machine raises its error."""
+    """Send a request or a complete command, and return its reply. A refusal by the state machine is raised."""
     body = encode_command(question) if about is QuestionKind.COMMAND else _encode(question)
     answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
     requester.ask(about, body, timeout_s, functools.partial(settle, answered), max_age_s)
@@ -30,7 +30,7 @@ async def answer_to(
 
 
 async def carry_out(requester: Requester, operation: Operation, timeout_s: float) -> Answer:
-    """Carry out an operation once, in the node's session."""
+    """Execute an operation at most once, in the node's session, and return its reply."""
     answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
     requester.do(operation, timeout_s, functools.partial(settle, answered))
     return await answered

@@ -1,7 +1,8 @@
-"""Sends a busy writer's commands from the user's loop straight to the leader, which saves two thread hand-overs.
+"""The fast path for a busy writer: commands go from the user's loop straight to the Raft leader.
 
-Only a command's first attempt goes this way. It has a number of the node's session like any other, so the control plane
-can take it over at any time, and repeat it. That happens after any error, lost connection, new leader or late answer.
+This saves two thread hand-overs per command. Only a command's first attempt takes this route. It has a sequence number
+of the node's session like any other, so the control plane can take it over at any time and retry it safely. That
+happens after any error, lost connection, new leader or late reply.
 """
 
 import asyncio
@@ -36,27 +37,27 @@ from fdn.transports.wire.handshake import Refused, Welcome
 
 __all__ = ("Command", "DirectCommands")
 
-_BUSY_BATCHES: Final = 8  # within `_IDLE_S`, from which a node opens a connection of its own to the leader
-_IDLE_S: Final = 10.0  # without a command, after which that connection closes
-_LOOK_S: Final = 0.25  # between two looks for late answers
-_LATE_S: Final = 0.25  # without an answer, after which the control plane repeats a command
+_BUSY_BATCHES: Final = 8  # this many batches within `_IDLE_S` make a node open a direct link to the leader
+_IDLE_S: Final = 10.0  # the direct link closes after this time without a command
+_LOOK_S: Final = 0.25  # the interval of the check for late replies
+_LATE_S: Final = 0.25  # the control plane retries a command after this time without a reply
 _TIMEOUT_S_MIN: Final = 1.0  # a shorter timeout could pass before the control plane has the command
-_PAUSE_S: Final = 10.0  # without a connection, after one has failed
-_BYTES_MAX: Final = 128 * 1024  # of the commands in one message; any frame limit is higher
+_PAUSE_S: Final = 10.0  # no new link is opened for this time after a link has failed
+_BYTES_MAX: Final = 128 * 1024  # for the commands in one message; every frame limit is higher
 _CORE: Final = int(Kind.CORE)
 _COMMAND: Final = QuestionKind.COMMAND
 
-Command = tuple["asyncio.Future[Answer]", Operation, float]  # with its timeout
+Command = tuple["asyncio.Future[Answer]", Operation, float]  # the last element is the timeout
 _Settle = Callable[[Sequence[tuple["asyncio.Future[Answer]", Answer | Error]]], None]
 
 
 class DirectCommands:
-    """One node's connection to the leader, on the user's loop. It owns that link.
+    """One node's direct link to the leader, on the user's loop. It owns that link.
 
     Args:
         requester: Lives on the control plane, in another thread.
-        settle: Gives answers to the callers, on the user's loop.
-        done_for: Returns what the control plane calls with the answer for a future.
+        settle: Delivers replies to the callers, on the user's loop.
+        done_for: Returns the callback with which the control plane delivers the reply for a future.
     """
 
     def __init__(
@@ -82,11 +83,11 @@ class DirectCommands:
         self._used_at = self._paused_until = -math.inf
 
     def __len__(self) -> int:
-        """Return the number of commands that wait for an answer on this connection."""
+        """Return the number of commands that wait for a reply on this link."""
         return len(self._sent)
 
     def try_send(self, commands: Sequence[Command]) -> bool:
-        """Send all of the commands, or none. Returns False if the control plane must send them."""
+        """Send all of the commands, or none. Return False if the control plane must send them."""
         requester, link, now = self._requester, self._link, self._now()
         session = requester.session
         if link is None or link.peer != requester.addressee:
@@ -104,7 +105,7 @@ class DirectCommands:
             try:
                 body = encode_command(Do(session.handle, sequence, acknowledged, operation))
             except (TypeError, ValueError, OverflowError):
-                break  # the control plane words the error
+                break  # the control plane reports the error
             size += len(body)
             if size > _BYTES_MAX or timeout_s < _TIMEOUT_S_MIN:
                 break
@@ -124,7 +125,7 @@ class DirectCommands:
         self._hang_up(math.inf)
         self._settle([(it.future, stopped_meanwhile()) for it in self._requester.take_direct()])
 
-    # -- the link tells
+    # -- link callbacks
 
     def on_link_open(self, link: Link, welcome: Welcome) -> None:
         if DIRECT_FEATURE not in welcome.features:
@@ -147,6 +148,7 @@ class DirectCommands:
                 self._on_answers(message.answers)
 
     def _on_answers(self, answers: Sequence[Answer]) -> None:
+        """Settle the successful replies here, and pass all others to the control plane."""
         settled, others = [], []
         for answer in answers:
             is_plain = answer.error is None and type(answer.result) is not Failure
@@ -164,7 +166,7 @@ class DirectCommands:
     def _prepare(self, now: float) -> None:
         """Count a batch that goes over the control plane, and dial the leader if there are many."""
         if self._link is not None:
-            self._give_up(0.0)  # another node leads
+            self._give_up(0.0)  # the leader has changed
         if now - self._used_at > _IDLE_S:
             self._used_at, self._batches = now, 0
         self._batches += 1
@@ -179,6 +181,7 @@ class DirectCommands:
         self._link.open()
 
     def _look(self) -> None:
+        """Abandon the link if a reply is late, or close it if it is idle."""
         now = self._now()
         if any(now - each.sent_at > _LATE_S for each in list(self._sent.values())):
             self._give_up()
@@ -188,7 +191,7 @@ class DirectCommands:
             self._timer = self._loop.call_later(_LOOK_S, self._look)
 
     def _give_up(self, pause_s: float = _PAUSE_S) -> None:
-        """Close the connection. The control plane repeats the commands that may be unanswered because of that."""
+        """Close the link. The control plane retries the commands whose replies may be lost with it."""
         if self._link is not None:
             self._host.post(self._requester.repeat_direct)
             self._hang_up(pause_s)

@@ -12,12 +12,12 @@ def closed() -> Error:
 
 
 def ended() -> Error:
-    """This node takes no part any more."""
+    """Return the error for a request to a node whose Raft member has stopped for good."""
     return Error("this node's part in consensus has ended", hint="see the node's log, then restart the node")
 
 
 def stopped_meanwhile() -> Error:
-    """Return the error for a request that this node's stop has ended."""
+    """Return the error for a request that was in flight when this node stopped."""
     return Error("this node stopped while a request to consensus was under way", maybe_carried_out=True, stopping=True)
 
 
@@ -31,7 +31,7 @@ def unknown(why: str) -> Error:
 
 
 def error_of(answer: RequestResult) -> Error:
-    """For an answer whose outcome is not `DONE`."""
+    """Return the error for a result whose outcome is not `DONE`."""
     detail = f": {answer.detail}" if answer.detail else ""
     if answer.outcome is RequestOutcome.UNKNOWN:
         return unknown(f"leadership ended{detail}")
@@ -43,7 +43,7 @@ def error_of(answer: RequestResult) -> Error:
             return Overloaded(f"consensus has too many requests under way{detail}", hint="ask again in a moment")
         case Refusal.NO_ANSWER | Refusal.TIMED_OUT | Refusal.NOT_CAUGHT_UP:
             return NoQuorum(f"consensus: {answer.refusal.value}{detail}", hint="are the voters running, and reachable?")
-        case Refusal.TRANSFERRING:  # every release repeats a request after this error
+        case Refusal.TRANSFERRING:  # every release retries a request after this error
             return NotLeader(f"consensus: {answer.refusal.value}{detail}", hint="ask the next leader", leader="")
         case Refusal.CHANGE_UNDER_WAY | Refusal.SUPERSEDED:
             return Conflict(f"consensus: {answer.refusal.value}{detail}", hint="ask again when that is done")

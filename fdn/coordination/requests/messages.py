@@ -1,7 +1,7 @@
-"""The requests that a node sends to the leader or to a holder of the log, and their answers.
+"""The requests that a node sends to the Raft leader or to a log replica, and their replies.
 
-Questions and answers travel in batches on `coordination`, as core messages `fdn.consensus`. Both are MessagePack
-arrays; fields are only ever appended, with defaults.
+Requests and replies travel in batches on the `coordination` channel, as core messages `fdn.consensus`. Both are
+MessagePack arrays. Members of different releases exchange them, so fields are only ever appended, with defaults.
 """
 
 import enum
@@ -40,13 +40,13 @@ PROTOCOL: Final = "fdn.consensus"
 
 
 class QuestionKind(enum.IntEnum):
-    """What a question is about, and so what its body holds."""
+    """The kind of a request, which determines what its body holds."""
 
-    COMMAND = 0  # to be put into the log: an encoded command
-    READ = 1  # an encoded `Get`, answered with all that was answered before
-    LEASE_READ = 2  # the same, under the leader's lease if it has one
-    LOCAL_READ = 3  # the same, of what the asked node holds
-    RENEW = 4  # a session's handle: its owner lives
+    COMMAND = 0  # an encoded command, to be appended to the log
+    READ = 1  # an encoded `Get`: a linearizable read
+    LEASE_READ = 2  # an encoded `Get`, served under the leader's lease if it has one
+    LOCAL_READ = 3  # an encoded `Get`, served from the receiver's own state, which may be stale
+    RENEW = 4  # the handle of a session to keep alive
     WATCH = 5  # an encoded `WatchFor`
     LINE = 6  # an encoded `LineFor`
     COPY = 7  # an encoded `CopyFor`
@@ -61,15 +61,16 @@ class WatchSet(msgspec.Struct, frozen=True, array_like=True):
 
 
 class WatchFor(msgspec.Struct, frozen=True, array_like=True):
-    """Which changes are wanted.
+    """A long poll for the changes of a key or prefix.
 
     Attributes:
-        key: Of this key, or of all that begin with it.
-        prefix: Which of both.
-        since: The first revision of interest; 0: from now on.
-        wait_s: How long to wait for one, if there is none.
+        key: The key or prefix to watch.
+        prefix: Whether `key` is a prefix.
+        since: The first revision of interest; 0 means from now on.
+        wait_s: How long to wait for a change, if there is none yet.
         instead: Replaces `key`, `prefix` and `wait_s`. A node of an earlier release ignores it.
-        skip: Asks for a page of one revision that exceeds a message: the number of its changes that have arrived.
+        skip: Requests a page of one revision that exceeds a message. It is the number of that revision's changes that
+            have arrived.
     """
 
     key: str
@@ -81,12 +82,15 @@ class WatchFor(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Changes(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """What changed, in order; the next question goes on at `next`.
+    """The reply to a watch request.
 
     Attributes:
-        compacted: The oldest revision that is still known, if that asked for is not any more; else 0.
+        changes: The changes, in order.
+        next: The `since` of the next request.
+        compacted: The oldest revision that is still known, if the requested revision is compacted; else 0.
         is_of_set: Whether these are the changes for `WatchFor.instead`.
-        nonces: Identify the history before the question's `since`, and before `next`; see `key_value.cursor`.
+        nonces: Identify the history before the request's `since`, and before `next`; see
+            `fdn.coordination.key_value.cursor`.
         skip: The `WatchFor.skip` of the revision's next page; 0 after its last page.
     """
 
@@ -102,11 +106,11 @@ OTHER_HISTORY: Final = Changes((), next=0, compacted=1)  # the watch's revision 
 
 
 class CopyFor(msgspec.Struct, frozen=True, array_like=True):
-    """What a copy of the keys lacks.
+    """A request for the data that a node's local replica of the key-value store lacks.
 
     Attributes:
-        revision: That it has; 0: it has nothing.
-        start: Of a copy that is being made: the first key that is wanted.
+        revision: The revision of the replica; 0 if it is empty.
+        start: During a full load: the first key of the next page.
     """
 
     revision: int
@@ -114,14 +118,14 @@ class CopyFor(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Copied(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """What changed since that revision; or the rows themselves, if that was too long ago.
+    """The reply to `CopyFor`: the changes since the replica's revision, or a page of entries for a full load.
 
     Attributes:
-        revision: With these changes the copy is of this one; of rows, the one at which they were read.
-        changes: In order, without what was before.
-        rows: In the order of their keys; None if changes will do.
-        next: Of rows, the key to go on with; empty if there are no more.
-        has_more: There are later changes already.
+        revision: The revision that the replica reaches with `changes`, or the revision at which `rows` were read.
+        changes: The changes in order, without their previous entries.
+        rows: A page of entries, sorted by key; None if `changes` suffice.
+        next: The `CopyFor.start` of the next page of entries; empty if there are no more.
+        has_more: Whether later changes exist already.
     """
 
     revision: int
@@ -132,24 +136,24 @@ class Copied(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Until(enum.IntEnum):
-    """What to wait for, of a line."""
+    """The condition for which a `LineFor` request waits."""
 
-    NOW = 0  # nothing: how it is
-    HELD = 1  # the claim holds, or has gone
-    GONE = 2  # the claim has gone
+    NOW = 0  # no wait: return the current state
+    HELD = 1  # the claim holds, or has ended
+    GONE = 2  # the claim has ended
     LEFT = 3  # no claim holds with the token
-    CHANGED = 4  # the line's `changed` differs; that of an unused line counts as 0
+    CHANGED = 4  # the wait queue's `changed` differs; that of an unused queue counts as 0
 
 
 class LineFor(msgspec.Struct, frozen=True, array_like=True):
-    """Which line is of interest, and when to answer.
+    """A request for the state of a wait queue: an immediate read, or a long poll for a condition.
 
     Attributes:
         kind: The kind of primitive.
-        name: Empty for all of this kind, as they are now.
+        name: The name of the primitive; empty for the current state of all primitives of this kind.
         until: The condition to wait for.
-        number: Of the claim, the token, or the change.
-        wait_s: How long to wait at most; the requester asks again.
+        number: The operand of `until`: a claim number, a fencing token, or the last known `changed`.
+        wait_s: The longest wait. The requester then sends a new request.
     """
 
     kind: ClaimKind
@@ -188,12 +192,12 @@ class LineShown(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LineIs(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """How it is; everything that was answered before the question is in it.
+    """The reply to `LineFor`: a linearizable snapshot of a claim, or of holders and waiters.
 
     Attributes:
-        met: What was waited for is so.
-        claim: Of HELD and GONE: the claim, if it is there.
-        lines: Of NOW and CHANGED.
+        met: Whether the awaited condition is true.
+        claim: For `HELD` and `GONE`: the claim, if it exists.
+        lines: For `NOW` and `CHANGED`: the state of each requested wait queue.
     """
 
     met: bool
@@ -202,22 +206,27 @@ class LineIs(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Question(msgspec.Struct, frozen=True, array_like=True):
-    """One question; its number is the requester's."""
+    """One request to consensus.
+
+    Attributes:
+        id: Chosen by the requester. The reply carries the same id.
+        about: The kind of request.
+    """
 
     id: int
     about: QuestionKind
     body: bytes
-    max_age_s: float = 0.0  # of a LOCAL_READ or COPY: how old it may be; 0 for any age
+    max_age_s: float = 0.0  # for LOCAL_READ and COPY: the staleness limit; 0 for any age
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True):
-    """One answer, or the error that takes its place, as in ERROR envelopes."""
+    """The reply to one request: a result, or an error that is encoded as in ERROR envelopes."""
 
     id: int
     result: TxnResult | Claim | Failure | Changes | LineIs | Copied | LogIndex | None = None
     error: dict[str, Any] | None = None
-    age_s: float = 0.0  # of a LOCAL_READ or COPY
-    totals: tuple[int, ...] = ()  # `TxnResult.totals`, if rows were cut
+    age_s: float = 0.0  # for LOCAL_READ and COPY: the staleness of the result
+    totals: tuple[int, ...] = ()  # `TxnResult.totals`, if the entries were truncated
 
     def txn_result(self) -> TxnResult:
         """Return the result of a transaction or read, with its totals."""
@@ -228,23 +237,23 @@ class Answer(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Questions(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A batch of the questions from one pass of the loop."""
+    """A batch of the requests from one pass of the loop."""
 
     questions: tuple[Question, ...]
-    is_direct: bool = False  # whether they came over the requester's direct link, which then takes the answers
+    is_direct: bool = False  # whether the batch came over the requester's direct link, on which the replies return
 
 
 class Answers(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A batch of answers. An empty one says that earlier answers may be lost, so the receiver asks again."""
+    """A batch of replies. An empty batch signals that earlier replies may be lost, so the receiver retries."""
 
     answers: tuple[Answer, ...]
 
 
 class News(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """What was committed lately, sent to all nodes that keep a copy of the keys.
+    """A batch of recently committed changes, broadcast to all nodes that keep a local replica of the keys.
 
     Attributes:
-        since: A copy at this revision or later reaches `revision` by applying `changes`.
+        since: A replica at this revision or later reaches `revision` by applying `changes`.
     """
 
     since: int
@@ -257,10 +266,10 @@ _decoder: msgspec.msgpack.Decoder[Questions | Answers | News] = msgspec.msgpack.
 
 
 def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> Questions | Answers | News:
-    """The message in these bytes.
+    """Decode one message.
 
     Raises:
-        ValueError: They hold none.
+        ValueError: The bytes are no valid message.
     """
     try:
         return _decoder.decode(data)

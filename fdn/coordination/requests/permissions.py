@@ -23,11 +23,11 @@ _lines = msgspec.msgpack.Decoder(LineFor)
 
 
 def objection(question: Question, object_to: Callable[[str, str], Error | None]) -> Error | None:
-    """Return why a request is denied, or None. A malformed request is left to the responder.
+    """Return the error that denies a request, or None. A malformed request is left to the responder.
 
     Args:
-        question: A member's.
-        object_to: Why that member may not do an act to something.
+        question: The request of a member.
+        object_to: Takes an action and its subject. Returns the error if the member lacks that permission.
     """
     try:
         acts = list(_acts(question))
@@ -37,6 +37,7 @@ def objection(question: Question, object_to: Callable[[str, str], Error | None])
 
 
 def _acts(question: Question) -> Iterator[tuple[str, str]]:
+    """Yield the action and the subject of each permission that a request needs."""
     if question.about in _READS:
         wanted = _gets.decode(question.body)
         yield "read", _keys(wanted.key, wanted.prefix)
@@ -52,7 +53,7 @@ def _acts(question: Question) -> Iterator[tuple[str, str]]:
         yield "hold", f"{line.kind.value}/{line.name or '>'}"
     elif question.about is QuestionKind.COMMAND:
         command = decode_command(question.body)
-        if isinstance(command, Do):  # the others are about sessions
+        if isinstance(command, Do):  # the other commands manage sessions
             yield from _of_operation(command.operation)
 
 
@@ -65,7 +66,7 @@ def _of_operation(operation: Operation) -> Iterator[tuple[str, str]]:
             for each in (*operation.then, *operation.otherwise):
                 match each:
                     case Get() if each.key in expiries and not each.prefix:
-                        pass  # the condition has demanded the right to read the expiry's key
+                        pass  # the condition already requires permission to read the key that expires
                     case Get() | Delete():
                         yield "read" if isinstance(each, Get) else "write", _keys(each.key, each.prefix)
                     case Put() | Add():

@@ -1,7 +1,11 @@
-"""Requests to consensus from any node: they find the leader, and are asked again when it changes.
+"""The client side of consensus on every node: it routes requests to the Raft leader, and retries them.
 
-What changes state goes through this node's session, so that a request which reaches two leaders is carried out once.
-Dissertation section 6.3. A session is opened with the first such request and renewed for as long as the node is well.
+A request is sent again after a change of leader, a lost connection or a missing reply, until its deadline. An operation
+that changes state carries a sequence number of this node's session. The state machine deduplicates by that number, so
+an operation that reaches two leaders is applied once (Raft dissertation, section 6.3).
+
+The session is opened with the first such operation, and renewed for as long as the node is not wedged. Local reads,
+watches and catch-up requests need no leader, and go to any log replica: a node that stores the Raft log.
 """
 
 import asyncio
@@ -37,43 +41,43 @@ from fdn.values.numbering import process_numbers
 __all__ = ("Done", "LeaderRoutes", "Requester", "SentCommand", "error_of", "new_handle")
 
 _log = logging.getLogger("fdn.coordination.asker")
-_LOOK_S: Final = 0.05  # between two looks at what is unanswered
-_ASK_AGAIN_S: Final = 1.0  # without an answer from one that seems to lead: the question, or the answer, was lost
-_LINE_AGAIN_S: Final = 12.0  # a question about a line waits at the leader for 10 s at most
-_AFTER_LOSS_S: Final = 2.0  # after which a waiting question is asked once more
+_LOOK_S: Final = 0.05  # the interval of the check of unanswered requests
+_ASK_AGAIN_S: Final = 1.0  # after this time without a reply, the request or its reply counts as lost
+_LINE_AGAIN_S: Final = 12.0  # a wait queue request waits at the leader for 10 s at most
+_AFTER_LOSS_S: Final = 2.0  # after a lost connection, a long poll is sent once more after this time
 _OVERDUE_S: Final = 0.2
 _STARVED_FACTOR: Final = 8
-_HINTS_MAX: Final = 3  # that one question follows without a pause
+_HINTS_MAX: Final = 3  # the leader hints that one request follows without a backoff
 _ASKED_ANYBODY: Final = frozenset(
     {QuestionKind.LOCAL_READ, QuestionKind.WATCH, QuestionKind.COPY}
-)  # any holder of the log can answer
+)  # any log replica can serve these
 _PATIENCE_S: Final = {QuestionKind.WATCH: math.inf, QuestionKind.LINE: _LINE_AGAIN_S}  # a watch has a near deadline
-_FOUNDING_S: Final = 120.0  # in which an operator starts the first nodes of a cluster, one after the other
-_RENEWALS: Final = 3  # of a session within its time
+_FOUNDING_S: Final = 120.0  # the time that an operator may need to start the first nodes of a cluster
+_RENEWALS: Final = 3  # per session TTL
 _RENEW_TIMEOUT_S: Final = 5.0
-_GOODBYE_S: Final = 0.25  # to end the session of a node that stops; else it ends by itself
+_GOODBYE_S: Final = 0.25  # for closing the session when the node stops; otherwise it expires
 _encode = msgspec.msgpack.Encoder().encode
 
 Done = Callable[[Answer | Error], None]
 
 
 class LeaderRoutes(Protocol):
-    """What a requester needs to know of the cluster, and how it reaches others."""
+    """The requester's view of the cluster, and its means of reaching other nodes."""
 
     def leader(self) -> str:
         """Return the leader that this node knows; empty if there is none."""
 
     def holder(self, question: Question) -> str:
-        """Return a holder of the log for requests that need no leader, preferably this node; empty if none is known."""
+        """Return a log replica for a request that needs no leader, preferably this node; "" if none is known."""
 
     def ask(self, node: str, questions: Sequence[Question]) -> bool:
-        """Send them, to this node itself too. False: there is no way there now."""
+        """Send requests to a node, which may be this node. Return False if there is no route to it now."""
 
     def why_not(self) -> str:
-        """Describe which voters are missing for a majority."""
+        """Describe which voters are missing for a majority; empty if none is."""
 
     def begin(self) -> None:
-        """Found consensus if it has never begun. Called when a request finds no leader."""
+        """Bootstrap the Raft group if it does not exist yet. Called when a request finds no leader."""
 
 
 class SentCommand(msgspec.Struct):
@@ -90,56 +94,69 @@ class SentCommand(msgspec.Struct):
 
 
 class _Asked:
+    """A request that awaits its reply, and the state of its retries.
+
+    Attributes:
+        sent_to: The node that got the latest attempt; empty if the request must be sent again.
+        times: The number of attempts that were sent.
+    """
+
     __slots__ = ("done", "ends_at", "is_direct", "patience_s", "question", "sent_at", "sent_to", "times")
 
     def __init__(self, question: Question, ends_at: float, done: Done) -> None:
         self.question = question
         self.ends_at = ends_at
         self.done = done
-        self.patience_s = _PATIENCE_S.get(question.about, _ASK_AGAIN_S)  # then it is asked again
+        self.patience_s = _PATIENCE_S.get(question.about, _ASK_AGAIN_S)  # the time from an attempt to its retry
         self.sent_to = ""
         self.sent_at = 0.0
         self.times = 0
         self.is_direct = False  # whether its only attempt came from the user's loop
 
     def lose(self) -> None:
-        """Note that the question has no way. Its next holder may still take this node for dead, and drop it."""
+        """Mark the request as unsent, and cap its retry interval: its next receiver may drop it.
+
+        That receiver may still consider this node dead.
+        """
         self.sent_to, self.patience_s = "", min(self.patience_s, _AFTER_LOSS_S)
 
     def rests_until(self) -> float:
-        """Return the time before which a request that waits at its holder needs no look; 0 for any other request."""
+        """Return the time before which a long poll that waits at its receiver needs no check; else 0."""
         return min(self.ends_at - _ASK_AGAIN_S, self.sent_at + self.patience_s) if self._is_waiting() else 0.0
 
     def _is_waiting(self) -> bool:
         return bool(self.sent_to) and self.patience_s > _ASK_AGAIN_S
 
     def is_overdue(self, now: float) -> bool:
+        """Return whether the reply is later than it would be in a healthy cluster."""
         if self._is_waiting():
             return self.ends_at - now < _ASK_AGAIN_S
         return self.times > 1 or now - self.sent_at > _OVERDUE_S
 
 
 class Requester:
-    """Sends one node's consensus requests, and repeats them until they are answered. It belongs to the control plane's
-    loop.
+    """Sends one node's consensus requests, and retries them until a reply arrives or their deadline passes.
+
+    It belongs to the control plane's loop.
 
     Args:
         name: This node's name, shown as the owner of its session.
         session_ttl_s: How long this node may be silent before its session ends.
-        unanswered_max: Questions under way; further ones are refused.
-        is_well: Whether the user's loop turns: the session of a node that is wedged is not renewed.
-        is_starved: Whether the machine lacks processors. Answers are then late, and repeating a question adds load.
-        is_unfounded: Whether this node has never heard of a group. An early failure is then no warning.
+        unanswered_max: The limit for requests in flight. Further requests are refused.
+        is_well: Whether the user's loop is running. The session of a wedged node is not renewed.
+        is_starved: Whether the machine is short of CPU. Replies are then late, and retries would add load.
+        is_unfounded: Whether this node has never known a Raft group. An early failure is then logged as no warning.
 
     Attributes:
-        on_told: Called behind the `done`s of answers that came together.
-        is_telling: True while a call of `on_told` is about to follow.
-        on_overdue: Called every 50 ms while an answer is overdue.
+        on_told: Called after the `done` callbacks of one batch of replies.
+        is_telling: True while a batch of replies is dispatched, so that a call of `on_told` will follow.
+        on_overdue: Called every 50 ms while a reply is overdue.
         session: This node's session, while it has one. Any thread may read this and the following attributes.
-        addressee: The node that got the latest question for the leader; empty after a change of leaders.
-        numbers: The ids of questions. They differ from those of a former process, whose answers may still arrive.
-        sent_directly: The commands of the user's loop, by id. The thread that pops a command must see to its answer.
-        done_for: Returns the `done` of such a command, for its future.
+        addressee: The node that got the latest request for the leader; empty after a change of leader.
+        numbers: Yields request ids. They differ from those of a former process, whose replies may still arrive.
+        sent_directly: The commands that the user's loop has sent, by id. The thread that pops a command must deliver
+            its reply.
+        done_for: Returns the `done` callback for the future of such a command.
     """
 
     def __init__(
@@ -174,7 +191,8 @@ class Requester:
         self._timer: asyncio.TimerHandle | None = None
         self.session: SessionRequests | None = None
         self._is_opening = False
-        self._held: collections.deque[tuple[Operation, float, Done]] = collections.deque()  # wait for the session
+        # operations that wait for a session, or for space in its window
+        self._held: collections.deque[tuple[Operation, float, Done]] = collections.deque()
         self._renewal: asyncio.TimerHandle | None = None
         self._closed = False
         self.on_told: Callable[[], None] = lambda: None
@@ -183,10 +201,10 @@ class Requester:
         self._started_at = loop.time()
         self._logged = ""  # the reason of the latest `NoQuorum`
 
-    # -- what is asked
+    # -- requests
 
     def ask(self, about: QuestionKind, body: bytes, timeout_s: float, done: Done, max_age_s: float = 0.0) -> None:
-        """Send a request to the leader. `done` is called once, and never within this call."""
+        """Send a request. `done` is called once with the reply or an error, and never within this call."""
         self._ask(about, body, self._loop.time() + timeout_s, done, max_age_s)
 
     def _ask(self, about: QuestionKind, body: bytes, ends_at: float, done: Done, max_age_s: float = 0.0) -> "_Asked":
@@ -207,7 +225,7 @@ class Requester:
         return Overloaded(f"{self._max} requests to consensus are unanswered", hint="ask again in a moment")
 
     def do(self, operation: Operation, timeout_s: float, done: Done) -> None:
-        """Have an operation carried out, once; `done` is called as for `ask`."""
+        """Execute an operation at most once, in the node's session. `done` is called as for `ask`."""
         self._do(operation, self._loop.time() + timeout_s, done)
 
     def _do(self, operation: Operation, ends_at: float, done: Done) -> None:
@@ -242,6 +260,7 @@ class Requester:
         done: Done,
         answer: Answer | Error,
     ) -> None:
+        """Finish an operation. If its session had ended and it was certainly not applied, retry it in a new one."""
         session.end(sequence)
         asked.done = done  # ends a reference cycle, which only the garbage collector would free
         if isinstance(answer, Answer) and isinstance(answer.result, Failure):
@@ -260,7 +279,7 @@ class Requester:
         self._is_corked = True
 
     def flush(self) -> None:
-        """Send what was asked now, and not at the end of this pass of the loop."""
+        """Send the queued requests now, instead of at the end of this pass of the loop."""
         self._is_corked = False
         if self._fresh:
             self._send_fresh()
@@ -272,7 +291,7 @@ class Requester:
         return [it for id in list(self.sent_directly) if (it := self.sent_directly.pop(id, None)) is not None]
 
     def repeat_direct(self) -> None:
-        """Send the commands again whose answers would have come over a direct link that has ended."""
+        """Retry the commands whose replies would have come over a direct link that has ended."""
         self._take_over()
         self._send([asked for asked in self._asked.values() if asked.is_direct])
 
@@ -285,10 +304,10 @@ class Requester:
             asked.sent_to, asked.sent_at, asked.times, asked.is_direct = it.sent_to, it.sent_at, 1, True
             self._look_later()
 
-    # -- what is answered
+    # -- replies
 
     def on_answers(self, answers: Iterable[Answer]) -> None:
-        """Handle a batch of answers from a node."""
+        """Handle a batch of replies from a node."""
         self.is_telling = True
         try:
             self._take(answers)
@@ -302,7 +321,7 @@ class Requester:
                 self._take_over([command])
             asked = self._asked.get(answer.id)
             if asked is None:
-                continue  # answered twice, or too late
+                continue  # a duplicate reply, or a late one
             if answer.error is None:
                 del self._asked[answer.id]
                 asked.done(answer)
@@ -312,17 +331,17 @@ class Requester:
                 error = NotLeader(error.message, leader="")
             if isinstance(error, NotLeader):
                 self._hint = error.leader if error.leader != asked.sent_to else ""
-            if error.transient or error.facts.get("maybe_carried_out"):  # a refusal says nothing of earlier sends
-                asked.sent_to = ""  # asked again, soon: what changes state carries its number
+            if error.transient or error.facts.get("maybe_carried_out"):  # earlier attempts may have been applied
+                asked.sent_to = ""  # retry soon; the sequence number makes that safe for a write
                 self._look_later()
                 if self._hint and isinstance(error, NotLeader) and asked.times <= _HINTS_MAX:
-                    self._send([asked])  # at once, unless two name each other
+                    self._send([asked])  # at once; `_HINTS_MAX` ends a loop of two nodes that name each other
                 continue
             del self._asked[answer.id]
             asked.done(error)
 
     def on_leader(self) -> None:
-        """Another node leads, or the way to it has changed."""
+        """Resend requests after the leader, or the route to it, has changed."""
         leader = self._routes.leader()
         self._hint = ""
         if leader != self.addressee:
@@ -334,21 +353,21 @@ class Requester:
             self._send([it for it in moved if not it.sent_to or it.question.about not in _ASKED_ANYBODY])
 
     def on_lost(self, node: str) -> None:
-        """The connection to a node was lost, and with it what was on the way."""
+        """Retry the requests that were in flight on a lost connection to a node."""
         if node == self.addressee:
             self.addressee = ""
             self._take_over()
         self.ask_again(node)
 
     def ask_again(self, node: str) -> None:
-        """Repeat the questions that were sent to a node. A lost watch would otherwise wait for its deadline."""
+        """Retry the requests that were sent to a node. A lost watch would otherwise wait for its deadline."""
         for asked in self._asked.values():
             if asked.sent_to == node:
                 asked.lose()
                 self._look_later()
 
     def end_watches(self, holder: str = "") -> None:
-        """Make watches read again, because their revisions are void: those that wait at `holder`, or else all."""
+        """Make watches read again, because their revisions are invalid: those waiting at `holder`, or else all."""
         watches = [it for it in self._asked.values() if it.question.about is QuestionKind.WATCH]
         self.on_answers([Answer(it.question.id, OTHER_HISTORY) for it in watches if holder in ("", it.sent_to)])
 
@@ -396,7 +415,7 @@ class Requester:
             self._routes.begin()
             return
         now = self._loop.time()
-        for one in asked:  # before: a question to this node may be answered at once
+        for one in asked:  # before the send, because a request to this node may get its reply at once
             if one.sent_to:
                 one.patience_s = _PATIENCE_S.get(one.question.about, _ASK_AGAIN_S)
             one.sent_to, one.sent_at, one.is_direct = node, now, False
@@ -408,6 +427,7 @@ class Requester:
             self._look_later()
 
     def _slowness(self) -> int:
+        """Return the factor that stretches the check and retry intervals while the machine is short of CPU."""
         return _STARVED_FACTOR if self._is_starved() else 1
 
     def _look_later(self, due: float = 0.0) -> None:
@@ -419,7 +439,7 @@ class Requester:
         self._timer = self._loop.call_at(due, self._look)
 
     def _look(self) -> None:
-        """Give up what is late, and ask again what is lost."""
+        """Fail the requests whose deadline has passed, and resend those that seem lost."""
         self._timer = None
         now = self._loop.time()
         for asked in [asked for asked in self._asked.values() if asked.ends_at <= now]:
@@ -428,7 +448,7 @@ class Requester:
         for held in [held for held in self._held if held[1] <= now]:
             self._held.remove(held)
             held[2](self.late(False))
-        self._release_held()  # the user's loop may have made room in the session's window
+        self._release_held()  # the user's loop may have freed space in the session's window
         slowness = self._slowness()
         self._send([it for it in self._asked.values() if not it.sent_to or now - it.sent_at > it.patience_s * slowness])
         if slowness == 1 and any(it.is_overdue(now) for it in self._asked.values()):
@@ -439,10 +459,10 @@ class Requester:
             self._look_later(min(asked.rests_until() for asked in self._asked.values()))
 
     def late(self, maybe: bool) -> Error:
-        """Why there is no answer yet.
+        """Return the error for a request that has timed out, and log a missing majority once per reason.
 
         Args:
-            maybe: What was asked may yet be carried out.
+            maybe: Whether the request may still be applied.
         """
         why_not = self._routes.why_not()
         hint = "it may yet be carried out" if maybe else "nothing was done"
@@ -474,7 +494,7 @@ class Requester:
                     for _, _, done in held:
                         done(error)
                 elif self._held:
-                    self._open_session()  # those that are late are told so by `_look`
+                    self._open_session()  # `_look` fails the operations whose deadline has passed
                 return
             self.session = SessionRequests(answer.result, threading.Lock())
             self._renew_later()
@@ -518,7 +538,7 @@ def new_handle() -> int:
 
 
 def error_of(failure: Failure) -> Error:
-    """Return the error for the caller."""
+    """Return the error that the caller gets for a failure of the state machine."""
     match failure.code:
         case FailureCode.NO_SESSION:
             return Conflict(

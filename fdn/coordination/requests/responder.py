@@ -1,4 +1,8 @@
-"""Answers what other nodes, and this one, ask of the log that is held here."""
+"""The server side of consensus requests: it serves other nodes, and this one, from this node's Raft log.
+
+Commands are proposed to Raft at once. Every other request runs in a task of its own, because it may wait for a quorum
+or be a long poll. Replies are batched per requester.
+"""
 
 import asyncio
 import collections
@@ -38,14 +42,15 @@ from fdn.errors import BadRequest, Error, NotLeader, Overloaded, to_wire
 __all__ = ("Responder", "cut")
 
 _CONFIRM_S: Final = 5.0
-_WATCH_CONFIRM_S: Final = 0.5  # a watch's answer is due, and waits only this long for a majority
-_WAIT_MAX_S: Final = 60.0  # of a watch; it asks again
-_WAITING_MAX: Final = 16_384  # reads and watches under way
-_CHANGES_MAX: Final = 1000  # in one answer
-_CHANGES_BYTES_MAX: Final = 12 << 20  # of the values in one answer, which must fit into a frame of 16 MiB with its keys
-_ONCE: Final = frozenset({Until.HELD, Until.GONE, Until.LEFT})  # what is so once remains true of the past
+_WATCH_CONFIRM_S: Final = 0.5  # a watch's reply is due, and waits only this long for a majority
+_WAIT_MAX_S: Final = 60.0  # the longest long poll; the requester then polls again
+_WAITING_MAX: Final = 16_384  # reads and watches in flight
+_CHANGES_MAX: Final = 1000  # in one reply
+# For the values in one reply, which must fit into a frame of 16 MiB together with its keys.
+_CHANGES_BYTES_MAX: Final = 12 << 20
+_ONCE: Final = frozenset({Until.HELD, Until.GONE, Until.LEFT})  # conditions for which a stale state suffices
 _EXPIRES: Final = b"ExpireSessions"
-_HEAD_BYTES: Final = 32  # of a command, with its name, however it is encoded
+_HEAD_BYTES: Final = 32  # the prefix of a command that contains its tag, however it is encoded
 _gets = msgspec.msgpack.Decoder(Get)
 _numbers = msgspec.msgpack.Decoder(int)
 _watches = msgspec.msgpack.Decoder(WatchFor)
@@ -54,12 +59,12 @@ _copies = msgspec.msgpack.Decoder(CopyFor)
 
 
 class Responder:
-    """Answers consensus requests from this node's log. It belongs to the control plane's loop.
+    """Serves consensus requests from this node's log. It belongs to the control plane's loop.
 
     Args:
-        node: This node, for errors.
-        group: Where the log is.
-        send: Takes what one pass of the loop has answered to one node.
+        node: This node, as errors name it.
+        group: The local Raft member, with its log and state machine.
+        send: Sends the replies of one pass of the loop to one node.
     """
 
     def __init__(
@@ -80,7 +85,7 @@ class Responder:
         group.on_line = self._line_waits.on_line
 
     def answer(self, requester: str, questions: Iterable[Question]) -> None:
-        """Answer a batch of questions, each as soon as possible."""
+        """Serve a batch of requests, and reply to each as soon as possible."""
         for question in questions:
             if question.about is QuestionKind.COMMAND:
                 self._propose(requester, question)
@@ -91,13 +96,13 @@ class Responder:
         self._group.flush()
 
     def on_applied(self) -> None:
-        """After a change of the state, answer the requests that caused it, and wake the affected watches."""
+        """After a change of the state, send the replies to the commands that caused it, and wake the watches."""
         if self._out:
             self._flush()
         self._watchers.on_applied()
 
     async def close(self) -> None:
-        """Stop answering."""
+        """Cancel the waiting requests, and send the queued replies."""
         await cancel_all(*self._tasks)
         self._flush()
 
@@ -134,8 +139,8 @@ class Responder:
                     outcome = copied(self._group.machine, CopyFor(0) if await self._is_ahead(lacks.revision) else lacks)
                 case QuestionKind.LINE:
                     line = _lines.decode(question.body)
-                    # Claim numbers and tokens are revisions. A node that has applied one knows whether it was held, and
-                    # a released claim never returns. Every other question needs the newest state.
+                    # Claim numbers and tokens are revisions. A node that has applied that revision knows whether the
+                    # claim was held, and a released claim never returns. Every other request needs the newest state.
                     if line.until not in _ONCE or line.number > self._group.machine.index:
                         await self._group.confirm(_CONFIRM_S)
                     outcome = await self._line_waits.wait(msgspec.structs.replace(line, wait_s=_bounded(line.wait_s)))
@@ -148,7 +153,8 @@ class Responder:
         self._tell(requester, question, outcome, age_s)
 
     async def _renew(self, handle: int) -> LogIndex:
-        # One that was replaced without knowing must not promise what its successor does not know of.
+        """Renew a session on the leader. Return 1, or 0 if the session has ended."""
+        # A deposed leader that has not noticed yet must not grant a renewal that its successor does not know.
         await self._group.confirm(_CONFIRM_S)
         status = self._group.status()
         if status.role is not RaftRole.LEADER:
@@ -156,6 +162,7 @@ class Responder:
         return LogIndex(int(self._group.renew(handle)))
 
     async def _watch(self, wanted: WatchFor) -> Changes:
+        """Serve a watch, and add the nonces with which the requester detects a replaced history."""
         since = wanted.since or self._group.machine.index + 1
         found = await self._changes(wanted, since)
         if found.compacted:
@@ -170,6 +177,7 @@ class Responder:
         return self._group.log.nonce_at(revision) if revision <= self._group.machine.index else 0
 
     async def _changes(self, wanted: WatchFor, since: int) -> Changes:
+        """Return the watched changes from revision `since` on. If there are none, wait for one up to `wait_s`."""
         machine = self._group.machine
         if wanted.instead is not None:
             return await self._watch_set(wanted.instead, since)
@@ -190,7 +198,7 @@ class Responder:
             since = max(since, await self._watchers.wait(wanted.key, not wanted.prefix, left))
 
     async def _is_ahead(self, revision: int, timeout_s: float = _CONFIRM_S) -> bool:
-        """Whether the cluster has not reached a revision. A requester that has seen it has outlived a restore."""
+        """Return whether the cluster has not reached a revision. A requester that knows it has outlived a restore."""
         if revision > self._group.machine.index:
             await self._group.confirm(timeout_s)
         return revision > self._group.machine.index
@@ -219,6 +227,7 @@ class Responder:
         outcome: Result | Changes | Copied | LineIs | Error,
         age_s: float = 0.0,
     ) -> None:
+        """Queue the reply to a request."""
         is_applied = question.about is QuestionKind.COMMAND and not isinstance(outcome, Error)  # `on_applied` follows
         if isinstance(outcome, Error):
             answer = Answer(question.id, error=to_wire(outcome, node=self._node))
@@ -244,24 +253,25 @@ def _expires_sessions(command: bytes) -> bool:
 
 
 def _bounded(wait_s: float) -> float:
-    return min(_WAIT_MAX_S, wait_s)  # in this order NaN is the most, and not a timer that upsets all others
+    # this argument order maps NaN to the limit; a NaN timer would upset all other timers
+    return min(_WAIT_MAX_S, wait_s)
 
 
 def cut(found: Sequence[KeyChange], index: int, most: int = _CHANGES_MAX) -> Changes:
-    """Return the first changes up to `index`, within the limits of one answer, without splitting a revision."""
+    """Return the first changes up to `index`, within the limits of one reply, without splitting a revision."""
     most = _count_fitting(found[:most])
     if len(found) <= most:
         return Changes(tuple(found), index + 1)
     last = found[most].revision
     kept = [change for change in found if change.revision < last]
-    if not kept:  # one transaction alone is that long
+    if not kept:  # one transaction alone exceeds the limits
         kept = [change for change in found if change.revision == last]
         last += 1
     return Changes(tuple(kept), last)
 
 
 def _page(found: Sequence[KeyChange], since: int, skip: int) -> Changes:
-    """Return the changes of the first revision that follow `skip` others, within the limits of one answer."""
+    """Return the first revision's changes, without the first `skip` of them, within the limits of one reply."""
     revision = found[0].revision
     rest = [change for change in found[max(skip, 0) :] if change.revision == revision]
     count = _count_fitting(rest[:_CHANGES_MAX])

@@ -1,43 +1,47 @@
-"""Numbers the requests of one session, and tracks up to which of them the answers have arrived."""
+"""The sequence numbers of one session's requests, with which the state machine deduplicates retries.
+
+The state machine keeps each result until the session acknowledges it. It keeps at most `WINDOW` results, so no request
+may be further ahead of the oldest unanswered request.
+"""
 
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final
 
 __all__ = ("WINDOW", "SessionRequests")
 
-WINDOW: Final = 256  # as many answers as a session's state keeps, see `MachineLimits.window_max`
+WINDOW: Final = 256  # the number of results that a session's state keeps; see `MachineLimits.window_max`
 
 
 class SessionRequests:
-    """The numbers of one session.
+    """The sliding window of one session's sequence numbers.
 
     Args:
-        handle: What the session goes by.
+        handle: The id of the session.
         lock: A lock, if two threads use the session.
 
     Attributes:
-        handle: As given.
+        handle: The id of the session.
     """
 
     def __init__(self, handle: int, lock: AbstractContextManager[Any] | None = None) -> None:
         self.handle = handle
         self._next = 1
-        self._open: dict[int, None] = {}  # without their answer, the oldest first
+        self._open: dict[int, None] = {}  # the unanswered requests, the oldest first
         self._lock = nullcontext() if lock is None else lock
 
     @property
     def full(self) -> bool:
-        """Whether the next request has to wait until the oldest is answered."""
+        """Whether the next request has to wait for the reply to the oldest."""
         return self._next - self.acknowledged > WINDOW
 
     @property
     def acknowledged(self) -> int:
-        """All up to here are answered."""
+        """The sequence number up to which all requests have ended."""
         with self._lock:
             return next(iter(self._open), self._next) - 1
 
     def begin(self) -> int:
-        """The number of a new request."""
+        """Return the sequence number of a new request."""
         with self._lock:
             sequence = self._next
             self._next += 1
@@ -45,7 +49,7 @@ class SessionRequests:
         return sequence
 
     def reserve(self, count: int) -> tuple[int, int]:
-        """Begin `count` requests. Return the first number, or 0 if the window lacks room, and `acknowledged`."""
+        """Begin `count` requests. Return the first number, or 0 if they exceed the window, and `acknowledged`."""
         with self._lock:
             first = self._next
             acknowledged = next(iter(self._open), first) - 1
@@ -57,6 +61,6 @@ class SessionRequests:
         return first, acknowledged
 
     def end(self, sequence: int) -> None:
-        """A request has its answer, or its requester has given up."""
+        """End a request, because its reply has arrived or its requester has given up."""
         with self._lock:
             self._open.pop(sequence, None)

@@ -1,4 +1,4 @@
-"""Splits a batch of questions or answers into messages that fit. Each may have a few bytes, or a mebibyte."""
+"""Splits a batch of requests or replies into messages that fit. An element may have a few bytes, or a mebibyte."""
 
 from collections.abc import Callable, Sequence
 from typing import TypeVar
@@ -13,12 +13,12 @@ _T = TypeVar("_T")
 def send_fitting(
     things: Sequence[_T], send: Callable[[Sequence[_T]], bool], refuse: Callable[[_T, OversizedEnvelope], object]
 ) -> bool:
-    """Send them in one message if they fit, else in several. False: there is no way for some of them.
+    """Send a batch in one message if it fits, and else halve it. Return False if some of it had no route.
 
     Args:
-        things: At least one.
-        send: Takes what goes into one message; raises if that is too large, and says whether there is a way.
-        refuse: Takes one that is too large by itself.
+        things: The batch, which must not be empty.
+        send: Sends one message, and returns whether there was a route. Raises `OversizedEnvelope` if it is too large.
+        refuse: Called with an element that is too large by itself.
     """
     try:
         return send(things)

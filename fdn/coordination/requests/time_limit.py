@@ -1,6 +1,4 @@
-"""Shortens the timeout of a consensus request inside a handler, so that its error still reaches the
-handler's caller.
-"""
+"""Shortens the timeout of a consensus request in a handler, so that its error still reaches the handler's caller."""
 
 import asyncio
 from typing import Final
@@ -10,7 +8,7 @@ from fdn.scopes.context import current_scope
 __all__ = ("before_deadline",)
 
 _RESERVE_SHARE: Final = 0.1
-_RESERVE_MIN_S: Final = 0.1  # the requester looks for late requests every 50 ms
+_RESERVE_MIN_S: Final = 0.1  # the requester checks for timeouts every 50 ms
 _RESERVE_MAX_S: Final = 0.5
 
 

@@ -1,6 +1,6 @@
 """Pings to the voters while a request is overdue, so that its error can name every missing voter.
 
-Membership cannot: a node that is cut off suspects its peers one by one, and ever more slowly.
+Membership cannot name them in time: a node that is cut off suspects its peers one by one, and ever more slowly.
 """
 
 import asyncio
@@ -13,10 +13,10 @@ __all__ = ("VoterProbes",)
 
 
 class VoterProbes:
-    """At most one ping per voter and `timeout_s`. It belongs to the control plane's loop.
+    """Pings voters in rounds, each voter at most once per `timeout_s`. It belongs to the control plane's loop.
 
     Args:
-        ping: Returns when the node has answered within the given seconds, and raises `Error` otherwise.
+        ping: Returns when the node has replied within the given seconds, and raises `Error` otherwise.
         timeout_s: Seconds after which a voter counts as silent.
     """
 
@@ -31,13 +31,13 @@ class VoterProbes:
         self._task: asyncio.Task[None] | None = None
 
     def probe(self, voters: Iterable[str]) -> None:
-        """Ping these voters in the next round. Rounds end when no caller asks for another."""
+        """Ping these voters in the next round. The rounds end when no caller requests another."""
         self._wanted = tuple(voters)
         if self._wanted and (self._task is None or self._task.done()):
             self._task = start_task(self._run(), self._loop)
 
     def is_silent(self, node: str) -> bool:
-        """Whether the latest ping of the current rounds has failed."""
+        """Return whether the latest ping of a node has failed. The record is cleared when the rounds end."""
         return node in self._silent
 
     async def close(self) -> None:
