@@ -1,7 +1,8 @@
 """Attempts of calls that have a retry left, abandoned early so that the retry still has time.
 
 An attempt is abandoned when its node becomes suspect and another node can take the call, or when its connection is
-replaced. Like `asyncio.timeout`, this cancels the calling task: it ends a wait for a link, credit or the answer.
+replaced. Like `asyncio.timeout`, this cancels the calling task, which ends any wait for a link, for credit or for the
+reply.
 """
 
 import asyncio
@@ -34,13 +35,18 @@ class OpenAttempt:
         open_[self] = None
 
     def abandon(self, why: str) -> None:
-        """Interrupt the task."""
+        """Cancel the calling task, and record the reason."""
         del self._open[self]
         self._why = why
         self._task.cancel()
 
     def end(self) -> str:
-        """Stop watching. Returns, once, why the attempt was abandoned; empty if the task has another cancellation."""
+        """Stop watching the attempt.
+
+        Returns:
+            The reason why the attempt was abandoned, on the first call only. Empty if it was not abandoned, or if other
+            code has also cancelled the task.
+        """
         self._open.pop(self, None)
         why, self._why = self._why, ""
         return why if why and self._task.uncancel() <= self._cancelling else ""

@@ -1,7 +1,10 @@
-"""Overload, on the caller's side: a call that its node would refuse is not sent. Pure.
+"""Caller-side load shedding: a call that an overloaded node would refuse is not sent. No I/O.
 
-Each refusal costs the node a share of its capacity. So a caller learns from the refusals how many of its calls the node
-answers in time, and keeps no more calls open. The limit grows with each answer, and ends soon after the last refusal.
+Each refusal costs the overloaded node a share of its capacity. So a caller learns from the refusals how many concurrent
+calls the node serves in time, and keeps no more in flight. Each refusal lowers this limit, and each finished call
+raises it a little. The limit expires `OVERLOAD_S` after the last refusal.
+
+A call's *budget* is its timeout. `fdn.runner.admission` makes the refusals on the serving node.
 """
 
 import math
@@ -12,20 +15,27 @@ from fdn.runner.admission import OVERLOAD_S, refusal
 
 __all__ = ("CallBacklog", "CallBacklogs")
 
-_GROWTH: Final = 1 / 32  # of the limit, for each call that ends
-_QUEUED: Final = 0.25  # of a call's time; while answers take less, every call is sent
-_LONGER: Final = 1.25  # a call with this multiple of the refused call's time is always sent
+_GROWTH: Final = 1 / 32  # added to the limit for each call that ends
+_QUEUED: Final = 0.25  # share of a call's budget; while replies take less, every call is sent
+_LONGER: Final = 1.25  # a call with this multiple of the refused call's budget is always sent
 
 
 class CallBacklog:
-    """The calls to one method of one node that have begun since the node's first refusal."""
+    """The calls to one method of one node that have begun since the node's first refusal.
+
+    Attributes:
+        open: The number of these calls in flight.
+        limit: The number of calls in flight from which further calls may be shed.
+        budget_s: The timeout of the last refused call.
+        ends_at: The time at which the limit expires.
+    """
 
     __slots__ = ("budget_s", "ends_at", "limit", "open", "wait_s")
 
     def __init__(self) -> None:
         self.open = 0
         self.limit = math.inf
-        self.wait_s = 0.0  # of the last call, while others are open
+        self.wait_s = 0.0  # the latency of the last call, or 0 if no other call is in flight
         self.budget_s = 0.0
         self.ends_at = 0.0
 
@@ -45,7 +55,7 @@ class CallBacklogs(dict[tuple[str, str], CallBacklog]):
         """Count a call, and return its backlog if it has one.
 
         Raises:
-            DeadlineExceeded: The open calls use up the time of this call.
+            DeadlineExceeded: The call is shed, because the calls in flight would use up its budget.
         """
         if now > next(iter(self.values())).ends_at:
             del self[next(iter(self))]
@@ -60,9 +70,9 @@ class CallBacklogs(dict[tuple[str, str], CallBacklog]):
     def on_error(
         self, error: Error, node: str, target: str, counted: CallBacklog | None, budget_s: float, now: float
     ) -> None:
-        """Lower the limit if the node has refused the call. A refusal that a handler has passed on does not count."""
+        """Lower the limit if the node has refused the call. A refusal that a handler has propagated does not count."""
         if error.facts.get("refused") == target and error.node == node:
-            backlog = self.pop((node, target), None)  # the oldest stays first
+            backlog = self.pop((node, target), None)  # reinserted, so that the entry that expires first stays first
             if backlog is None or now > backlog.ends_at:
                 backlog = CallBacklog()
             self[node, target] = backlog

@@ -1,7 +1,11 @@
-"""The calling side of calls and casts: it sends requests and matches their answers.
+"""The calling side of calls and casts: it chooses a node, sends the request, and awaits the reply.
 
-A node that could not even be dialled was surely not asked, so the next one is tried at once.
-A call that may have run is made again only if its caller gave a `Retry`.
+A node that cannot be dialled has certainly not received the request, so the next node is tried at once. A call that may
+have run is retried only if its caller passed a `Retry`.
+
+`cast` and `call` are hot paths, and inline their common cases. Consecutive casts to one node are appended to an *open
+run*: one RUN frame that the connection has not sent yet. `fdn.calls.pending_calls` matches replies to calls, and
+`fdn.calls.stream_calls` has the streaming calls.
 """
 
 import asyncio
@@ -51,13 +55,13 @@ __all__ = ("Caller", "CallerStats")
 # Plain numbers: looking up an enum member costs as much as making an envelope.
 _CAST: Final = int(Kind.CAST)
 _CALL: Final = int(Kind.CALL)
-_RELAYED_SHARE: Final = 8  # beyond one in this many of `calls.in_flight_max`, clients' calls travel as streams
+_RELAYED_SHARE: Final = 8  # above `calls.in_flight_max` divided by this, clients' calls are forwarded as streams
 _SMALL_BYTES: Final = 2048  # a body that fits into any batch
 
 
 @dataclass(frozen=True, slots=True)
 class CallerStats:
-    """Counters since the start."""
+    """A node's counters of outgoing calls and casts, since its start."""
 
     calls: int
     casts: int
@@ -65,26 +69,26 @@ class CallerStats:
     deadline_exceeded: int
     cancelled: int
     retried: int
-    stray_answers: int  # answers that were late, matched no call, or came from the wrong node
+    stray_answers: int  # replies that were late, matched no call, or came from the wrong node
     streams: int  # calls with streams that are open now
     overruns: int  # items of streamed replies beyond the granted credit
 
 
 class Caller(PendingCalls):
-    """The sending side of messaging. All methods belong to the data plane's loop.
+    """The sending side of messaging. All methods run on the data plane's loop.
 
     Args:
-        node: Our own node id: calls to it do not touch the network.
+        node: This node's id. Calls to it do not touch the network.
 
     Attributes:
-        allowances: The limits that full services have set.
+        allowances: The send limits that services with a full mailbox have set.
         attempts: The open attempts that have a retry left.
-        here: This node as the origin of its own calls.
+        here: The loopback path, for this node's calls to itself.
         limited: The nodes with a full service; see `NodeAllowances.by_node`.
         links: The links that calls have used, by node.
         next_id: Returns an id that no open call has.
-        rng: The source of randomness for pauses.
-        streams: The calls with streams; set before anything comes in.
+        rng: The source of jitter for backoff.
+        streams: The streaming calls. `StreamCaller` sets it before any message arrives.
     """
 
     __slots__ = (
@@ -140,23 +144,23 @@ class Caller(PendingCalls):
         self._large_bytes = min(settings.data.chunk_bytes, self._body_bytes_max)
         self._small_bytes = min(_SMALL_BYTES, self._large_bytes)
         self._chunk_bytes = data_limits(settings).chunk_bytes
-        self._whole_bytes = min(self._large_bytes, self._chunk_bytes)  # a body that travels in one piece
+        self._whole_bytes = min(self._large_bytes, self._chunk_bytes)  # the largest body that is sent without chunking
         self.sends_per_pass_max = settings.data.sends_per_pass_max
-        self._turn_at = self.sends_per_pass_max  # the number of casts at which the loop has its turn
+        self._turn_at = self.sends_per_pass_max  # the cast count at which the sender yields to the loop
         self._sent = settled(None, loop)
-        self._run = CLOSED_RUN  # which the last casts have joined
-        self._run_route: Route | None = None  # of those that may join it, too
-        self._run_counted = 0  # those in it that `_n_casts` knows of
+        self._run = CLOSED_RUN  # the open run to which the last casts were appended
+        self._run_route: Route | None = None  # the route of the casts that may be appended to it
+        self._run_counted = 0  # the casts of the open run that `_n_casts` includes
         self.attempts = OpenAttempts(self.route)
         self._n_calls = self._n_casts = self._n_retried = 0
 
     def cast(self, target: str, payload: Any = None) -> Awaitable[None]:
-        """Send without waiting for an answer. At most once; one task's casts to one service arrive in order.
+        """Send a one-way message, at most once. One task's casts to one service arrive in order.
 
-        Sent at once where a link with room is open; the `await` waits while the receiver grants no credit or the link
-        is not open.
+        The cast is sent at once if the link is open and has capacity. Otherwise the `await` waits for the link, or for
+        the receiver's credit. Errors are raised by the `await`.
 
-        Raises (where it is awaited):
+        Raises:
             NotFound: No node offers `target`.
             Unreachable: No node that offers it can be reached.
             BadRequest: The payload cannot be sent.
@@ -203,13 +207,13 @@ class Caller(PendingCalls):
                 run.messages_max = min(run.messages_max, self._run_counted + self._turn_at - casts - 1)
         if casts < self._turn_at:
             return self._sent
-        note_callee(target)  # of some casts only, and of the first to each target
+        note_callee(target)  # sampled here; `_cast_slowly` records the first cast to each target
         return self._give_turn()
 
     async def cast_many(
         self, target: str, payloads: Iterable[Any], cast: Callable[[str, Any], Awaitable[None]]
     ) -> None:
-        """Add payloads to the open run of `target`. A payload that does not fit takes the whole way, through `cast`."""
+        """Append payloads to the open run of `target`. A payload that cannot be appended is sent through `cast`."""
         run, longest = CLOSED_RUN, None
         if type(payloads) in (list, tuple) and {*map(type, payloads := tuple(payloads))} == {bytes}:
             longest = max(map(len, payloads))
@@ -228,22 +232,25 @@ class Caller(PendingCalls):
         self._connector.may_overfill = may_overfill
 
     def _count_run(self) -> None:
+        """Add the casts to the counters that the hot path has appended to the open run without counting."""
         if self._run_route is not None and (joined := len(self._run.bodies) - self._run_counted):
             self._n_casts += joined
             self._run_counted += joined
             self._cast_meters[self._run_route.to].untimed += joined
 
     def _leave_run(self) -> None:
+        """Count the casts of the open run, and stop appending to it."""
         self._count_run()
         self._run, self._run_route, self._run_counted = CLOSED_RUN, None, 0
 
     async def _cast_with(self, target: str, payload: Any, options: SendOptions) -> None:
-        """`cast` with a key, a priority or a name, over one of the lanes to the node.
+        """Send a cast with a key, a priority or a name, over one of the lanes to its node.
 
         Messages of one key go to one node, as long as the nodes that offer `target` stay the same.
 
         Raises:
-            As `cast`; and Overloaded: There is no room, and `options.refuse`.
+            Overloaded: The receiver has no capacity, and `options.refuse` is set.
+            Error: As `cast` raises.
         """
         note_callee(target)
         route = self.route(target, options)
@@ -257,7 +264,8 @@ class Caller(PendingCalls):
         envelope = Envelope(_CAST, route.to, 0, 0, options.add_to(meta), body)
         self._n_casts += 1
         ends_at = (scope and scope.deadline_at) or self._loop.time() + self._timeout_s
-        first = route.next() if options.key is None else node_of_key(options.key, route.nodes)  # which keeps the order
+        # one node per key keeps the order
+        first = route.next() if options.key is None else node_of_key(options.key, route.nodes)
         node, connection = await self._connector.reach(route, first, (), ends_at, options)
         if connection is None:
             self.here.send(envelope, expires_at)
@@ -276,20 +284,21 @@ class Caller(PendingCalls):
         retry: Retry | None,
         options: SendOptions | None = None,
     ) -> Any:
-        """Send and wait for the answer.
+        """Send a call, retry it as allowed, and return its decoded result.
 
         Args:
-            timeout_s: Seconds for all tries together; None takes `calls.timeout_s`. A tighter scope's deadline wins.
-            decoder: For the result.
-            retry: None takes `calls.retries`.
+            timeout_s: The timeout of all attempts together. None means `calls.timeout_s`. An earlier deadline of the
+                current scope wins.
+            decoder: Decodes the result.
+            retry: The retry settings. None means `calls.retries`.
             options: As for `cast_with`.
 
         Raises:
-            DeadlineExceeded: No answer in time. Whether the work was done is not known.
-            RemoteError: The handler raised; shows the remote traceback.
+            DeadlineExceeded: No reply arrived in time. The handler may or may not have run.
+            RemoteError: The handler raised. The error shows the remote traceback.
             Error: As the handler raised it, or as `cast` raises.
         """
-        observer, node, ran = self.observer, "", False  # `ran`: whether an earlier try may have run
+        observer, node, ran = self.observer, "", False  # `ran`: whether an earlier attempt may have run
         if observer is not None:
             try:
                 token = observer.begin("call.out", target, None)
@@ -315,7 +324,7 @@ class Caller(PendingCalls):
             tried: Sequence[str] = ()
             while True:
                 route = (self._routes.get(target) if options is None else None) or self.route(target, options)
-                # A call outside any trace begins one where it arrives: it need not travel.
+                # A call outside any trace sends no trace context: the callee starts the trace.
                 meta = None if scope is None else inherited_meta(scope, True)
                 node = route.next_but(tried) if tried else route.only or route.next()
                 if options is not None and options.key is not None and not tried:
@@ -395,7 +404,7 @@ class Caller(PendingCalls):
                     meters[target].failed(started, scope, node, failure, call_id)
                     meters[target].retries += 1
                     started, call_id = self._now(), 0
-                if observer is not None:  # each try is observed on its own
+                if observer is not None:  # each attempt is observed separately
                     end(observer, token, node, failure)
                     token, node = begin(observer, "call.out", target), ""
                 self._n_retried += 1
@@ -421,7 +430,7 @@ class Caller(PendingCalls):
     def _pause_after(
         self, error: Error, route: Route, tried: Sequence[str], retry: Retry | None, deadline_at: float
     ) -> float | None:
-        """Seconds to wait before the next try, or None to give up."""
+        """Return the backoff in seconds before the next attempt, or None to give up."""
         if error.facts.get("not_begun") and error.node == tried[-1] and any(node not in tried for node in route.nodes):
             return 0.0  # that node is stopping, and has not run the call
         now = self._now()
@@ -436,15 +445,16 @@ class Caller(PendingCalls):
         options: SendOptions | None = None,
         first: str = "",
     ) -> Way:
-        """The way to one of the nodes that offer `target`, with room for a message.
+        """Choose a node that offers `target`, and return an open path to it with capacity for one message.
 
         Args:
-            tried: Nodes to be asked only if there is no other.
+            tried: The nodes to choose only if there is no other.
             options: As for `cast_with`.
-            first: The node whose turn the call has taken already. A second turn would skip that node for good.
+            first: The node that load balancing has already chosen for this call. Choosing again would always skip that
+                node.
 
         Raises:
-            As `cast`.
+            Error: As `cast` raises.
         """
         note_callee(target)
         route = self.route(target, options)
@@ -463,7 +473,7 @@ class Caller(PendingCalls):
         return Way(route, node, link, connection.send, lambda: LinkOutlet(link))
 
     def route(self, target: str, options: SendOptions | None) -> Route:
-        """Where a message to `target` with these options may go.
+        """Return the route to the nodes that offer `target` and satisfy `options.match`.
 
         Raises:
             NotFound: No node offers it, or none that matches.
@@ -473,14 +483,14 @@ class Caller(PendingCalls):
         return self._directory.route_matching(target, options.match)
 
     def plain_route(self, target: str, body: Body) -> Route | None:
-        """Return the route on which a client's message may be switched, or None if it needs the general path."""
+        """Return the route on which a client's message can be forwarded without a task, or None if it needs a task."""
         route = self._routes.get(target)
         if route is None or self.observer is not None or type(body) is Parcel or len(body) > self._whole_bytes:
             return None
         return None if route.is_actor and self._backlogs else route  # `call` refuses early under overload
 
     def pass_casts(self, route: Route, bodies: Sequence[Body], scope: Scope | None) -> bool:
-        """Send a client's casts at once. Return False, and send none, unless every node of the route has room."""
+        """Send a client's casts at once. Return False, and send none, unless every node of the route has capacity."""
         connections: dict[str, Connection] = {}
         for node in route.nodes:
             if self.limited and self.allowances.limits(node, route.to):
@@ -490,7 +500,7 @@ class Caller(PendingCalls):
                 if link is None or link.connection is None or link.connection.full:
                     return False
                 connections[node] = link.connection
-        self._leave_run()  # or it would count these casts again
+        self._leave_run()  # otherwise `_count_run` would count these casts again
         to, expires_at = route.to, 0.0 if scope is None else expiry_of(scope)
         began = self._now()
         rest, longest = iter(bodies), max(map(len, bodies))
@@ -511,24 +521,28 @@ class Caller(PendingCalls):
         return True
 
     def on_relay_failed(self, error: Error, node: str, target: str, timeout_s: float) -> None:
-        """Learn of an overload from the error of a call that has not passed through `call`."""
+        """Update the load shedding from the error of a forwarded call, which has not gone through `call`."""
         if (route := self._routes.get(target)) is not None and route.is_actor:
             self._backlogs.on_error(error, node, route.to, None, timeout_s, self._now())
 
     def relays_plainly(self, target: str) -> bool:
-        """Return whether `call` may relay a client's call: it has one answer, and this node's own calls keep room."""
+        """Return whether `call` may forward a client's call.
+
+        The target must be an actor's method, which never streams its reply. Most of `calls.in_flight_max` must also
+        stay free for this node's own calls.
+        """
         route = self._routes.get(target)
         return route is not None and route.is_actor and len(self._pending) < self._in_flight_max // _RELAYED_SHARE
 
     def deduplicating_services(self, node: str) -> set[str]:
-        """Return the services of a node that run a repeated call once, so that their callers repeat lost calls."""
+        """Return the services of a node that deduplicate calls. Their callers retry lost calls."""
         return self._directory.services_with(node, "actor")
 
     def checked_body(self, target: str, payload: Any) -> Any:
-        """The encoded payload.
+        """Return the encoded payload.
 
         Raises:
-            BadRequest: It cannot be sent, or is too large.
+            BadRequest: The payload cannot be encoded, or is too large.
         """
         body = encode(payload)
         if body is not payload and target not in self._samples.settled:
@@ -538,11 +552,11 @@ class Caller(PendingCalls):
         return body
 
     async def ping(self, node: str, channel: Channel, timeout_s: float) -> None:
-        """Return when `node` has answered on this channel.
+        """Return when `node` has replied to a ping on this channel.
 
         Raises:
-            Unreachable: There is no way to it.
-            DeadlineExceeded: No answer in time.
+            Unreachable: There is no route to the node.
+            DeadlineExceeded: No reply arrived in time.
         """
         deadline_at = self._loop.time() + timeout_s
         connection: Connection | None = None
@@ -576,6 +590,7 @@ class Caller(PendingCalls):
     # -- casts that have to wait
 
     async def _cast_slowly(self, target: str, payload: Any) -> None:
+        """Send a cast whose target has no cached route."""
         note_callee(target)
         try:
             route, body = self._directory.route(target), self.checked_body(target, payload)
@@ -588,6 +603,7 @@ class Caller(PendingCalls):
         raise error
 
     async def _cast_late(self, route: Route, node: str, body: Any, scope: Scope | None) -> None:
+        """Send a cast that may have to wait for a link, an allowance or capacity, or that goes to this node."""
         envelope = Envelope(_CAST, route.to, 0, 0, None if scope is None else inherited_meta(scope), body)
         expires_at = 0.0 if scope is None else expiry_of(scope)
         link = self._links.get(node)
@@ -619,7 +635,7 @@ class Caller(PendingCalls):
         await loop_pass()
 
     async def pause(self, seconds: float) -> None:
-        """Wait."""
+        """Sleep on the data plane's loop."""
         await pause(self._loop, seconds)
 
     def _too_large(self, target: str, size: int) -> BadRequest:

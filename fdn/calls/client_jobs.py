@@ -1,21 +1,24 @@
-"""Passes the calls and casts of one name to the clients that serve it, in the order of their arrival.
+"""The mailbox of a service that clients serve: it forwards calls and casts to those clients, in arrival order.
 
-A job waits without a task until a client has room, and is then switched: see `fdn.calls.switch`. It gets a task for a
-request stream, a client whose liveness is in doubt, or a full connection. The dispatcher begins and ends every job,
-so limits, counters and spans are those of any other service.
+A job waits without a task until a client has capacity. It is then *switched*, which means forwarded without a task: see
+`fdn.calls.switch`. It is *promoted* to a task if it has a request stream, the client's liveness is in doubt, or the
+connection is full. The dispatcher begins and ends every job, so limits, counters and spans work as for any other
+service.
 
-A call that this node's own gateway has switched needs no job of the dispatcher: the gateway holds its deadline and
-its way back. It gets its job when either side promotes it, so the general path never meets a call without one.
+A call that this node's own gateway has switched needs no job of the dispatcher, because the gateway holds its deadline
+and its reply route. It gets a job when either side promotes it, so the task-based path never sees a call without a job.
 
-Casts need no answer, so nothing slows them to a client's pace, and a client's queue holds 1,024. A client with the
-feature `event_runs` pauses its reading. For any other client, the node keeps the burst, and sends it in shares. Pings
-follow each share, because shares that pile up in the connection would reach the queue together. The kept jobs hold no
-credit, so a slow client blocks no sender. What the node cannot keep leaves at once.
+Casts have no reply, so nothing slows them to a client's pace, and a client's queue holds 1,024. A client with the
+feature `event_runs` stops reading while it is behind. For any other client, the node buffers a burst, and sends it in
+paced *rounds*. Pings follow each round, because rounds that pile up in the connection would reach the client's queue
+together. Buffered jobs hold no credit, so a slow client blocks no sender. Casts that the node cannot buffer are sent at
+once.
 
-A large job stays in the mailbox until it is the next to leave. It holds its credit there, so its sender waits for a
-client whose window is closed. A cast with `latest=` stays too, where a newer cast can replace it.
+A large job stays in the mailbox until it is the next to be sent. It holds its credit there, so its sender waits for a
+client whose window is closed. A cast with `latest=` also stays in the mailbox, where a newer cast can replace it.
 
-Interceptors and observers need a context for each job. A node that has any gives the name ordinary workers.
+Interceptors and observers need a context for each job. A node that has any uses ordinary worker tasks instead of this
+module.
 """
 
 import asyncio
@@ -41,12 +44,12 @@ from fdn.transports.wire.runs import EVENT_RUNS
 
 __all__ = ("ClientJobs",)
 
-_CAST_S: Final = 50e-6  # between two casts of a burst that is spread out
-_SHARE_MAX: Final = 256  # casts for each client between two pauses
+_CAST_S: Final = 50e-6  # the time per cast while a burst is paced
+_SHARE_MAX: Final = 256  # casts per client in one round
 _SHARE_MIN: Final = 64
-_PINGS: Final = 2  # behind a share: a client needs two passes of its event loop to begin and end the handlers
+_PINGS: Final = 2  # after each round: a client needs two loop iterations to begin and end the handlers
 _PATIENCE_S: Final = 0.5  # for one ping
-_KEPT_FACTOR: Final = 16  # times `concurrency`: the jobs of a burst that the node keeps
+_KEPT_FACTOR: Final = 16  # times `concurrency`: the number of jobs of a burst that the node buffers
 # Plain numbers: looking up an enum member costs as much as making an envelope.
 _ORIGIN: Final = int(MetaKey.ORIGIN)
 _PARENT_SPAN: Final = int(MetaKey.PARENT_SPAN)
@@ -54,9 +57,11 @@ _WINDOW: Final = int(MetaKey.WINDOW)
 
 
 class _Passage(SwitchedCall, eq=False):
-    """One job that has begun. It waits for a client, is with its `provider`, or has a `task`.
+    """A job that has left the mailbox. It waits for a client, has been sent to its `provider`, or has a `task`.
 
     Attributes:
+        jobs: The mailbox that it belongs to.
+        job: The dispatcher's job. None for a call of this node's gateway, until `need_job` creates it.
         local: The gateway's call, while `job` is None.
     """
 
@@ -80,6 +85,7 @@ class _Passage(SwitchedCall, eq=False):
         self.jobs.promote(self)
 
     def need_job(self) -> Job:
+        """Return the dispatcher's job, and create it if there is none yet."""
         return self.job or self.jobs.make_job(self)
 
     def expire(self) -> None:
@@ -115,7 +121,8 @@ class ClientJobs(Workers):
         self._unsent: collections.OrderedDict[_Passage, None] = collections.OrderedDict()
         self._is_held = False
         self._pause: asyncio.Task[None] | None = None
-        self._share: float = _SHARE_MAX  # it shrinks to the casts of the shortest round trip
+        # casts per round; it shrinks to the shortest ping round trip divided by `_CAST_S`
+        self._share: float = _SHARE_MAX
         self._share_left: float = _SHARE_MAX
         self._share_ends_at = 0.0
         clients.on_room = self._wake_one
@@ -125,7 +132,7 @@ class ClientJobs(Workers):
         while self._unsent:
             self.promote(next(iter(self._unsent)))
         self._switch.promote(lambda call: type(call) is _Passage and call.jobs is self)
-        await asyncio.sleep(0)  # a job whose clients have left answers with that reason
+        await asyncio.sleep(0)  # lets a job whose clients have left reply with that reason
         await super().close()
 
     @property
@@ -139,7 +146,7 @@ class ClientJobs(Workers):
         """Begin a call of this node's gateway, unless it must wait in the mailbox.
 
         Returns:
-            What the gateway must call before it promotes the call. None if the call was not taken.
+            A function that the gateway must call before it promotes the call. None if the call was not accepted.
         """
         if self._jobs or len(self._running) >= self._concurrency or self._closing:
             return None
@@ -150,7 +157,7 @@ class ClientJobs(Workers):
         self._clients.service.counts.calls += 1
         self.jobless += 1
         self._running[passage] = passage
-        is_first = not self._unsent  # otherwise, the end of another call sends it
+        is_first = not self._unsent  # otherwise the end of another call sends it
         self._unsent[passage] = None
         if is_first:
             self._wake_one()
@@ -169,12 +176,12 @@ class ClientJobs(Workers):
         return job
 
     def on_reply(self, passage: _Passage, body: Body) -> None:
-        """End a switched call, and give its place to the next job."""
+        """End a switched call with its reply, and free its client's slot for the next job."""
         provider = passage.provider
         assert provider is not None
         provider.liveness.heard_at = self._now()
         if passage.local is not None and passage.local.pass_reply(body):
-            passage.local = None  # it refers back
+            passage.local = None  # break the reference cycle
             del self._switch.calls[passage.call_id], self._running[passage]
             self.jobless -= 1
             if (meters := self._meters) is not None:
@@ -183,7 +190,7 @@ class ClientJobs(Workers):
         else:
             self._finish(passage, body, None)
         if self._unsent and not self._is_held:
-            self._hold()  # the places that a batch of replies frees are filled together
+            self._hold()  # so that all slots that a batch of replies frees are refilled together
         self._clients.release(provider)
 
     def promote(self, passage: _Passage) -> "asyncio.Task[object]":
@@ -200,7 +207,7 @@ class ClientJobs(Workers):
             error = asyncio.CancelledError() if task.cancelled() else task.exception()
             self._finish(passage, task.result() if error is None else None, error)
             if provider is not None and call is not None:
-                call.close()  # a task that is cancelled before its first step has not
+                call.close()  # a task that is cancelled before its first step has not closed the call
                 provider.calls.discard(call)
             if passage.provider is not None:
                 self._clients.release(passage.provider)
@@ -221,7 +228,7 @@ class ClientJobs(Workers):
         return await self._clients.relay(job, provider, call)
 
     def _wake_one(self) -> None:
-        """Begin the jobs that `concurrency` allows, and send those for which a client has room."""
+        """Begin the jobs that `concurrency` allows, and send those for which a client has capacity."""
         jobs, running, unsent = self._jobs, self._running, self._unsent
         while True:
             if (
@@ -250,12 +257,12 @@ class ClientJobs(Workers):
                 return
 
     def _may_pass_limit(self, job: Any) -> bool:
-        """The credit of their senders bounds large casts."""
+        """Let a large cast exceed the mailbox limit, because its sender's credit bounds such casts."""
         is_large_cast = not job.is_call and len(job.envelope.body) > KEPT_BYTES_MAX
         return is_large_cast and not self._closing and len(self._jobs) < self._large_casts_max
 
     def _hold(self) -> None:
-        """Send nothing before the next pass of the loop."""
+        """Send nothing until the next loop iteration."""
         self._is_held = True
         self._loop.call_soon(self._go_on)
 
@@ -301,11 +308,13 @@ class ClientJobs(Workers):
         return True
 
     def _may_keep(self, job: Any) -> bool:
+        """Return whether a small job may be buffered beyond `concurrency`, between two rounds."""
         if self._pause is None or len(self._running) >= _KEPT_FACTOR * self._concurrency:
             return False
         return len(job.envelope.body) <= KEPT_BYTES_MAX
 
     def _pace(self) -> None:
+        """Count a sent cast, and stop sending when the round is complete."""
         self._share_left -= 1 / max(1, len(self._clients.providers))
         if self._share_left <= 0:
             self._pause = start_task(self._send_share(), self._loop, name="fdn-casts", context=self._context.copy())
@@ -313,7 +322,7 @@ class ClientJobs(Workers):
             self._tasks.add(self._pause)
 
     async def _send_share(self) -> None:
-        """End a pause when the clients have read what was sent."""
+        """Wait until the clients have read the last round and its time has passed. Then start the next round."""
         for _ in range(_PINGS):
             began = self._now()
             clients = [it.liveness for it in self._clients.providers]

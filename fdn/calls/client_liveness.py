@@ -1,8 +1,8 @@
-"""Tells whether the thread that runs a client's handlers is free. libzmq's heartbeats pass a blocked event loop.
+"""Detects whether the thread that runs a client's handlers is blocked.
 
-The node asks with a CALL that this thread must answer: after a second of silence, and when it has a doubt.
-Among many clients, the silence may last longer, so that their pings do not fill the node.
-Wire format: spec 0001, section 4.7.
+libzmq's heartbeats cannot show that, because they continue while the client's event loop is blocked. So the node sends
+a ping: a CALL to which that thread must reply. It pings after a second of silence, and on demand. With many clients the
+interval grows, so that the pings do not overload the node. Wire format: spec 0001, section 4.7.
 """
 
 import asyncio
@@ -21,23 +21,23 @@ __all__ = ("BEGUN", "ClientLiveness")
 BEGUN: Final = "begun"  # the feature in a client's HELLO, and the `to` of the ACK that announces a run
 _PING: Final = "fdn.client.ping"
 _SILENCE_S: Final = 1.0
-_PINGS_PER_S: Final = 32  # that follow silences, for all clients of a node
-_PATIENCE_S: Final = 0.5  # for the ping that follows a silence
-_LATE_S: Final = 0.1  # a timer that fires this late shows that the node itself was held up
+_PINGS_PER_S: Final = 32  # the limit of periodic pings, for all clients of a node together
+_PATIENCE_S: Final = 0.5  # for a periodic ping
+_LATE_S: Final = 0.1  # a timer that fires this late shows that the node itself was stalled
 
 
 class ClientLiveness:
-    """The working thread of one connection. A client without the feature `begun` always counts as free.
+    """The liveness of one client's handler thread. A client without the feature `begun` never counts as blocked.
 
     Args:
-        clients: All serving clients of the node.
+        clients: All serving clients of the node. Their number sets the ping interval.
 
     Attributes:
-        is_told: Whether the client has the feature.
-        is_blocked: Whether a ping has run out of time, and is still unanswered.
-        heard_at: The loop time of the thread's last sign of life.
+        is_told: Whether the client has the feature `begun`.
+        is_blocked: Whether a ping has timed out, and is still unanswered.
+        heard_at: The loop time of the thread's last reply.
         watchers: Called at each change of `is_blocked`.
-        unannounced: What to call when the client announces a run, by the id of its CALL.
+        unannounced: The callback for the client's announcement that a run has begun, by the id of its CALL.
     """
 
     def __init__(self, session: Session, streams: StreamCaller, clients: Sized = ()) -> None:
@@ -54,7 +54,7 @@ class ClientLiveness:
         self._watching = self._start(self._watch()) if self.is_told else None
 
     async def answers(self, timeout_s: float) -> bool:
-        """Return whether the thread answers in time. Otherwise the client is blocked until it does."""
+        """Ping the client, and return whether it replies in time. Otherwise it counts as blocked until it replies."""
         if self._ping is None or self._ping.done():
             self._ping = self._start(self._ask())
         ping, due_at = self._ping, self._loop.time() + timeout_s
@@ -66,7 +66,7 @@ class ClientLiveness:
         return ping.done()
 
     def close(self) -> None:
-        """Ask no more."""
+        """Stop pinging."""
         for task in filter(None, (self._ping, self._watching)):
             task.cancel()
 
@@ -82,7 +82,7 @@ class ClientLiveness:
     async def _ask(self) -> None:
         call: OpenCall | None = None
         try:
-            with contextlib.suppress(Error):  # any answer counts, and a lost client is given up elsewhere
+            with contextlib.suppress(Error):  # any reply counts, and other code ends the session of a lost client
                 call = await self._streams.open_to_client(self._session, _PING, None, None, {}, 0.0)
                 while call.received.take() is None and not call.received.ended:
                     await call.received.wait()

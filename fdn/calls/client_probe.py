@@ -1,7 +1,8 @@
 """Detects dead clients by probing them.
 
-A dying client sends nothing, and libzmq reports its end only on a send. So a client with open work that may stay silent
-gets a no-op message now and then. Such work is an unread stream, or a service that the client offers.
+A client that crashes sends no goodbye, and libzmq reports the lost connection only on a send. So the node periodically
+sends a no-op message to each client whose open work may stay silent. Such work is an unread stream, or a service that
+the client offers.
 """
 
 import asyncio
@@ -15,8 +16,8 @@ from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("PROBE", "ClientProbe")
 
-_PROBE_S: Final = 1.0  # between two words to one client
-# A CREDIT of an epoch that never was: section 6 of spec 0001 has it ignored.
+_PROBE_S: Final = 1.0  # between two probes of one client
+# A CREDIT for an epoch that never exists. Receivers ignore it: see spec 0001, section 6.
 PROBE: Final = Envelope(Kind.CREDIT, "", 0, 0, None, encode((0, 0, 0)))
 
 
@@ -24,7 +25,7 @@ class ClientProbe:
     """Probes the watched clients periodically.
 
     Args:
-        give_up: Ends a client's session, for this reason.
+        give_up: Ends a client's session, with a reason.
     """
 
     def __init__(self, give_up: Callable[[Session, str], None], loop: asyncio.AbstractEventLoop) -> None:
@@ -34,13 +35,13 @@ class ClientProbe:
         self._timer: asyncio.TimerHandle | None = None
 
     def watch(self, session: Session) -> None:
-        """Probe it from now on, until `release` was called as often."""
+        """Start probing a client. Watches are counted: each needs its own `release`."""
         self._watched[session] += 1
         if self._timer is None:
             self._timer = self._loop.call_later(_PROBE_S, self._probe_all)
 
     def release(self, session: Session) -> None:
-        """One of the reasons to watch it has gone."""
+        """End one watch of a client. Probing stops with the last watch."""
         self._watched[session] -= 1
         if self._watched[session] <= 0:
             del self._watched[session]

@@ -1,7 +1,8 @@
-"""Services of clients: this node offers them in the client's stead, and passes calls on.
+"""Services that clients serve: this node announces them to the cluster as its own, and forwards their calls.
 
-This module keeps the offers. `fdn.calls.serving_clients` and `fdn.calls.client_jobs` pass the calls on.
-Wire format: spec 0001, section 4.7.
+A client registers a service with a SUBSCRIBE on the `data` channel. The id of that SUBSCRIBE, called `number` here,
+identifies the registration within its session. This module keeps the registrations. `fdn.calls.serving_clients` and
+`fdn.calls.client_jobs` forward the calls. Wire format: spec 0001, section 4.7.
 """
 
 import asyncio
@@ -36,16 +37,16 @@ if TYPE_CHECKING:
 __all__ = ("ClientServices", "Serving")
 
 _log = logging.getLogger("fdn.messaging.client_services")
-_JUDGE_S: Final = 0.25  # between two looks for other instances of a blocked name
+_JUDGE_S: Final = 0.25  # between two checks for other instances of a name whose clients are blocked
 
 
 class Serving(msgspec.Struct, frozen=True):
-    """The body of a client's SUBSCRIBE on `data`.
+    """The body of a client's SUBSCRIBE on `data`: the options of the service that it registers.
 
     Attributes:
-        version: The service's own version.
+        version: The application's version of the service.
         capabilities: Labels.
-        concurrency: Calls that the client wants to have under way at once.
+        concurrency: The number of calls that the client accepts at once.
     """
 
     version: str = ""
@@ -60,9 +61,9 @@ class ClientServices:
     """Offers clients' services to the cluster, and relays their calls.
 
     Args:
-        announce: Tells the cluster what is offered here, and returns within the given timeout.
-        give_up: Ends a client's session, for this reason.
-        is_offered_elsewhere: Whether another member offers a name.
+        announce: Announces this node's services to the cluster, and returns within the given timeout.
+        give_up: Ends a client's session, with a reason.
+        is_offered_elsewhere: Returns whether another member offers a name.
         make_workers: Called for the first client that runs tasks or handles durable events.
     """
 
@@ -93,7 +94,7 @@ class ClientServices:
         self._announce_s = settings.events.subscribe_timeout_s
         self._max = settings.calls.client_services_max
         self._each_max = settings.events.client_subscriptions_max
-        self._owner_max = max(1, self._max // 2)  # a client that connects often leaves room for others
+        self._owner_max = max(1, self._max // 2)  # so that one client with many connections leaves capacity for others
         self._under_way_max = settings.calls.client_service_calls_max
         self._mailbox_max = settings.calls.mailbox_max
         self._window_bytes = settings.data.client_window_bytes
@@ -110,7 +111,7 @@ class ClientServices:
         return self._served.keys()
 
     def on_subscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """A client wants to serve."""
+        """Handle a client's SUBSCRIBE, which registers a service, or a worker for tasks or durable events."""
         if not isinstance(origin, Session) or not origin.is_client:
             return
         try:
@@ -129,7 +130,7 @@ class ClientServices:
             self._start(self._tell_new())
 
     def on_unsubscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """A client serves this no longer."""
+        """Handle a client's UNSUBSCRIBE, which withdraws a service or a worker."""
         if isinstance(origin, Session):
             self._remove(origin, envelope.id)
             for worker in self._workers.of(origin) if self._workers else ():
@@ -137,18 +138,18 @@ class ClientServices:
                     worker.leave()
 
     def on_begun(self, origin: Origin, envelope: Envelope) -> None:
-        """A worker begins a run."""
+        """Handle a worker's announcement that a run has begun."""
         liveness = self._liveness.get(origin) if isinstance(origin, Session) else None
         if liveness is not None and (on_notice := liveness.unannounced.pop(envelope.id, None)):
             on_notice()
 
     def on_notice(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """A client returns a mark, or answers a question for a holdup."""
+        """Pass a client's returned mark, or its holdup report, to the flow-control window of its service."""
         if isinstance(origin, Session) and (window := self._windows.get((origin, envelope.id))) is not None:
             window.on_notice(envelope)
 
     def holdups(self) -> Iterator[tuple[WatchedReceiver, Holdup]]:
-        """Ask the busy clients for their holdups, and yield those that they have reported."""
+        """Query the busy clients for stuck handlers, and yield the holdups that they have last reported."""
         for name, served in list(self._served.items()):
             jobs = self._dispatcher.workers_of(name)
             waiting = jobs.unsent if isinstance(jobs, ClientJobs) else served.waiting
@@ -157,7 +158,7 @@ class ClientServices:
                     yield WatchedReceiver(provider, name, is_service=True, client=provider.session.peer), holdup
 
     def session_closed(self, session: Session) -> None:
-        """A client is gone, or has said goodbye."""
+        """Remove the services and workers of a client whose session has ended."""
         if (liveness := self._liveness.pop(session, None)) is not None:
             liveness.close()
         for key in [key for key in self._by_number if key[0] is session]:
@@ -166,7 +167,7 @@ class ClientServices:
             worker.lose()
 
     def judge_again(self, object_to: Callable[[str, str, str], Error | None]) -> None:
-        """Other rules are in force now: end what clients may not serve any more."""
+        """After a change of the access rules, end the registrations that they no longer allow."""
         for (session, number), name in list(self._by_number.items()):
             if denied := object_to(session.peer, "serve", name):
                 self._remove(session, number)
@@ -175,7 +176,7 @@ class ClientServices:
             self._workers.judge_again(object_to)
 
     async def close(self) -> None:
-        """Give up what is under way."""
+        """Stop all timers and tasks, and close the workers."""
         for liveness in self._liveness.values():
             liveness.close()
         for window in self._windows.values():
@@ -200,7 +201,10 @@ class ClientServices:
         self._judge_health()
 
     def _judge_health(self) -> None:
-        """Repeat this while a name is blocked, because other instances come and go."""
+        """Mark each name as unhealthy whose clients are all blocked while another member offers it.
+
+        The check repeats while any name is blocked, because other instances come and go.
+        """
         cancel(self._judging)
         is_changed = is_any_blocked = False
         for name, served in self._served.items():
@@ -221,6 +225,7 @@ class ClientServices:
             _log.warning("the health of the services of clients could not be announced: %s", error)
 
     def _add(self, session: Session, number: int, name: str, serving: Serving) -> None:
+        """Register a client as a provider of a name, or raise if the request is invalid or exceeds a limit."""
         if (session, number) in self._by_number:
             raise BadRequest(f"subscription {number} exists", hint="choose another id")
         if serving.concurrency < 1:
@@ -253,6 +258,7 @@ class ClientServices:
         served.wake_all()
 
     def _offer(self, name: str, serving: Serving) -> ServingClients:
+        """Add a relayed service to the dispatcher, for the first provider of a name."""
         served = ServingClients(self._streams, self._node, self._dispatcher.recorder.drops, self._give_up)
         service = served.service = Service(
             name,
@@ -269,7 +275,7 @@ class ClientServices:
         return served
 
     async def _tell_new(self) -> None:
-        """Announce and confirm the new names. While the record is too large, refuse the newest name."""
+        """Announce and confirm the new names. While the node's record is too large, refuse the newest name."""
         added, self._unannounced = self._unannounced, []
         while added:
             try:
@@ -283,6 +289,7 @@ class ClientServices:
             session.answer(Envelope(Kind.REPLY, "", number))
 
     def _remove(self, session: Session, number: int) -> None:
+        """Remove a registration, and fail its calls. Withdraw the name with its last provider."""
         name = self._by_number.pop((session, number), None)
         if name is None:
             return
@@ -311,7 +318,7 @@ class ClientServices:
                 await self._announce(0.0)
         except Error as error:
             _log.warning("%s, which a client served, could not be withdrawn: %s", name, error)
-        finally:  # also when this node stops just then
+        finally:  # also if this node stops meanwhile
             await ending
 
     def _start(self, coroutine: Any) -> None:
@@ -322,4 +329,4 @@ class ClientServices:
 
 
 async def _elsewhere(body: msgspec.Raw) -> None:
-    """Stands in the table for what a client serves: its `relay` does the work."""
+    """The placeholder handler of a service that clients serve. The service's `relay` does the work."""

@@ -1,9 +1,11 @@
 """Flow control from a node to one subscription or service of a client. Wire format: spec 0001, section 6.3.
 
-The node counts the bytes that it sends, and puts a *mark* behind each step of them. The client returns a mark when its
-handler has taken the messages before it. So the client needs no sizes, and a small message costs next to nothing.
+The node counts the bytes that it sends, and periodically sends a *mark* with the total. The client returns a mark when
+its handler has taken the messages before it, so a returned mark is a cumulative acknowledgement. The client needs no
+sizes, and a small message costs next to nothing. A client always reads its connection, so a closed window delays no
+other subscription or service.
 
-A client reads its connection whatever its handlers do, so a closed window delays no other subscription or service.
+The node also queries the client for a *holdup*: a running handler that blocks queued messages.
 """
 
 import asyncio
@@ -22,7 +24,7 @@ from fdn.transports.wire.envelope import Envelope, Kind
 __all__ = ("ClientWindow",)
 
 _STEP_BYTES_MAX: Final = 1024 * 1024
-_ENVELOPE_BYTES: Final = 64  # beside each body, so that the window bounds tiny messages too
+_ENVELOPE_BYTES: Final = 64  # counted in addition to each body, so that the window bounds tiny messages too
 _RETRY_S: Final = 0.05  # for a mark that has found the connection full
 _LINE_CHARACTERS_MAX: Final = 1000
 _SILENT: Final = "a line that its client cannot tell, because its event loop is blocked or its process is stopped"
@@ -31,13 +33,13 @@ _answer_decoder = msgspec.msgpack.Decoder(tuple[int, float, str])
 
 
 class ClientWindow:
-    """The untaken messages of one subscription or service. The window never closes without the feature `marks`.
+    """The send window of one subscription or service. It never closes for a client without the feature `marks`.
 
     Args:
         number: The id of the client's SUBSCRIBE.
 
     Attributes:
-        has_marks: Whether the client has the feature.
+        has_marks: Whether the client has the feature `marks`.
         is_closed: Whether further messages must wait at the node.
         is_stuck: Whether the client has reported a lasting holdup.
         on_taken: Called when the client has returned a mark.
@@ -56,9 +58,10 @@ class ClientWindow:
         self._step = min(_STEP_BYTES_MAX, bytes_max // 4)
         self._sent = self._marked = self._taken = 0  # totals of bytes
         self._retry: asyncio.TimerHandle | None = None
-        self._messages = 0  # sent since the last question that has an answer
-        self._asked: int | None = None  # `_messages` at the first unanswered question
-        self._answer = (0, 0.0, "")  # the waiting messages, the seconds of their holdup, and the handler's line
+        self._messages = 0  # messages sent since the last holdup query that has got a reply
+        self._asked: int | None = None  # `_messages` at the first unanswered query
+        # the last report: waiting messages, seconds of holdup, and the handler's source line
+        self._answer = (0, 0.0, "")
 
     def on_sent(self, size: int, messages: int = 1) -> None:
         """Count messages that have left for the client."""
@@ -70,7 +73,7 @@ class ClientWindow:
                 self._mark()
 
     def on_notice(self, envelope: Envelope) -> None:
-        """Take a returned mark, or the answer to a question. An unreadable notice has no effect."""
+        """Handle a returned mark, or the reply to a holdup query. An unreadable notice does not change the window."""
         try:
             if envelope.to == MARK:
                 self._on_mark(_total_decoder.decode(envelope.body))
@@ -80,7 +83,11 @@ class ClientWindow:
             self._session.listener.blame(self._session.source, 1)
 
     def holdup(self, waiting_here: int) -> Holdup | None:
-        """Return the holdup that the client has last reported, and ask again. An idle client is not asked."""
+        """Return the holdup that the client has last reported, and query it again. An idle client is not queried.
+
+        Args:
+            waiting_here: The number of messages that wait for the client at this node.
+        """
         waiting, held_s, line = self._answer
         if not self.has_marks or not (self._messages or waiting or waiting_here):
             return None

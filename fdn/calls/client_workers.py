@@ -1,8 +1,12 @@
-"""Clients that run tasks or handle durable events: each connection is a place in which a node runs work.
+"""Remote workers: clients that run tasks or handle durable events for this node.
 
-A worker answers every CALL, also a cancelled one, so a run keeps its slot until its code has stopped. It announces each
-run before the handler begins, so the node can take the others back from a blocked worker. The part `client_workers`
-decides what runs. Wire format: spec 0001, section 4.24.
+The node sends each run as a CALL. The part `client_workers` decides what runs. Wire format: spec 0001, section 4.24.
+
+Invariants:
+
+- A worker replies to every CALL, even a cancelled one. So a run keeps its slot until its code has really stopped.
+- A worker announces each run before its handler begins. So the node can revoke the unannounced runs of a blocked
+  worker.
 """
 
 import asyncio
@@ -41,15 +45,15 @@ __all__ = (
 
 _PROBE_S: Final = 1.0
 _FULL_PAUSE_S: Final = 0.5
-_OVERDUE_S: Final = 0.5  # after which an unannounced run leads to a ping
-_PATIENCE_S: Final = 1.0  # for the answer to that ping
+_OVERDUE_S: Final = 0.5  # a run that stays unannounced this long triggers a ping
+_PATIENCE_S: Final = 1.0  # the initial timeout of that ping
 _PATIENCE_S_MAX: Final = 60.0
 _PIECE_BYTES: Final = 512 * 1024
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class WorkerGone(Exception):
-    """A run has no outcome, because its worker is lost or leaves.
+    """A run has no outcome, because its worker is lost, blocked or leaving.
 
     Attributes:
         is_crash: Whether the worker has vanished during the run, without notice.
@@ -64,14 +68,14 @@ class WorkerGone(Exception):
 
 @dataclasses.dataclass(eq=False)
 class WorkerRun:
-    """One task or event on its way to a worker.
+    """One run of a task or an event handler on a remote worker.
 
     Attributes:
         body: The map that the worker gets.
-        timeout_s: The time limit that the worker is told. The caller enforces it by cancellation.
-        holding: The run's slots. After a cancellation they stay taken until the worker answers.
-        begun: Whether the handler has begun. After a cancellation, the answer may come later.
-        pieces: The pieces of the answer that have come. Before an error, they hold the arguments of a retry.
+        timeout_s: The time limit that is sent to the worker. The caller enforces it by cancellation.
+        holding: The run's slots. After a cancellation they stay taken until the worker replies.
+        begun: Resolves to whether the handler has begun. It may resolve only after a cancellation of the run.
+        pieces: The chunks of the reply that have arrived. Chunks before an error hold the arguments for a retry.
     """
 
     body: dict[str, Any]
@@ -83,24 +87,24 @@ class WorkerRun:
     pieces: bytearray = dataclasses.field(default_factory=bytearray)
 
     def settle(self, *, is_begun: bool) -> None:
-        """Set `begun`, unless it is known."""
+        """Resolve `begun`, unless it is resolved already."""
         if not self.begun.done():
             self.begun.set_result(is_begun)
 
 
 class RemoteWorker:
-    """A place outside the node in which the tasks of one name, or the events of one group, run.
+    """A worker outside the node that runs the tasks of one name, or handles the events of one group.
 
     Attributes:
         name: `fdn.task.NAME` or `fdn.durable.GROUP`.
-        peer: The client, as the rules name it.
+        peer: The client's id, as the access rules know it.
         start: Runs a coroutine until the node stops.
-        rule: The act and the subject that its key must keep, or None.
-        is_leaving: Whether it takes no further run.
-        is_blocked: Whether it takes no run for now.
-        running: The runs that it has not answered.
+        rule: The action and subject for which the client must stay authorized, or None.
+        is_leaving: Whether it accepts no further run.
+        is_blocked: Whether it accepts no run for now.
+        running: The number of runs to which it has not replied.
         abandoned: The loop time of the cancellation of each such run that was cancelled.
-        on_change: Called when it may have more or less room, and after each of its last runs.
+        on_change: Called when its capacity may have changed, and after each run of a leaving or blocked worker.
     """
 
     def __init__(
@@ -116,7 +120,7 @@ class RemoteWorker:
         self.on_change: Callable[[], None] = lambda: None
 
     def room(self, slots: int) -> int:
-        """Return how many of its slots are taken, or could be taken now."""
+        """Return its usable slots: all `slots`, or only the taken ones while it is leaving or blocked."""
         return self.running if self.is_leaving or self.is_blocked else slots
 
     async def run(self, run: WorkerRun) -> bytes:
@@ -129,22 +133,22 @@ class RemoteWorker:
         raise NotImplementedError
 
     def refuse(self, error: BaseException) -> None:
-        """End the worker with an error, and take the open runs back."""
+        """End the worker with an error, and revoke its open runs."""
         raise NotImplementedError
 
 
 def pieces_of(packed: bytes, settings: Settings) -> Iterator[bytes] | None:
-    """Return the pieces of a body that is too large for one message to a client, or None."""
+    """Split a body that is too large for one message to a client into chunks. Return None if it fits."""
     whole_max = settings.data.frame_bytes_max * 15 // 16
     size = min(_PIECE_BYTES, whole_max)
     return None if len(packed) <= whole_max else (packed[at : at + size] for at in range(0, len(packed), size))
 
 
 def in_one_piece(body: Body) -> bytes:
-    """Return the MessagePack of a body, with its attachments inside.
+    """Return the MessagePack of a body, with its attachments inlined.
 
     Raises:
-        BadRequest: The body names an attachment that has not come.
+        BadRequest: The body refers to a missing attachment.
     """
     try:
         return bytes(body.inline() if type(body) is Parcel else body)
@@ -153,11 +157,14 @@ def in_one_piece(body: Body) -> bytes:
 
 
 async def join_pieces(received: StreamReceiver, bytes_max: int, joined: bytearray | None = None) -> bytes:
-    """Return the MessagePack of one REPLY, or of the pieces of a stream. `joined` keeps the pieces after an error.
+    """Return the MessagePack of a single REPLY, or of a stream's joined chunks.
+
+    Args:
+        joined: The buffer for the chunks, in which the caller finds them after an error.
 
     Raises:
-        BadRequest: The pieces exceed `bytes_max`, or are not one value.
-        Exception: The reason why the stream has ended.
+        BadRequest: The chunks exceed `bytes_max`, or are not one value.
+        Exception: The error that has ended the stream.
     """
     joined = bytearray() if joined is None else joined
     while (body := received.take()) is not None or not received.ended:
@@ -175,7 +182,10 @@ async def join_pieces(received: StreamReceiver, bytes_max: int, joined: bytearra
 
 
 class ClientWorker(RemoteWorker):
-    """One SUBSCRIBE of a worker. `name` is the `to` of that SUBSCRIBE and of its CALLs."""
+    """A remote worker that a client has registered with one SUBSCRIBE.
+
+    `name` is the `to` of that SUBSCRIBE and of the worker's CALLs. `number` is the id of the SUBSCRIBE.
+    """
 
     def __init__(
         self, workers: "ClientWorkers", session: Session, liveness: ClientLiveness, number: int, name: str
@@ -210,13 +220,14 @@ class ClientWorker(RemoteWorker):
             is_refusal = isinstance(error, Cancelled | NotFound) or error.facts.get("not_begun") is True
             if self.is_leaving and is_refusal:
                 raise WorkerGone(error.message, is_crash=False) from None
-            run.settle(is_begun=True)  # such as arguments that do not fit, which are the run's outcome
+            run.settle(is_begun=True)  # any other error, such as invalid arguments, is the run's outcome
             raise
         finally:
             if call not in self.abandoned:
                 self._finish(call, run)
 
     def _expect_notice(self, call: OpenCall, run: WorkerRun) -> None:
+        """Expect the worker's announcement that the run has begun, and start `_recall` if it is overdue."""
         if not self._liveness.is_told:
             run.settle(is_begun=True)
             return
@@ -230,13 +241,14 @@ class ClientWorker(RemoteWorker):
         run.begun.add_done_callback(lambda _: timer.cancel())
 
     async def _recall(self, call: OpenCall, run: WorkerRun) -> None:
-        """Take an unannounced run back, once the worker does not answer."""
+        """Revoke an unannounced run as soon as the worker misses a ping."""
         while not run.begun.done():
             patience_s = self._patience_s
             if await self._liveness.answers(patience_s):
                 await asyncio.wait([run.begun], timeout=_OVERDUE_S)
             elif not run.begun.done():
-                self._patience_s = min(2 * patience_s, _PATIENCE_S_MAX)  # a loop that is always slow still gets runs
+                # so that a client whose loop is always slow still gets runs
+                self._patience_s = min(2 * patience_s, _PATIENCE_S_MAX)
                 gone = WorkerGone(f"worker {self.peer} is blocked", is_crash=False, is_begun=False)
                 self._workers.streams.fail(call, gone)
                 return
@@ -246,7 +258,7 @@ class ClientWorker(RemoteWorker):
         self.on_change()
 
     def leave(self) -> None:
-        """Take no further run. The open runs go on."""
+        """Accept no further run. The open runs continue."""
         self.is_leaving = True
         self.on_change()
         self._forget_if_idle()
@@ -259,13 +271,14 @@ class ClientWorker(RemoteWorker):
             self.lose()
 
     def lose(self) -> None:
-        """End the open runs, because no answer will come."""
+        """Fail the open runs, because no reply will arrive, and accept no further run."""
         for call in sorted(self._calls, key=lambda it: it.call_id):
             gone = WorkerGone(f"the connection to worker {self.session.peer} was lost", is_crash=not self.is_leaving)
             self._workers.streams.fail(call, gone)
         self.leave()
 
     async def _open(self, packed: bytes, timeout_s: float | None) -> OpenCall:
+        """Send the CALL of a run, in chunks if it is large. Raise `WorkerGone` if it cannot be sent."""
         workers = self._workers
         if self.is_leaving:
             raise WorkerGone(f"worker {self.session.peer} leaves", is_crash=False)
@@ -287,7 +300,7 @@ class ClientWorker(RemoteWorker):
         return call
 
     async def _outlast(self, call: OpenCall, run: WorkerRun) -> None:
-        """Discard the answer of a cancelled run."""
+        """Wait for the reply to a cancelled run, discard it, and only then finish the run."""
         try:
             while call.received.take() is not None or not call.received.ended:
                 await call.received.wait()
@@ -318,11 +331,11 @@ class ClientWorkers:
 
     Args:
         load: Returns a started part by name.
-        connected: Sends an envelope to clients on `coordination`, and returns those whose connection lives.
-        give_up: Ends a client's session, for this reason.
+        connected: Sends an envelope to clients on `coordination`, and returns the ids of those that are connected.
+        give_up: Ends a client's session, with a reason.
 
     Attributes:
-        all: The workers that take runs, or still have some.
+        all: The workers that accept runs, or still have open runs.
     """
 
     def __init__(
@@ -345,7 +358,7 @@ class ClientWorkers:
         self._probing: asyncio.Task[None] | None = None
 
     def add(self, session: Session, liveness: ClientLiveness, envelope: Envelope) -> None:
-        """Take a worker's SUBSCRIBE, and answer it later.
+        """Register a worker from its SUBSCRIBE. The reply follows when the part has admitted or refused the worker.
 
         Raises:
             Error: The worker is refused at once.
@@ -369,7 +382,7 @@ class ClientWorkers:
         return [it for it in self.all if it.session is session]
 
     def judge_again(self, object_to: Callable[[str, str, str], Error | None]) -> None:
-        """End the workers that the rules no longer allow."""
+        """After a change of the access rules, end the workers that they no longer allow."""
         for worker in list(self.all):
             if worker.rule is not None and (denied := object_to(worker.session.peer, *worker.rule)):
                 worker.refuse(denied)
@@ -379,7 +392,7 @@ class ClientWorkers:
         return self._tasks.spawn(work)
 
     async def close(self) -> None:
-        """Give up what is under way."""
+        """Cancel all background tasks."""
         await cancel_all(*self._tasks)
 
     async def _admit(self, worker: ClientWorker, options: dict[str, Any]) -> None:
@@ -391,7 +404,10 @@ class ClientWorkers:
             worker.session.answer(Envelope(Kind.REPLY, "", worker.number))
 
     async def _probe(self) -> None:
-        """Notice dead and frozen workers. Only `coordination` has heartbeats, and they pass a busy event loop."""
+        """Detect dead and frozen workers.
+
+        Only the `coordination` channel has heartbeats. They continue while a client's event loop is merely busy.
+        """
         while self.all:
             await asyncio.sleep(_PROBE_S)
             sessions = {it.session for it in self.all}

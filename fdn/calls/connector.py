@@ -1,4 +1,7 @@
-"""Chooses a node that offers a target, opens the link to it, and waits for room for the message."""
+"""Chooses a node that offers a target, opens the link to it, and waits for capacity for the message.
+
+An *allowance* is a permit to send to a service whose mailbox is full: see `fdn.messages.allowances`.
+"""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -22,15 +25,15 @@ _NO_ROOM: Final = "the receiver's handlers cannot keep up; slow down or add node
 
 
 class Way:
-    """How one call gets to one node.
+    """The open path of one call to the node that was chosen for it.
 
     Attributes:
-        to: What goes on the wire.
-        node: Node id.
-        link: None for this node itself.
+        to: The target as it is sent on the wire.
+        node: The node's id.
+        link: The link to the node, or None for this node.
         send: Sends an envelope that needs credit, with its deadline as loop time.
-        outlet: Makes a way out for the call's request stream.
-        watch: As of the route that led here.
+        outlet: Makes the outlet for the call's request stream.
+        watch: The route's callback that watches the outcome of calls, or None.
     """
 
     __slots__ = ("link", "node", "outlet", "send", "to", "watch")
@@ -52,7 +55,7 @@ class Way:
 
 
 class LaneSender:
-    """An open connection, as the sender of one message with options."""
+    """Sends one message with send options on an open connection, with the interface of `Connection.send`."""
 
     __slots__ = ("_connection", "_lanes", "_options")
 
@@ -66,16 +69,16 @@ class LaneSender:
 
 
 class Connector:
-    """Opens links to nodes and waits for room on them. All methods belong to the data plane's loop.
+    """Opens links to nodes, and waits for capacity on them. All methods run on the data plane's loop.
 
     Args:
-        node: Our own node id: to it there is always a way.
-        refuses: Whether a full queue raises Overloaded instead of making its senders wait (`data.when_full`).
+        node: This node's id. It is always reachable, without a link.
+        refuses: Whether a full queue raises `Overloaded` instead of making its senders wait (`data.when_full`).
 
     Attributes:
-        allowances: The limits that full services have set, also those on this node.
+        allowances: The send limits that full services have set, including the services of this node.
         may_overfill: Returns whether the running code may send to a full local service without an allowance.
-        links: Those that ways have led over, by node.
+        links: The links that `reach` has used, by node.
     """
 
     def __init__(self, node: str, data_links: DataLinks, loop: asyncio.AbstractEventLoop, *, refuses: bool) -> None:
@@ -90,15 +93,15 @@ class Connector:
     async def reach(
         self, route: Route, first: str, avoid: Sequence[str], deadline_at: float, options: SendOptions | None = None
     ) -> tuple[str, Connection | None]:
-        """`first` and the open connection to it (None: it is this node), or another of the route's nodes.
+        """Return a node of the route, preferably `first`, and its open connection, or None for this node.
 
-        Nothing has been sent to a node that cannot be dialled, so any other may be asked instead. A message without
-        a key also avoids an instance that is full. If it cannot, it waits for an allowance.
+        Nothing has been sent to a node that cannot be dialled, so the next node is tried safely. A message without a
+        key also avoids an instance that is full. If the message cannot avoid that instance, it waits for an allowance.
 
         Raises:
-            DeadlineExceeded: The link did not open in time, or the instance took no message.
+            DeadlineExceeded: The link did not open in time, or the instance gave no allowance in time.
             Overloaded: The instance is full, and the sender does not wait.
-            Unreachable: None of them can be dialled.
+            Unreachable: No node of the route can be dialled.
         """
         failure: Unreachable | None = None
         avoided = list(avoid)
@@ -132,11 +135,14 @@ class Connector:
     async def lane(
         self, node: str, options: SendOptions, body: Any, deadline_at: float, called: str = ""
     ) -> tuple[Link, LaneSender]:
-        """The lane for one message, open and with room: send before the next `await`. `called` is a call's target.
+        """Return an open lane with capacity for one message. Send the message before the next `await`.
+
+        Args:
+            called: The target, if the message is a call.
 
         Raises:
-            DeadlineExceeded: There was no room in time.
-            Overloaded: There is none, and `options.refuse`.
+            DeadlineExceeded: The lane had no capacity in time.
+            Overloaded: The lane is full, and `options.refuse` is set.
         """
         lanes = self._data_links.lanes(node, Channel.DATA)
         try:
@@ -147,16 +153,16 @@ class Connector:
         return link, LaneSender(lanes, connection, options)
 
     async def wait_room(self, connection: Connection, node: str, deadline_at: float, body: Any = None) -> None:
-        """Return when a message with this body fits.
+        """Wait until the connection has capacity for a message with this body.
 
         Raises:
-            DeadlineExceeded: It did not in time.
-            Overloaded: It does not, and `refuses`.
+            DeadlineExceeded: The connection had no capacity in time.
+            Overloaded: The connection is full, and `refuses` is set.
             Unreachable: The connection was lost.
         """
         size = 0 if body is None else len(body)
         if connection.has_room(size):
-            return  # it is for large messages that there is none
+            return  # the connection is full only for large messages
         if self._refuses:
             raise Overloaded(f"the queue to node {node} is full (data.when_full)", hint=_NO_ROOM, node=node)
         try:
@@ -179,7 +185,7 @@ class Connector:
             other = self._data_links.link(node, Channel.DATA)
             if other is link:
                 raise
-            return other, await other.wait_open()  # meanwhile there is another way, over others
+            return other, await other.wait_open()  # the link was replaced meanwhile, by a route through other nodes
 
     @staticmethod
     def _no_credit(node: str) -> DeadlineExceeded:

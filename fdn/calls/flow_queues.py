@@ -1,14 +1,16 @@
 """The queues in which the calls, casts and events of clients wait at their node.
 
-A message passes at once if nothing of its flow waits. Otherwise it waits in up to two FIFO stages:
+A *flow* is the traffic of one client to one receiver. A message is forwarded at once if no message of its flow is
+queued. Otherwise it waits in up to two FIFO stages:
 
 1. Behind the earlier messages on its *path*, such as a link that is opening. This keeps the order to one node.
-2. Behind the earlier messages for its *receivers*, if a receiver is full. It has then left the path to the others.
+2. Behind the earlier messages for its *receivers*, if a receiver is full. It leaves the path's queue first, so that it
+   does not block messages to other receivers.
 
-Invariant: a message never passes an earlier message of its session that shares a receiver with it.
+Invariant: a message never overtakes an earlier message of its session that shares a receiver with it.
 
-Only the first message of a queue has a task. Each message holds its ticket, so `fdn.runtime.data.flow_credit` bounds
-the queues in bytes, and slows their sender.
+Only the first message of a queue has a task. Each message holds its ticket, which is its sender's flow-control credit.
+So `fdn.runtime.data.flow_credit` bounds the queues in bytes, and slows their sender.
 """
 
 import asyncio
@@ -32,8 +34,8 @@ from fdn.transports.wire.runs import members
 
 __all__ = ("FlowKeys", "FlowQueues", "WaitingMessage")
 
-_DEPARTED_BYTES_MAX: Final = 256 * 1024 * 1024  # that wait for all clients whose sessions have ended
-_MESSAGE_BYTES: Final = 512  # of memory for a waiting message, beside its body
+_DEPARTED_BYTES_MAX: Final = 256 * 1024 * 1024  # the limit of the queued bytes of all ended sessions together
+_MESSAGE_BYTES: Final = 512  # the memory of a queued message, in addition to its body
 _SENDS_PER_PASS_MAX: Final = 1024
 _STOPPED: Final = "the node has stopped"
 _DEPARTED: Final = "the receiver had no room, and too much of departed clients waited (links.sessions_max)"
@@ -57,11 +59,11 @@ class WaitingMessage:
     """One message in the queues.
 
     Args:
-        send: Sends the message, and waits for room. None if nothing is left to send.
+        send: Sends the message, and waits for capacity. None if nothing is left to send.
 
     Attributes:
-        keys: The queues that hold the message now.
-        turn: For a message that sends itself: done when the earlier messages have left.
+        keys: The keys of the queues that hold the message now.
+        turn: Set for the marker of a call, which its own task sends. It resolves when the earlier messages have left.
     """
 
     __slots__ = ("arrived_at", "envelope", "flow", "keys", "send", "ticket", "turn")
@@ -86,7 +88,7 @@ class _Backlog:
     """The waiting messages of one session.
 
     Attributes:
-        latest: The messages that a later value replaces, by receivers, target and conflation name.
+        latest: The messages with `latest=`, which a newer message replaces, by flow, target and conflation name.
         size: Estimated bytes of memory.
     """
 
@@ -103,14 +105,14 @@ class _Backlog:
         return not self.queues.keys().isdisjoint(keys)
 
     def enter(self, message: WaitingMessage) -> bool:
-        """Append a message to the queues of its keys. Return whether it is the first in all."""
+        """Append a message to the queues of its keys. Return whether it is at the head of all of them."""
         is_first = not self.holds(message.keys)
         for key in message.keys:
             self.queues.setdefault(key, collections.deque()).append(message)
         return is_first
 
     def leave(self, message: WaitingMessage) -> list[WaitingMessage]:
-        """Remove a message from its queues. Return the messages that are first in all their queues because of that."""
+        """Remove a message from its queues. Return the messages that this brings to the head of all their queues."""
         heads: dict[WaitingMessage, None] = {}
         keys, message.keys = message.keys, ()
         for key in keys:
@@ -131,14 +133,14 @@ class _Backlog:
 
 
 class FlowQueues:
-    """The queues of all clients of one node. All methods belong to the data plane's loop.
+    """The queues of all clients of one node. All methods run on the data plane's loop.
 
     Args:
-        fence: Holds all messages after a stall of this node.
+        fence: Holds back all messages after a stall of this node.
         departed_max: The number of ended sessions whose messages may still wait.
 
     Attributes:
-        backlogs: The sessions with waiting messages. It is empty as a rule, so test it first.
+        backlogs: The sessions with waiting messages. It is usually empty, so hot paths test it first.
     """
 
     def __init__(
@@ -188,7 +190,7 @@ class FlowQueues:
             self._start(session, backlog, message)
 
     def turn(self, session: Session, flow: FlowKeys) -> "asyncio.Future[None]":
-        """Return a future that is done when the messages have left that wait in this flow now."""
+        """Queue a marker, and return a future that resolves when the flow's earlier messages have left."""
         marker = WaitingMessage(flow._replace(is_blocked=bool), Envelope(Kind.CALL), NoTicket(), None)
         marker.turn = turn = self._loop.create_future()
         self.put(session, marker)
@@ -197,18 +199,21 @@ class FlowQueues:
         return turn
 
     def when_empty(self, session: Session, callback: Callable[[], object]) -> None:
-        """Call back when no message of a session waits. Each session has one such callback."""
+        """Call `callback` as soon as a session has no waiting message. It replaces the session's earlier callback."""
         if session in self.backlogs:
             self.backlogs[session].on_empty = callback
         else:
             callback()
 
     def queued(self, session: Session, key: Hashable) -> Iterator[WaitingMessage]:
-        """Iterate over one queue, from its first message. Put nothing into it meanwhile."""
+        """Iterate over one queue, from its head. The caller must not add to the queue meanwhile."""
         return iter(self.backlogs[session].queues[key])
 
     def session_closed(self, session: Session) -> None:
-        """Send the rest of an ended session's messages, unless the client sends newer messages through another node."""
+        """Keep sending an ended session's messages, within limits.
+
+        Drop them if the client has moved to another node.
+        """
         self.fence.session_closed(session)
         if session not in self.backlogs:
             return
@@ -223,13 +228,13 @@ class FlowQueues:
             self._drop(oldest, _DEPARTED)
 
     def on_moved(self, client: str, channel: Channel, epoch: int) -> None:
-        """Drop the waiting and the later messages of a connection that its client has lost."""
+        """Drop the queued and future messages of a client's former connection, which `epoch` identifies."""
         for session in (*self.fence.sessions, *self._departed):
             if session.peer == client and session.channel is channel and session.hello.epoch == epoch:
                 self._abandon(session)
 
     async def drain(self) -> None:
-        """Return when no message waits; bound it with a timeout."""
+        """Return when no message waits. The caller must set a timeout."""
         while tasks := self._tasks():
             await asyncio.wait(tasks)
 
@@ -246,7 +251,7 @@ class FlowQueues:
         return [task for backlog in self.backlogs.values() for task in backlog.tasks]
 
     def _withdraw(self, session: Session, backlog: _Backlog, marker: WaitingMessage, _: object) -> None:
-        """Remove the marker of a call that has given up, or repeated calls would fill a flow that hangs."""
+        """Remove the marker of an abandoned call. Otherwise retried calls would fill a blocked flow."""
         if self.backlogs.get(session) is backlog and marker.keys and not backlog.is_first(marker):
             following = backlog.leave(marker)
             self._forget(session, backlog, marker)
@@ -254,7 +259,7 @@ class FlowQueues:
                 self._start(session, backlog, message)
 
     def _replace(self, backlog: _Backlog, older: WaitingMessage, newer: WaitingMessage) -> None:
-        """Give a newer value the place of an older value."""
+        """Replace a queued message by a newer message of its `latest=` series, at the same position."""
         self._recorder.superseded += 1
         backlog.size -= _size_of(older)
         ticket = older.ticket
@@ -271,7 +276,7 @@ class FlowQueues:
         task.add_done_callback(backlog.tasks.discard)
 
     async def _send_from(self, session: Session, backlog: _Backlog, message: WaitingMessage) -> None:
-        """Send a message, and then each message that it has held up."""
+        """Send the message at the head of its queues, and then each message that it has blocked."""
         sends_left = _SENDS_PER_PASS_MAX
         while True:
             if sends_left <= 0 and message.turn is None:
@@ -289,7 +294,8 @@ class FlowQueues:
                 await self._send(backlog, message)
                 if self.backlogs.get(session) is not backlog:
                     return  # dropped meanwhile
-                sends_left = 0 if message.turn is not None else sends_left - 1  # a woken call goes first
+                # after a marker, yield so that its call is sent first
+                sends_left = 0 if message.turn is not None else sends_left - 1
                 following = backlog.leave(message)
                 self._forget(session, backlog, message)
             if not following:
@@ -307,7 +313,7 @@ class FlowQueues:
                 await message.send(message)
             except Error as error:
                 self._report(message, error)
-            except Exception as fault:  # a fault of fdn must cost one message, and not the flow
+            except Exception as fault:  # a bug in fdn must cost one message, not the whole flow
                 self._report(message, repr(fault))
 
     def _forget(self, session: Session, backlog: _Backlog, message: WaitingMessage) -> None:
@@ -338,7 +344,7 @@ class FlowQueues:
 
     def _report(self, message: WaitingMessage, reason: object) -> None:
         envelope = message.envelope
-        if not envelope.id:  # otherwise the client waits for an answer
+        if not envelope.id:  # otherwise the client waits for a reply
             kind = "cast" if envelope.kind == Kind.CAST else "event"
             self._recorder.drops.report(
                 kind, envelope.to, reason, members(envelope) if envelope.kind == Kind.RUN else 1

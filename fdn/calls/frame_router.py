@@ -1,4 +1,4 @@
-"""Passes each incoming frame of a call to the side that it concerns: this node's caller or its dispatcher."""
+"""Wires the data plane to this node's caller and dispatcher, and routes each received frame of a call."""
 
 import functools
 
@@ -15,7 +15,11 @@ __all__ = ("FrameRouter", "by_channel")
 
 
 class FrameRouter:
-    """Items of a request stream go to the dispatcher, and items of a reply to the caller. Credit goes the other way."""
+    """Routes the frames of calls, and notifies both sides of lost or replaced connections.
+
+    Items of a request stream go to the dispatcher, and items of a reply to the caller. Credit for a request stream goes
+    to the caller, and credit for a reply to the dispatcher.
+    """
 
     def __init__(self, caller: Caller, streams: StreamCaller, dispatcher: Dispatcher) -> None:
         self._caller = caller
@@ -36,7 +40,7 @@ class FrameRouter:
         tell = functools.partial(self._caller.allowances.put, here.peer)
         here.on_waiting = functools.partial(data.flows.add_local, tell=tell)
         self._dispatcher.hold_local = here.hold
-        # A handler that waited for room in its own mailbox would wait for itself.
+        # A handler that waited for space in its own mailbox would deadlock.
         self._caller.let_overfill(lambda target: self._dispatcher.is_handling(target) and data.flows.has_room)
         data.on_stream_credit = self._on_stream_credit
         data.links.on_peer_lost = self._on_peer_lost
@@ -65,7 +69,7 @@ class FrameRouter:
         self._fail_repeated(node)
 
     def _fail_repeated(self, node: str) -> None:
-        """End the calls that a replaced connection may have lost, if their callers repeat them."""
+        """Fail the calls that a replaced connection may have lost, if their service deduplicates their retries."""
         if services := self._caller.deduplicating_services(node):
             reason = "its connection was replaced"
             self._caller.fail_services(node, services, reason)
@@ -78,7 +82,10 @@ class FrameRouter:
 
 
 def by_channel(on_data: Handler, on_events: Handler) -> Handler:
-    """Join two handlers of one kind of frame: a client's SUBSCRIBE offers a service on the data channel."""
+    """Return a handler that chooses between two handlers by a frame's channel.
+
+    A client's SUBSCRIBE registers a service on the `data` channel, and a subscription on the `events` channel.
+    """
 
     def handle(origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         on_data_channel = isinstance(origin, Session) and origin.channel is Channel.DATA

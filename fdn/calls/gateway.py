@@ -1,17 +1,18 @@
 """The call gateway: it forwards a client's calls and casts to any node of the cluster.
 
-A client's CALL or CAST is made again by this node, balanced like its own, with the client's deadline, trace and
-headers. Payloads and the items of streams pass through as they are, each stream within the windows of both sides.
+The node sends a client's CALL or CAST as its own, with the same load balancing, and with the client's deadline, trace
+and headers. Payloads and stream items are not decoded. Each stream stays within the windows of both sides.
 
-A plain message leaves at once, without a task: see `fdn.calls.switch`. Streams, retries, send options, observers and
-full links take the general path.
+A simple message is *switched*: it is sent at once, without a task. See `fdn.calls.switch`. Streams, retries, send
+options, observers and full links need the *general path*, which uses tasks.
 
-A cast that cannot leave at once waits in its flow, without a timeout: see `fdn.calls.flow_queues`. The node logs a cast
-that it must drop. It sends no ERROR, because that would make a released client's `flush` raise.
-A call on the general path has a task, for its deadline and its cancellation. That task takes its turn in the same flow.
+A cast that cannot be sent at once waits in its flow's queue, without a timeout: see `fdn.calls.flow_queues`. The node
+logs a cast that it must drop. It sends no ERROR, because that would make `flush` raise in released clients. A call on
+the general path has its own task, for its deadline and its cancellation. That task waits behind the queued casts of the
+same flow.
 
-A call belongs to the session that it came in on, and not to the client's id: a client chooses its own id, so two may
-have the same.
+A call belongs to the session on which it arrived, and not to the client's id. A client chooses its own id, so two
+clients may have the same id.
 """
 
 import asyncio
@@ -57,10 +58,10 @@ from fdn.transports.wire.runs import bodies_of
 __all__ = ("Gateway",)
 
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
-_TRIES_MAX = 3  # at nodes that are about to stop
+_TRIES_MAX = 3  # attempts, while stopping nodes refuse the call
 _REFUSAL_BYTES_MAX: Final = 1024
 _SMALL_CALL_BYTES: Final = 4096  # `calls.client_calls_max` bounds the memory of such calls, so they hold no ticket
-_BURST_S: Final = 0.05  # for which equal refusals share a span
+_BURST_S: Final = 0.05  # for this long, equal refusals share one span
 _SYSTEM: Final = (*MEMBERS_ONLY, *DATA_REQUESTS)
 _PLAIN_META: Final = frozenset({MetaKey.TRACE, MetaKey.TRACESTATE, MetaKey.HEADERS, MetaKey.EXPIRES_MS})
 # Plain numbers: looking up an enum member costs as much as making an envelope.
@@ -70,20 +71,20 @@ _WINDOW: Final = int(MetaKey.WINDOW)
 
 
 class _Forwarded(SwitchedCall, eq=False):
-    """One CALL of a client.
+    """One CALL of a client that the gateway forwards.
 
     Attributes:
         began: The loop time of its arrival.
         scope: Its trace and headers. None for a switched call that has neither.
-        node: The node whose turn it has taken, or empty.
+        node: The node that load balancing has chosen, or empty.
         link: The link to that node; None for this node.
         first: See `OpenCall.first`.
         task: None while the call is switched.
-        ticket: The credit of its batch, until the task begins; for a large call, until it is sent.
-        turn: Done when the earlier casts of its flow have left; None if none waited.
-        sender: Of the streamed reply; None while the call is switched.
+        ticket: The credit of its batch. It is held until the task begins, or for a large call until it is sent.
+        turn: Resolves when the earlier casts of its flow have left. None if no cast was queued.
+        sender: The sender of the streamed reply. None while the call is switched.
         incoming: The request stream, or None.
-        watched: Whether the client is probed as long as this is under way.
+        watched: Whether the client is probed while this call is in flight.
         need_job: See `ClientJobs.take_local`.
     """
 
@@ -121,11 +122,15 @@ class _Forwarded(SwitchedCall, eq=False):
 
 
 class Gateway:
-    """Forwards for clients; at most `calls.in_flight_max` calls at once, and `calls.client_calls_max` for one.
+    """Forwards the calls and casts of this node's clients.
+
+    At most `calls.in_flight_max` calls are in flight: half of that for one owner, and `calls.client_calls_max` for one
+    session.
 
     Attributes:
-        dropped: Casts that were sent without credit, past `calls.in_flight_max` waiting messages of their client.
-        overruns: Items of clients' request streams past what was granted.
+        dropped: The casts without credit that were dropped, because `calls.in_flight_max` messages of their client
+            waited.
+        overruns: The items of clients' request streams that exceeded the granted credit.
     """
 
     def __init__(
@@ -154,11 +159,13 @@ class Gateway:
         self._loop = loop
         self._in_flight_max = settings.calls.in_flight_max
         self._client_max = settings.calls.client_calls_max
-        self._owner_max = max(1, self._in_flight_max // 2)  # a client that connects often leaves room for others
+        # so that one client with many connections leaves capacity for others
+        self._owner_max = max(1, self._in_flight_max // 2)
         self._by_client: dict[Origin, dict[int, _Forwarded]] = {}
         self._by_owner: dict[object, int] = {}  # one owner may have several connections
         self._in_flight = 0
-        self._starting: collections.Counter[Origin] = collections.Counter()  # tasks of calls, until their first step
+        # calls whose task has not had its first step; no later message of the session may overtake them
+        self._starting: collections.Counter[Origin] = collections.Counter()
         self._default_timeout_s = settings.calls.timeout_s
         self._retries = Retries(Retry(settings.calls.retries), loop.time())
         self._window: Window = (settings.calls.stream_window_items, settings.calls.stream_window_bytes)
@@ -168,7 +175,8 @@ class Gateway:
         self._switch = streams.switch
         self._now = caller.recorder.now
         self._meters = caller.recorder.tables["call.out"] if caller.recorder.is_on else None
-        self._context = contextvars.copy_context()  # a local handler's answer may start a task
+        # a local handler's reply may start a task, which must not inherit that handler's context
+        self._context = contextvars.copy_context()
         self._no_options = NO_OPTIONS if settings.data.parallelism > 1 else None
         self._drops = caller.recorder.drops
         self._n_calls = 0
@@ -177,11 +185,11 @@ class Gateway:
 
     @property
     def count(self) -> int:
-        """Calls of clients under way."""
+        """The number of clients' calls in flight."""
         return self._in_flight
 
     def forward(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """Take a client's CALL or CAST."""
+        """Forward a client's CALL or CAST: switch it if possible, and otherwise start its task or queue it."""
         assert isinstance(origin, Session)
         if envelope.kind != _CALL:
             self._take_cast(origin, envelope, ticket)
@@ -209,7 +217,7 @@ class Gateway:
             if self._must_queue(origin, envelope, forwarded.began):
                 forwarded.turn = self._queues.turn(origin, self._flow_of(envelope))
             self._starting[origin] += 1
-            self._loop.call_soon(self._on_started, origin)  # in the pass of the task's first step
+            self._loop.call_soon(self._on_started, origin)  # runs in the loop iteration of the task's first step
             self._start(forwarded, None)
 
     def pass_run(self, origin: Origin, run: Envelope) -> int:
@@ -274,19 +282,19 @@ class Gateway:
         return task
 
     def answer_when_sent(self, origin: Origin, call_id: int) -> None:
-        """Answer a client's ping when its messages have reached their nodes. A later ping replaces an earlier ping."""
+        """Reply to a client's ping when its messages have reached their nodes. A later ping replaces a waiting ping."""
         assert isinstance(origin, Session)
         answer = functools.partial(origin.answer, Envelope(_REPLY, "", call_id))
         self._queues.when_empty(origin, functools.partial(self._handover.when_arrived, answer))
 
     def cancel(self, origin: Origin, call_id: int) -> None:
-        """The client gave this call up."""
+        """Cancel a call that its client has abandoned."""
         forwarded = self._by_client.get(origin, {}).get(call_id)
         if forwarded is not None:
             forwarded.promote().cancel()
 
     def on_item(self, origin: Origin, envelope: Envelope) -> None:
-        """An ITEM, or the END, of a client's request stream."""
+        """Handle an ITEM or END of a client's request stream."""
         forwarded = self._by_client.get(origin, {}).get(envelope.id)
         if forwarded is None or forwarded.incoming is None:
             return
@@ -298,7 +306,7 @@ class Gateway:
             forwarded.promote().cancel()
 
     def on_credit(self, origin: Origin, envelope: Envelope) -> None:
-        """A client's CREDIT for a streamed reply."""
+        """Handle a client's CREDIT for a streamed reply."""
         forwarded = self._by_client.get(origin, {}).get(envelope.id)
         window = read_window(envelope.body)
         if forwarded is not None and forwarded.sender is not None and window is not None:
@@ -310,7 +318,7 @@ class Gateway:
             forwarded.promote().cancel()
 
     def judge_again(self, object_to: Callable[[str, str, str], Error | None]) -> None:
-        """Other rules are in force now: end the calls, and so the streams, that clients may not make any more."""
+        """After a change of the access rules, end the calls and streams that they no longer allow."""
         for forwarded in self._calls():
             origin = forwarded.origin
             target = forwarded.envelope.to.partition("@")[0]
@@ -319,12 +327,12 @@ class Gateway:
                 self._fail(origin, forwarded.envelope.id, denied)
 
     async def drain(self) -> None:
-        """Return when nothing is under way; bound it with a timeout."""
+        """Return when no call is in flight. The caller must set a timeout."""
         while tasks := self._tasks():
             await asyncio.wait(tasks)
 
     async def close(self) -> None:
-        """Give up everything under way."""
+        """Cancel all calls in flight, and wait for their tasks."""
         tasks = self._tasks()
         for task in tasks:
             task.cancel()
@@ -334,6 +342,7 @@ class Gateway:
         return [forwarded for calls in self._by_client.values() for forwarded in calls.values()]
 
     def _tasks(self) -> list[asyncio.Task[None]]:
+        """Promote all switched calls, and return the tasks of all calls."""
         return [forwarded.promote() for forwarded in self._calls()]
 
     def _must_queue(self, origin: Session, envelope: Envelope, now: float) -> bool:
@@ -369,7 +378,7 @@ class Gateway:
         return self._caller.plain_route(envelope.to, envelope.body)
 
     def _pass_call(self, forwarded: _Forwarded, route: Route) -> bool:
-        """Switch a call. Return False if the node whose turn it is cannot take it at once."""
+        """Switch a call. Return False if the chosen node cannot take it at once."""
         envelope = forwarded.envelope
         node = forwarded.node = route.only or route.next()
         if self._caller.limited and self._caller.allowances.limits(node, route.to):
@@ -387,7 +396,7 @@ class Gateway:
                 return False
             send = link.connection.send
         meta = None if forwarded.scope is None else inherited_meta(forwarded.scope, True)
-        if not route.is_actor:  # the answer may be a stream
+        if not route.is_actor:  # the reply may be a stream
             meta = meta or {}
             meta[_WINDOW] = self._window
         if route.watch is not None:
@@ -397,7 +406,7 @@ class Gateway:
         forwarded.callee = node
         forwarded.call_id = call_id = self._caller.next_id()
         forwarded.bucket = self._switch.deadlines.add(forwarded, deadline_at)
-        self._switch.calls[call_id] = forwarded  # first, because a local handler may answer inside `send`
+        self._switch.calls[call_id] = forwarded  # first, because a local handler may reply inside `send`
         call = Envelope(_CALL, route.to, call_id, envelope.deadline_ms, meta, envelope.body)
         if forwarded.link is None and type(jobs := self._caller.workers_of(route.to)) is ClientJobs:
             forwarded.need_job = jobs.take_local(forwarded, self._caller.here, call, forwarded.began, deadline_at)
@@ -411,6 +420,7 @@ class Gateway:
             del self._starting[origin]
 
     def _take_cast(self, origin: Session, envelope: Envelope, ticket: Ticket) -> None:
+        """Forward a cast at once if possible. Otherwise queue it, or drop it if too many casts without credit wait."""
         now = self._now()
         if (route := self._plain_route(origin, envelope, now)) is not None:
             has_scope = envelope.meta or envelope.deadline_ms
@@ -437,6 +447,7 @@ class Gateway:
             await self._cast(envelope.to, envelope.body)
 
     def _full(self, origin: Origin) -> Overloaded:
+        """Return the error for a call that exceeds one of the in-flight limits."""
         count, whose, bound = self._owner_max, "clients of one name", "half of calls.in_flight_max"
         if self._in_flight >= self._in_flight_max:
             count, whose, bound = self._in_flight_max, "clients", "calls.in_flight_max"
@@ -448,7 +459,7 @@ class Gateway:
         )
 
     def _start(self, forwarded: _Forwarded, call: OpenCall | None) -> "asyncio.Task[None]":
-        """Give a call its streams and its task. `call` is its first try, if that has been sent."""
+        """Give a call its streams and its task. `call` is its first attempt, if that has been sent."""
         origin, envelope = forwarded.origin, forwarded.envelope
         forwarded.scope = forwarded.scope or Scope(deadline_at=forwarded.began + forwarded.timeout_s)
         window = read_window((envelope.meta or {}).get(MetaKey.WINDOW))
@@ -456,7 +467,7 @@ class Gateway:
         if announces_items(envelope):
             forwarded.incoming = receive_items(origin, envelope.id, self._window, self._loop)
         if window is not None or forwarded.incoming is not None:
-            forwarded.watched = True  # its stream may be silent for as long as it grants, or sends, nothing
+            forwarded.watched = True  # a stream may stay silent indefinitely, so only a probe detects a dead client
             self._probe.watch(origin)
 
         def on_done(task: asyncio.Task[None]) -> None:
@@ -486,6 +497,7 @@ class Gateway:
             self._probe.release(origin)
 
     async def _forward(self, forwarded: _Forwarded, sender: StreamSender, call: OpenCall | None) -> None:
+        """Run a call on the general path, and send its reply or error to the client."""
         envelope, timeout_s = forwarded.envelope, forwarded.timeout_s
         if len(envelope.body) <= _SMALL_CALL_BYTES:
             forwarded.release()
@@ -496,7 +508,8 @@ class Gateway:
                 timeout_s = await self._wait_turn(forwarded, forwarded.turn)
             if call is None:
                 _check_public(envelope.to)
-                self._caller.check_ready(envelope.to)  # the stop would cut new work off; a refusal is safe to repeat
+                # a stopping node would cut the call off; a refusal is safe to retry
+                self._caller.check_ready(envelope.to)
             if envelope.to in DATA_REQUESTS:
                 forwarded.release()
                 answer = await self._ask_part(forwarded, sender, timeout_s)
@@ -525,13 +538,13 @@ class Gateway:
         return max(deadline_at - self._now(), 0.001)
 
     def _is_plain(self, forwarded: _Forwarded) -> bool:
-        """Whether a call needs neither streams nor the watch over an attempt that has a retry."""
+        """Return whether `Caller.call` can forward a call: it has no streams, and its client will not retry it."""
         meta = forwarded.envelope.meta or {}
         is_special = forwarded.incoming is not None or MetaKey.WINDOW in meta or meta.get(MetaKey.RETRIES)
         return not is_special and self._caller.relays_plainly(forwarded.envelope.to)
 
     async def _answer(self, origin: Origin, answer: Envelope) -> None:
-        """Waits where another stream keeps the client's queue full."""
+        """Send a reply to a client. Wait while other traffic keeps the client's queue full."""
         outlet = origin.outlet()
         with contextlib.suppress(Unreachable):  # the client is then gone
             try:
@@ -541,7 +554,7 @@ class Gateway:
                 self._fail(origin, answer.id, too_large)
 
     async def _ask_part(self, forwarded: _Forwarded, sender: StreamSender, timeout_s: float) -> object:
-        """Answer a system request with large values. The part checks the permission."""
+        """Let the part `client_workers` serve a system request with large values. The part checks the permission."""
         envelope = forwarded.envelope
         try:
             async with asyncio.timeout(timeout_s):
@@ -553,6 +566,11 @@ class Gateway:
     async def _call(
         self, forwarded: _Forwarded, sender: StreamSender, options: SendOptions | None, call: OpenCall | None
     ) -> object:
+        """Forward a call as a streaming call, and relay its reply. Retry only if the call has certainly not run.
+
+        Args:
+            call: The first attempt, if it was sent before the call's promotion.
+        """
         envelope, incoming, timeout_s = forwarded.envelope, forwarded.incoming, forwarded.timeout_s
         tried: list[str] = []
         while True:
@@ -573,7 +591,7 @@ class Gateway:
                 call = None
                 self._caller.on_relay_failed(error, tried[-1], envelope.to, timeout_s)
                 if error.facts.get("not_begun") and incoming is None and len(tried) < _TRIES_MAX:
-                    continue  # that node went away just then, and surely has not done it
+                    continue  # that node is going away, and has not run the call
                 pause = None
                 if incoming is None:
                     calls, now = self._n_calls, self._loop.time()

@@ -1,7 +1,9 @@
-"""Keeps the order of a client's messages when the client changes its node. Wire format: spec 0001, section 6.2.
+"""Keeps the order of a client's messages when the client moves to another node.
 
-A client leaves a stopping node only behind its forwarded messages. A client that has lost its connection names that
-connection in its next HELLO. The former node then drops the messages that still wait there, before the client sends on.
+There are two cases. A client leaves a stopping node only after its forwarded messages have arrived: see `when_arrived`.
+A client that has lost its connection names that connection in its next HELLO. The new node notifies the former node,
+and delays its welcome until the former node has dropped the client's queued messages. Wire format: spec 0001, section
+6.2.
 """
 
 import asyncio
@@ -25,22 +27,23 @@ from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("CLIENT_MOVED", "ClientHandover")
 
-CLIENT_MOVED: Final = "fdn.moved"  # the `to` of the CORE that names a client's lost connection, and of its answer
-_FORMER_NODE_S: Final = 0.25  # for its answer; a frozen node fences its clients by itself
-_PATIENCE_S: Final = 0.75  # less than a client waits before it goes on at a draining node
+CLIENT_MOVED: Final = "fdn.moved"  # the `to` of the CORE that names a client's lost connection, and of its reply
+_FORMER_NODE_S: Final = 0.25  # the timeout of the former node's reply; a frozen node fences its clients by itself
+_PATIENCE_S: Final = 0.75  # less than a client waits before it resumes sending through a draining node
 _POLL_S: Final = 0.01
 _moved_decoder = msgspec.msgpack.Decoder(tuple[str, int] | None)
 
 
 class ClientHandover:
-    """All methods belong to the data plane's loop."""
+    """Both sides of a client's move: the new node's and the former node's. It runs on the data plane's loop."""
 
     def __init__(self, node: str, caller: Caller, links: DataLinks, queues: FlowQueues) -> None:
         self._node = node
         self._caller = caller
         self._links = links
         self._queues = queues
-        self._answers: dict[int, asyncio.Future[None]] = {}  # of former nodes, by the id of the notice
+        # the awaited replies of former nodes, by the id of the notice
+        self._answers: dict[int, asyncio.Future[None]] = {}
         self._callbacks: list[Callable[[], object]] = []
         self._tasks = TaskSet("fdn-handover")
 
@@ -57,7 +60,7 @@ class ClientHandover:
             self._tasks.spawn(self._tell_former(session, node, epoch, welcome))
 
     def on_notice(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """Take a member's notice that a client has moved to it, or the answer to this node's notice."""
+        """Handle a member's notice that a client has moved to it, or the reply to this node's own notice."""
         if not isinstance(origin, Session) or origin.is_client:
             return
         try:
@@ -72,13 +75,13 @@ class ClientHandover:
             self.when_arrived(functools.partial(origin.answer, Envelope(Kind.CORE, CLIENT_MOVED, envelope.id)))
 
     def when_arrived(self, callback: Callable[[], object]) -> None:
-        """Call back when the members have read what is on the links now. Concurrent callers share one round."""
+        """Call `callback` after `arrived`. Concurrent callers share one round of pings."""
         self._callbacks.append(callback)
         if len(self._callbacks) == 1:
             self._tasks.spawn(self._call_back())
 
     async def arrived(self) -> None:
-        """Return when the members have read what is on the links now, or when the patience has ended."""
+        """Return when the members have read all messages that are on the links now, or after `_PATIENCE_S`."""
         members = self._links.view.members
         links = [
             it for it in self._links.every() if it.connection and it.peer in members and members[it.peer].reachable
@@ -88,10 +91,11 @@ class ClientHandover:
                 await asyncio.gather(*map(self._confirm, links))
 
     async def close(self) -> None:
-        """Give up the rounds that are under way."""
+        """Cancel the notices and the rounds of pings that are in flight."""
         await cancel_all(*self._tasks)
 
     async def _tell_former(self, session: Session, node: str, epoch: int, welcome: Callable[[], object]) -> None:
+        """Notify a client's former node of the move, wait briefly for its reply, and then call `welcome`."""
         number = self._caller.next_id()
         answer = self._answers[number] = asyncio.get_running_loop().create_future()
         try:
@@ -112,6 +116,7 @@ class ClientHandover:
             callback()
 
     async def _confirm(self, link: Link) -> None:
+        """Ping over a link. The reply proves that the peer has read the link's earlier messages."""
         while link.connection is not None and link.connection.stats().transfers:  # a ping would overtake their chunks
             await self._caller.pause(_POLL_S)
         with contextlib.suppress(Error):  # a lost link delivers nothing late

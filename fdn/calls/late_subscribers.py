@@ -1,7 +1,8 @@
 """Moves a client to another member if it subscribes, serves or works at a draining node.
 
-Members send a draining node no new work, and such a client may have missed the node's notice. Its SUBSCRIBE waits
-briefly, so that the next node confirms it. If the client stays, this node accepts the SUBSCRIBE and repeats the notice.
+Members send no new work to a draining node, and such a client may have missed the node's drain notice. So the node
+sends the notice, and delays the SUBSCRIBE briefly, so that the client's next node confirms it instead. If the client
+stays, this node accepts the SUBSCRIBE, and repeats the notice with backoff.
 """
 
 import asyncio
@@ -17,15 +18,15 @@ from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("LateSubscribers",)
 
-_MOVE_S: Final = 0.5  # for the client to leave
-_WAITING_MAX: Final = 64  # frames of one session
-_WAITING_BYTES_MAX: Final = 4096  # of one frame's body
-_NOTICE_S: Final = 5.0  # doubles, because each notice delays the new calls of a busy client
+_MOVE_S: Final = 0.5  # how long a SUBSCRIBE is delayed for the client to leave
+_WAITING_MAX: Final = 64  # delayed frames per session
+_WAITING_BYTES_MAX: Final = 4096  # a frame with a larger body is not delayed
+_NOTICE_S: Final = 5.0  # the initial interval; it doubles, because each notice delays the new calls of a busy client
 _NOTICE_S_MAX: Final = 60.0
 
 
 class LateSubscribers:
-    """Stands before the handlers of SUBSCRIBE and UNSUBSCRIBE.
+    """Wraps the handlers of SUBSCRIBE and UNSUBSCRIBE.
 
     Args:
         should_move: Returns whether this node drains while another member serves.
@@ -52,7 +53,7 @@ class LateSubscribers:
         self._notices: dict[Session, asyncio.Task[None]] = {}
 
     def on_subscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """Pass a SUBSCRIBE on, or let it wait for its client's move."""
+        """Handle a SUBSCRIBE, or delay it while its client is expected to move."""
         if isinstance(origin, Session) and origin.is_client:
             if origin not in self._notices and self._should_move():
                 self._waiting[origin] = []
@@ -65,7 +66,7 @@ class LateSubscribers:
         self.subscribe(origin, envelope, ticket)
 
     def on_unsubscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """Pass an UNSUBSCRIBE on, behind the frames that wait."""
+        """Handle an UNSUBSCRIBE, after the delayed SUBSCRIBEs of its session."""
         if isinstance(origin, Session):
             self._accept(origin)
         self._unsubscribe(origin, envelope, ticket)

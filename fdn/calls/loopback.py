@@ -1,7 +1,7 @@
 """The loopback path: a node's calls to itself are dispatched at once, without the network.
 
-It arrives in the form that it would have after the network, so that a handler cannot tell, and cannot change what its
-caller still holds.
+A message arrives in the same form as over the network. So a handler cannot tell the difference, and cannot change
+objects that its caller still holds.
 """
 
 from collections.abc import Callable
@@ -23,15 +23,15 @@ __all__ = ("DirectOutlet", "Loopback", "ReplySink")
 
 _NO_TICKET: Final = NoTicket()
 _CALL, _CAST, _REPLY = int(Kind.CALL), int(Kind.CAST), int(Kind.REPLY)  # members of an enum are slow to look up
-_SMALL_BYTES: Final = 1024  # the count of a mailbox bounds the memory of such messages
+_SMALL_BYTES: Final = 1024  # `mailbox_max` alone bounds the memory of messages up to this size
 _EPSILON_MS: Final = 1  # a deadline written as 0 would mean "the receiver's default"
 
 
 class ReplySink(Protocol):
-    """What takes the answers to our own calls.
+    """The receiver of the replies to this node's own calls. `PendingCalls` implements it.
 
     Attributes:
-        streams: The calls with streams among them.
+        streams: The streaming calls.
     """
 
     streams: OpenCalls
@@ -45,8 +45,8 @@ class Loopback:
     """This node as the `Origin` of its own calls.
 
     Attributes:
-        peer: Our own node id.
-        on_waiting: Counts a message of this size that waits in a mailbox, so that a full flow slows its senders.
+        peer: This node's id.
+        on_waiting: Counts a message of the given size that waits in a mailbox, so that a full flow slows its senders.
     """
 
     __slots__ = ("_answers", "_dispatcher", "_first", "_now", "answer", "on_waiting", "outlet", "peer")
@@ -57,16 +57,16 @@ class Loopback:
         self.answer: Callable[[Envelope], None] = self._on_answer
         self.outlet: Callable[[], Outlet] = lambda: DirectOutlet(self.answer)
         self.on_waiting: Callable[[FlowTicket, int], None] = lambda ticket, size: None
-        self._first: dict[str, FlowTicket] = {}  # by target; one waiting message needs no flow
+        self._first: dict[str, FlowTicket] = {}  # by target; the first queued message is not counted in a flow
         self._dispatcher = dispatcher
         self._answers = answers
         self._now = dispatcher.recorder.now
 
     def send(self, envelope: Envelope, deadline_at: float = 0.0) -> None:
-        """Dispatch it here.
+        """Dispatch an envelope to this node's own handlers.
 
         Args:
-            deadline_at: As loop time; 0.0 for none.
+            deadline_at: The deadline as loop time, or 0.0 for none.
         """
         if deadline_at:
             envelope.deadline_ms = max(_EPSILON_MS, int((deadline_at - self._now()) * 1000))
@@ -90,13 +90,17 @@ class Loopback:
                 self._dispatcher.on_item(self, envelope, _NO_TICKET)
 
     def hold(self, envelope: Envelope) -> FlowTicket:
-        """Return the held ticket of a small cast that waits beyond a full mailbox."""
+        """Return a ticket that holds flow-control credit for a small cast that is queued beyond a full mailbox."""
         ticket = FlowTicket(None, envelope.to)
         self.on_waiting(ticket, len(envelope.body))
         return ticket
 
     def _call_without_copy(self, envelope: Envelope, parcel: Parcel) -> None:
-        """Run a handler that ends before its caller goes on, so that no timeout can leave it with the arguments."""
+        """Run an inline handler on read-only views of the caller's buffers.
+
+        No copy is needed: the handler ends before its caller continues, so no timeout can leave the handler with the
+        buffers.
+        """
         with pinned(parcel):
             views = [part.toreadonly() if type(part) is memoryview else part for part in parcel.attachments]
             envelope.body = Parcel(parcel.body, views)
@@ -104,6 +108,7 @@ class Loopback:
             self._dispatcher.on_call(self, envelope, _NO_TICKET)
 
     def _send_counted(self, envelope: Envelope) -> None:
+        """Dispatch a large call or cast with a ticket, so that a backlog of such messages slows their senders."""
         ticket, size = FlowTicket(None, envelope.to), len(envelope.body)
         (self._dispatcher.on_call if envelope.kind == _CALL else self._dispatcher.on_cast)(self, envelope, ticket)
         ticket.release()
@@ -115,7 +120,7 @@ class Loopback:
             self._first[envelope.to] = ticket
 
     def withdraw(self, call_id: int) -> None:
-        """Nothing is ever on its way."""
+        """Do nothing, because a local reply is never in transit."""
 
     def _on_answer(self, envelope: Envelope) -> None:
         if type(envelope.body) is not Raw:
@@ -147,4 +152,4 @@ class DirectOutlet:
         return True
 
     async def wait_room(self) -> None:
-        """There is always room: each stream's own window is the bound."""
+        """Return at once, because only each stream's own window limits local sends."""

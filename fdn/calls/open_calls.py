@@ -1,5 +1,6 @@
-"""The interface through which a `Caller` reaches streaming calls. Both share call ids, so an answer may belong to
-either.
+"""The interface through which a `Caller` reaches the streaming calls.
+
+Plain and streaming calls share one space of call ids, so a reply may belong to either kind.
 """
 
 from typing import Protocol
@@ -12,10 +13,10 @@ __all__ = ("OpenCalls",)
 
 
 class OpenCalls(Protocol):
-    """The calls with streams that are open now.
+    """The open streaming calls. `StreamCaller` implements this protocol, and documents its methods.
 
     Attributes:
-        overruns: Items that came past what was granted.
+        overruns: The number of items that exceeded the granted credit.
     """
 
     overruns: int

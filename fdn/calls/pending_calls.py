@@ -1,8 +1,11 @@
-"""The calls that await an answer: their ids, deadlines and cancellation, and the answers that end them.
+"""The table of calls that await a reply: their ids, deadlines and cancellation.
 
-Each call has an id that begins at random at every start, so that a late reply never meets a new future; a reply is
-believed only from the node that was asked. The deadline travels as the milliseconds that are left. Leaving the `await`
-sends CANCEL.
+Invariants:
+
+- Call ids begin at a random number at every start, so a late reply to an earlier process never matches a new call.
+- A reply is accepted only from the node to which the call was sent.
+
+The deadline travels as the remaining milliseconds. A call that times out, or whose `await` is cancelled, sends CANCEL.
 """
 
 import asyncio
@@ -32,12 +35,15 @@ __all__ = ("PendingCalls", "error_in", "lost_call")
 _log = logging.getLogger("fdn.messaging.calls")
 _set_result: Final = asyncio.Future.set_result  # CPython 3.11 does not cache the methods of a future
 _CALL: Final = int(Kind.CALL)
-# What a call waits for: the node that was asked, the future of the answer, the target, and where its deadline is held.
+# A pending call: the callee's node id, the future of the reply, the target, and the call's bucket in `Deadlines`.
 _Pending = tuple[str, "asyncio.Future[Body]", str, set[int]]
 
 
 class PendingCalls:
-    """The base of `Caller`, which documents the attributes. A base class adds no look-up to the hot path."""
+    """The base class of `Caller`, which documents the attributes.
+
+    It is a base class, and not a separate object, to save an attribute look-up on the hot path.
+    """
 
     # The hot attributes: CPython reaches all attributes more slowly once an instance's dict has 30.
     __slots__ = ("__dict__", "_buckets", "_deadlines", "_ids", "_in_flight_max", "_links", "_loop", "_pending")
@@ -60,13 +66,13 @@ class PendingCalls:
         self._buckets = self._deadlines.by_tick
         self._ids = process_numbers(rng)
         self.next_id = self._ids.__next__
-        self._links = connector.links  # the hot path looks here first
+        self._links = connector.links  # the hot path checks this cache first
         self.here = Loopback(node, dispatcher, self)
         self.streams: OpenCalls
         self._n_late = self._n_cancelled = self._n_stray = 0
 
     def fail_peer(self, node: str, reason: str) -> None:
-        """Calls in flight to `node` cannot be answered any more."""
+        """Fail all plain and streaming calls in flight to a lost node."""
         for call_id in [call_id for call_id, pending in self._pending.items() if pending[0] == node]:
             self._fail(call_id, lost_call(node, reason))
         self._links.pop(node, None)
@@ -83,7 +89,7 @@ class PendingCalls:
                 self._fail(call_id, lost_call(node, reason))
 
     def on_reply(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """A REPLY came in."""
+        """Handle a received REPLY: complete its plain or streaming call, or count it as stray."""
         call_id = envelope.id
         pending = self._pending.get(call_id)
         if pending is None or pending[0] != origin.peer or origin.is_client:
@@ -92,14 +98,15 @@ class PendingCalls:
             return
         del self._pending[call_id]
         pending[3].discard(call_id)
-        try:  # cheaper than asking `done`
+        try:  # cheaper than checking `done`
             _set_result(pending[1], envelope.body)
         except asyncio.InvalidStateError:
             pass  # the caller was cancelled
 
     def on_error(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """An ERROR came in."""
-        if not envelope.id and not origin.is_client:  # about a cast or an event of ours, for which nobody waits
+        """Handle a received ERROR: fail its plain or streaming call, or count it as stray."""
+        # it concerns a cast or an event of this node, so no caller waits for it
+        if not envelope.id and not origin.is_client:
             self._dispatcher.results.report_failed_cast(f"node {origin.peer}", error_in(envelope.body))
             return
         pending = self._answered(origin, envelope)
@@ -110,7 +117,7 @@ class PendingCalls:
             pending[1].set_exception(error_in(envelope.body))
 
     def on_refused(self, node: str, message: Envelope, error: Error) -> None:
-        """A node has not taken a large message of ours."""
+        """Handle a node's refusal of a large message: fail its call, or log the loss."""
         pending = self._pending.get(message.id) if message.kind == Kind.CALL else None
         if pending is not None:
             self._fail(message.id, error)
@@ -120,7 +127,7 @@ class PendingCalls:
             _log.warning("a large message to %s is lost: %s", message.to, error, extra={"peer": node})
 
     def count_stray(self, origin: Origin, envelope: Envelope) -> None:
-        """An ITEM or END came in that belongs to no open stream: a plain call's, perhaps, which expected neither."""
+        """Handle an ITEM or END that belongs to no open stream. Fail its plain call, or else count it as stray."""
         pending = self._answered(origin, envelope)
         if pending is None:
             self._n_stray += 1
@@ -140,7 +147,7 @@ class PendingCalls:
         body: Any,
         deadline_at: float,
     ) -> "tuple[int, asyncio.Future[Body]]":
-        """Send a CALL: its id, and the future of its answer."""
+        """Register and send a CALL. Return its id and the future of its reply."""
         if len(self._pending) >= self._in_flight_max:
             raise Overloaded(
                 f"{len(self._pending)} calls of this node await an answer (calls.in_flight_max)",
@@ -164,7 +171,7 @@ class PendingCalls:
         return call_id, future
 
     def _answered(self, origin: Origin, envelope: Envelope) -> _Pending | None:
-        """The call that is answered now, and waits no more; None if it is none of this origin's."""
+        """Remove and return the call to which an envelope replies. Return None unless `origin` is its callee."""
         pending = self._pending.get(envelope.id)
         if pending is None or pending[0] != origin.peer or origin.is_client:
             return None
@@ -188,11 +195,11 @@ class PendingCalls:
             pending[1].set_exception(error)
 
     def _on_left(self, call_id: int) -> None:
-        """Handle a call whose caller has stopped waiting."""
+        """Cancel a call whose caller has stopped waiting."""
         self._n_cancelled += 1
         pending = self._forget(call_id)
         if pending is not None:
-            pending[1].cancel()  # for watchers; a coroutine that was closed has not cancelled it
+            pending[1].cancel()  # for watchers: closing a coroutine does not cancel the future
             self._send_cancel(call_id, pending[0])
 
     def _on_deadline(self, call_id: int) -> None:
@@ -217,14 +224,15 @@ class PendingCalls:
             return
         link = self._links.get(node)
         if link is not None:
-            link.send_exempt(cancel)  # it may have been closed as idle while the call ran
-            for lane in link.siblings:  # the CALL may have gone there, and only there nothing overtakes it
+            link.send_exempt(cancel)  # the link may have been closed as idle while the call ran
+            # the CALL may have used any lane, and only on that lane is the CANCEL ordered after it
+            for lane in link.siblings:
                 if lane.connection is not None:
                     lane.connection.send_exempt(cancel)
 
 
 def lost_call(node: str, reason: str) -> Unreachable:
-    """Return the error of a call that `node` may have received, and will not answer."""
+    """Return the error of a call that `node` may have received, and will not reply to."""
     return Unreachable(
         f"node {node} was lost while a call to it was under way: {reason}",
         hint="the call may have been carried out; give a Retry where that does no harm",

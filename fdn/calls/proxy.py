@@ -1,16 +1,18 @@
-"""Proxies: a service as an object with typed methods, after a Protocol that both sides can be checked against.
+"""Proxies: a service as an object with typed methods, from a Protocol that both sides can be checked against.
 
 ```python
 class Math(Protocol):
     async def add(self, a: int, b: int) -> int: ...
     def countdown(self, n: int) -> AsyncIterator[int]: ...
 
+
 math = node.proxy(Math, "math")
 assert await math.add(2, 3) == 5
 ```
 
-A method's payload is what `fdn.messages.payloads.Signature` reads: nothing, the value of the one argument, or a map of
-several by name (a list, where the Protocol makes them positional only, by a `/`).
+A method's payload has the form that `fdn.messages.payloads.Signature` reads: nothing, the value of the only argument,
+or a map of several arguments by name. Several arguments form a list instead if the Protocol makes them positional-only
+with `/`.
 """
 
 import inspect
@@ -43,11 +45,11 @@ __all__ = ("ProxyTarget", "make_proxy")
 
 _STREAMS: Final = (AsyncIterator, AsyncIterable, AsyncGenerator, Stream)
 _REQUEST_STREAMS: Final = (AsyncIterator, AsyncIterable)
-_FUNCTION: Final = "__call__"  # a Protocol with this is for a service that is a function
+_FUNCTION: Final = "__call__"  # a Protocol with this method describes a service that is a function
 
 
 class ProxyTarget(typing.Protocol):
-    """What of a node a proxy uses."""
+    """The methods of a node or client that a proxy uses."""
 
     def call(
         self,
@@ -84,20 +86,20 @@ def make_proxy(
     match: str | None = None,
     blocking: bool = False,
 ) -> Any:
-    """An object with the public methods of `protocol`, each of which is called at a service.
+    """Return an object with the public methods of `protocol`, each of which calls the service `name`.
 
     Args:
         verbs: The node or client that makes the calls.
         protocol: A Protocol, or any class whose methods are annotated.
-        name: The service's; `@node` behind it picks one.
+        name: The service's name. The suffix `@node` selects one instance.
         retry: As for `Node.call`, for methods without a stream.
         timeout: As for `Node.call` and `Node.stream`.
         policy: As for `Node.call`, for methods without a stream.
         match: As for `Node.call` and `Node.stream`.
-        blocking: Whether `verbs` block. The protocol may then declare plain functions and iterators.
+        blocking: Whether the methods of `verbs` block. The protocol may then declare plain functions and iterators.
 
     Raises:
-        ConfigError: The protocol has something that cannot be called remotely.
+        ConfigError: The protocol has a member that cannot be called remotely.
     """
     service, at, node = name.partition("@")
     valid_name(service)
@@ -124,7 +126,7 @@ def make_proxy(
 
 
 class _Proxy:
-    """The methods are attributes of the instance."""
+    """A proxy of a service. Its remote methods are attributes of the instance."""
 
     def __init__(self, protocol: type, name: str, methods: Mapping[str, Callable[..., Any]]) -> None:
         self.__dict__.update(methods)
@@ -147,8 +149,8 @@ class _FunctionProxy(_Proxy):
 class _AwaitableStream:
     """The stream of a method that is written as `async def ... -> AsyncIterator`.
 
-    To a type checker that is a coroutine, to its author often a generator: both `async for x in await proxy.method()`
-    and `async for x in proxy.method()` are served.
+    A type checker reads that signature as a coroutine, but its author often means a generator. So both
+    `async for x in await proxy.method()` and `async for x in proxy.method()` work.
     """
 
     def __init__(self, stream: Stream[Any]) -> None:
@@ -156,7 +158,7 @@ class _AwaitableStream:
 
     def __await__(self) -> Generator[Any, None, Stream[Any]]:
         return self._stream
-        yield  # makes it a generator, as `await` wants it
+        yield  # makes this a generator, as `await` requires
 
     def __aiter__(self) -> Stream[Any]:
         return self._stream
@@ -172,11 +174,11 @@ class _AwaitableStream:
 
 
 class _Method:
-    """One method of a Protocol: how its arguments become a payload, and its reply a value.
+    """One method of a Protocol: the encoding of its arguments as a payload, and the type of its reply.
 
     Attributes:
         is_stream: Whether the reply is a stream.
-        is_async: Whether it is written as `async def`, which for a stream means two things.
+        is_async: Whether it is written as `async def`. Its stream then needs `_AwaitableStream`.
         returns: The type of the result, or of an item; None for any.
     """
 
@@ -199,6 +201,7 @@ class _Method:
         self._read(parameters, hints)
 
     def _read(self, parameters: list[inspect.Parameter], hints: Mapping[str, Any]) -> None:
+        """Sort the parameters into payload arguments, the request stream, and the `Context`, which is not sent."""
         kept: list[inspect.Parameter] = []
         asides: set[str] = set()
         self._items = ""
@@ -225,10 +228,10 @@ class _Method:
         self._plain = len(kept) == len(self._sent) and all(p.kind is not p.KEYWORD_ONLY for p in kept)
 
     def pack(self, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> tuple[Any, Any]:
-        """The payload, and the request stream or None.
+        """Return the payload of a call, and its request stream or None.
 
         Raises:
-            TypeError: As for a call of the function itself.
+            TypeError: The arguments do not match the method's signature.
         """
         sent = self._sent
         if self._plain and not keywords and len(arguments) == len(sent):  # the usual case, without `bind`
@@ -259,13 +262,14 @@ def _caller(
     policy: Policy | None,
     match: str | None,
 ) -> Callable[..., Any]:
-    # What a thin client has none of is only said where it is given.
+    """Return the function that calls one method remotely."""
+    # Pass `match` and `policy` only if they are set, because a thin client lacks these parameters.
     matching: dict[str, Any] = {} if match is None else {"match": match}
     further = matching if policy is None else matching | {"policy": policy}
 
     def call(*arguments: Any, **keywords: Any) -> Awaitable[Any]:
         payload, items = method.pack(arguments, keywords)
-        if items is not None:  # `retry` and `policy` are for the other methods
+        if items is not None:  # `retry` and `policy` do not apply to a call with a request stream
             return verbs.call(target, payload, returns=method.returns, timeout=timeout, items=items, **matching)
         return verbs.call(target, payload, returns=method.returns, timeout=timeout, retry=retry, items=items, **further)
 
@@ -278,10 +282,10 @@ def _caller(
 
 
 def _functions_of(protocol: type) -> dict[str, Callable[..., Any]]:
-    """The public methods, in the order in which they are written.
+    """Return the public methods of a protocol, in the order of their definition.
 
     Raises:
-        ConfigError: There is something public beside them, or nothing at all.
+        ConfigError: The protocol has a public member that is no method, or has no public method.
     """
     found: dict[str, Any] = {}
     for base in reversed(protocol.__mro__):
@@ -301,10 +305,10 @@ def _functions_of(protocol: type) -> dict[str, Callable[..., Any]]:
 
 
 def _type_of(name: str, what: str, hint: Any) -> Any:
-    """A hint as a type for `Node.call`: None if it is anything.
+    """Return an annotation as a type for `Node.call`, or None for `Any`.
 
     Raises:
-        ConfigError: MessagePack cannot hold it.
+        ConfigError: MessagePack cannot represent the type.
     """
     if hint is Any or hint is inspect.Parameter.empty:
         return None

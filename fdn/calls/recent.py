@@ -4,11 +4,11 @@ from typing import Final
 
 __all__ = ("Recent",)
 
-_PARTS: Final = 10  # the window moves on by such parts of itself
+_PARTS: Final = 10  # the window advances by one of this many buckets at a time
 
 
 class Recent:
-    """Counts what happened within the last `window_s`, exact to a tenth of it."""
+    """Counts the occurrences within the last `window_s`, with a resolution of a tenth of that window."""
 
     __slots__ = ("_counts", "_part", "_part_s", "_total")
 
@@ -30,11 +30,12 @@ class Recent:
         return self._total
 
     def clear(self) -> None:
-        """Forget all of it."""
+        """Reset the count to zero."""
         self._counts = [0] * _PARTS
         self._total = 0
 
     def _move_on(self, now: float) -> None:
+        """Advance to the bucket of `now`, and clear the buckets that have left the window."""
         part = int(now / self._part_s)
         if part == self._part:
             return

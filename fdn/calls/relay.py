@@ -1,4 +1,4 @@
-"""Forwards the answer of an open call to the original caller, without decoding it."""
+"""Relays the reply of an open call to the original caller, without decoding it."""
 
 from collections.abc import Callable
 from typing import Any
@@ -14,20 +14,20 @@ __all__ = ("relay",)
 async def relay(
     call: OpenCall, sender: StreamSender, timeout_s: float, error_body: Callable[[BaseException], Any]
 ) -> object:
-    """Pass the answer on.
+    """Relay a streamed reply through `sender`, or return a single reply for the caller to send.
 
     Args:
-        call: Is closed when this ends, however it does.
-        sender: Where the items of a stream go.
-        timeout_s: For the whole answer.
-        error_body: The encoded form of an error that ends a stream after its first item.
+        call: The call to the callee. It is always closed afterwards.
+        sender: Sends the items of a streamed reply to the original caller.
+        timeout_s: The longest wait for each item. The call's deadline also applies.
+        error_body: Encodes an error that ends a stream after its first item.
 
     Returns:
-        The body of the one answer, or `STREAMED`.
+        The body of a single reply, or `STREAMED`.
 
     Raises:
-        Error: As the handler raised it, before the first item.
-        DeadlineExceeded: The answer was not complete in time.
+        Error: The handler raised it before the first item.
+        DeadlineExceeded: Neither a reply nor a first item arrived in time.
     """
     try:
         try:

@@ -1,4 +1,4 @@
-"""The retry rules of calls: when a failed call may be repeated on another node, within the same deadline."""
+"""The retry rules of calls: when a failed call may be retried on another node, within the same deadline."""
 
 import functools
 import random
@@ -85,12 +85,12 @@ class Retry:
 
 
 class Retries:
-    """Decides on the further tries of all calls of one node, which share a budget.
+    """Decides on the retries of all calls of one node, which share a retry budget.
 
     Args:
         usual: The default for calls without a `Retry`. These may not be idempotent, so they are retried only if they
-            surely did not run.
-        now: The time.
+            certainly did not run.
+        now: The current time.
     """
 
     def __init__(self, usual: Retry, now: float) -> None:
@@ -100,12 +100,12 @@ class Retries:
     def pause_before(
         self, tried: Sequence[str], error: Error, wanted: Retry | None, calls: int, now: float, rng: random.Random
     ) -> float | None:
-        """Seconds to wait before the next try, or None to give up.
+        """Return the backoff in seconds before the next attempt, or None to give up. A retry uses up budget.
 
         Args:
-            tried: The nodes that were asked, in order.
-            wanted: What the caller said of this call.
-            calls: How many this node has made so far.
+            tried: The node of each earlier attempt, in order.
+            wanted: The `Retry` that the caller has passed, or None.
+            calls: The total number of calls that this node has made.
         """
         if wanted is None and not was_not_begun(error, tried[-1]):
             return None
@@ -114,10 +114,13 @@ class Retries:
 
 
 def was_not_begun(error: Error, asked: str) -> bool:
-    """Whether a call that failed surely was not carried out by the node that was `asked` (empty: whichever it was).
+    """Return whether the callee has certainly not run a failed call.
 
-    What came from a node behind that one is no such error, whatever it says: half of the work may be done. A handler
-    that raises `Overloaded` itself says that it has done nothing.
+    An error from a node further downstream never qualifies, because the callee may have done half of its work. A
+    handler that raises `Overloaded` itself declares that it has done nothing.
+
+    Args:
+        asked: The callee's node id. If it is empty, the node of the error counts as the callee.
     """
     if not error.retryable or error.facts.get("maybe_carried_out"):
         return False

@@ -1,11 +1,11 @@
-"""Retry budget: further tries may be a share of the calls, and no more.
+"""The retry budget: it limits retries to a share of the recent calls, to prevent retry storms.
 
-Three tries for every call mean three times the load just when a service can bear it least, and over several layers of
-services that multiplies: the storm then keeps up what began it. With a budget a service that fails as a whole sees a
-fifth more. After Finagle's `RetryBudget` (20 % and a few a second, over ten seconds), which gRPC's retry throttling
+Three attempts per call triple the load just when a service is failing. That multiplies across layers of services, and
+the retries then sustain the overload. With the budget, a service that fails completely gets a fifth more calls. The
+model is Finagle's `RetryBudget` (20 % plus a few per second, over ten seconds), which gRPC's retry throttling
 resembles.
 
-What counts calls is not called for each of them: it is asked how many there were, and only when one has failed.
+A successful call costs the budget nothing. The caller passes its total number of calls, and only after a failure.
 """
 
 import collections
@@ -15,9 +15,9 @@ from fdn.calls.recent import Recent
 
 __all__ = ("RETRY_SHARE_MAX", "RetryBudget")
 
-RETRY_SHARE_MAX: Final = 0.2  # further tries for each call
+RETRY_SHARE_MAX: Final = 0.2  # retries per call
 _WINDOW_S: Final = 10.0
-_LEAST: Final = 10  # in a window, so that rare calls may be tried again as well
+_LEAST: Final = 10  # retries that each window always allows, so that rare calls are retried too
 _MARK_S: Final = 1.0
 
 
@@ -25,17 +25,18 @@ class RetryBudget:
     """Limits retries to a share of the recent calls.
 
     Args:
-        share: Further tries for each call.
-        now: When the first call may have been.
+        share: The allowed retries per call.
+        now: The earliest possible time of the first call.
     """
 
     def __init__(self, share: float, now: float) -> None:
         self._share = share
         self._further = Recent(_WINDOW_S)
-        self._marks = collections.deque([(now, 0)])  # when there had been how many calls; the first is the window's
+        # samples of (time, total calls); the first marks the start of the window
+        self._marks = collections.deque([(now, 0)])
 
     def take(self, calls: int, now: float) -> bool:
-        """Whether there may be one more try now, which is then counted; `calls` have been made so far, in all."""
+        """Return whether one more retry is allowed, and count it if so. `calls` is the total number of calls."""
         marks = self._marks
         if now - marks[-1][0] >= _MARK_S:
             marks.append((now, calls))
@@ -47,7 +48,7 @@ class RetryBudget:
         return True
 
     def _lately(self, calls: int, now: float) -> float:
-        """Calls within the window, as if those between its first two marks had come evenly."""
+        """Estimate the calls within the window, by linear interpolation between the first two samples."""
         (first_at, first), (second_at, second) = self._marks[0], (now, calls)
         if len(self._marks) > 1:
             second_at, second = self._marks[1]

@@ -1,7 +1,8 @@
-"""The clients that serve one name: whose turn it is, and the general path of a job to one of them.
+"""Load balancing among the clients that serve one name, and the task-based forwarding of a job to one of them.
 
-A call goes to the client with the least under way. A call that is sent is never taken back, so a doubt about a client's
-liveness is cleared before. Wire format: spec 0001, section 4.7.
+A job goes to the least loaded client. A call that has been sent is never revoked. So a client that has been silent must
+first reply to a ping, if another client could take the call. `fdn.calls.client_jobs` has the fast path without tasks.
+Wire format: spec 0001, section 4.7.
 """
 
 import asyncio
@@ -31,8 +32,8 @@ from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 __all__ = ("Provider", "ServingClients")
 
 _YEAR_S: Final = 86_400.0 * 365
-_QUIET_S: Final = 0.1  # after which a client must answer a ping before it gets a call that another could take
-_PATIENCE_S: Final = 0.25  # for that answer
+_QUIET_S: Final = 0.1  # after this silence, a client must reply to a ping before it gets a call that another could take
+_PATIENCE_S: Final = 0.25  # for that ping
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
 
@@ -41,9 +42,10 @@ class Provider:
     """One client that serves one name.
 
     Attributes:
-        running: Calls that it has, and what is on its way to it.
-        calls: The calls that it is to answer, except the switched ones.
-        is_full: Whether a cast waits for room on its connection. No later job may overtake that cast.
+        number: The id of the client's SUBSCRIBE.
+        running: The number of its open calls, plus the jobs that are being sent to it.
+        calls: The calls that await its reply, except the switched ones.
+        is_full: Whether a cast waits for capacity on its connection. No later job may overtake that cast.
     """
 
     session: Session
@@ -69,10 +71,10 @@ class ServingClients:
     """One name, and the clients that serve it.
 
     Args:
-        give_up: Ends a client's session, for this reason.
+        give_up: Ends a client's session, with a reason.
 
     Attributes:
-        on_room: Called when a provider may have room that no task waits for.
+        on_room: Called when a provider may have capacity that no task waits for.
     """
 
     service: Service
@@ -87,15 +89,16 @@ class ServingClients:
         self._drops = drops
         self._give_up = give_up
         self._loop = asyncio.get_running_loop()
-        self._waiting: collections.deque[asyncio.Future[None]] = collections.deque()  # until a provider has room
+        # tasks that wait until a provider has capacity
+        self._waiting: collections.deque[asyncio.Future[None]] = collections.deque()
 
     @property
     def waiting(self) -> int:
-        """The number of tasks that wait for a client with room."""
+        """The number of tasks that wait for a client with capacity."""
         return sum(not waiter.done() for waiter in self._waiting)
 
     def take_turn(self) -> Provider | None:
-        """Count a job for the client whose turn it is, until `release`. Return None if no client has room."""
+        """Choose the least loaded client, and count a job for it until `release`. Return None if none has capacity."""
         providers = self.providers
         if not providers:
             return None
@@ -104,7 +107,7 @@ class ServingClients:
             provider = min([it for it in providers if not it.is_blocked] or providers, key=Provider.load)
         if provider.running >= provider.concurrency or provider.is_full or provider.window.is_closed:
             return None
-        if provider is not providers[-1]:  # to the end of the line, so that clients with equal loads take turns
+        if provider is not providers[-1]:  # move it to the end, so that clients with equal loads take turns
             providers.remove(provider)
             providers.append(provider)
         provider.running += 1
@@ -119,20 +122,20 @@ class ServingClients:
         """Let all waiting jobs choose again."""
         while self._waiting:
             self._wake_one()
-        self._loop.call_soon(self.on_room)  # behind the tasks, whose jobs are older
+        self._loop.call_soon(self.on_room)  # after the woken tasks, whose jobs are older
 
     def doubts(self, provider: Provider, now: float) -> bool:
-        """Return whether a client must answer a ping before it gets a job."""
+        """Return whether a client must reply to a ping before it gets a job."""
         liveness = provider.liveness
         if now - liveness.heard_at < _QUIET_S or not liveness.is_told:
             return False
         return not all(it is provider or it.is_blocked for it in self.providers)
 
     async def relay(self, job: Job, provider: Provider | None = None, call: OpenCall | None = None) -> object:
-        """Pass a job to a client, and return the body of the answer or `STREAMED`.
+        """Forward a job to a client. Return the body of the reply, `STREAMED`, or None for a cast.
 
         Args:
-            provider: The result of `take_turn`, if the job has had its turn.
+            provider: The result of `take_turn`, if a client has been chosen already.
             call: The call, if it has been sent to that provider.
         """
         while provider := provider or await self._wait_turn():
@@ -155,7 +158,7 @@ class ServingClients:
         return None
 
     async def _wait_turn(self) -> Provider | None:
-        """Return the result of `take_turn` once a client has room, or None if no client is left."""
+        """Return the result of `take_turn` once a client has capacity, or None if no client is left."""
         while (provider := self.take_turn()) is None and self.providers:
             freed = self._loop.create_future()
             self._waiting.append(freed)
@@ -163,7 +166,7 @@ class ServingClients:
                 await freed
             except asyncio.CancelledError:
                 if freed.done() and not freed.cancelled():
-                    self._wake_one()  # it was for us, and we do not use it
+                    self._wake_one()  # pass the unused wake-up on to the next waiter
                 raise
         return provider
 
@@ -176,6 +179,7 @@ class ServingClients:
         self.on_room()
 
     async def _takes_it(self, provider: Provider) -> bool:
+        """Return whether a client can be sent a job: it is still registered, and has passed any necessary ping."""
         if self.doubts(provider, self._loop.time()) and not await provider.liveness.answers(_PATIENCE_S):
             return False
         return provider in self.providers
@@ -193,6 +197,7 @@ class ServingClients:
         return call
 
     async def _answer_of(self, provider: Provider, job: CallJob, call: OpenCall) -> object:
+        """Relay the reply of a call that has been sent to a client."""
         assert job.sender is not None
         provider.calls.add(call)
         try:
@@ -224,7 +229,7 @@ class ServingClients:
 
 
 class _Untaken(Exception):
-    """A client has not taken what was for it: another may."""
+    """A job could not be sent to its client, so another client may take it."""
 
 
 def _meta_of(job: Job) -> dict[int, Any]:

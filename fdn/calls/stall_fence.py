@@ -1,8 +1,12 @@
-"""Keeps a node that was frozen from forwarding the stale messages of clients that have moved on.
+"""Keeps a node that was frozen from forwarding the stale messages of clients that have moved to another node.
 
 A client leaves a node that misses its heartbeats, and sends its newer messages through another node. The older messages
-wait in the frozen node's sockets. So after such a stall, the node holds all clients' messages for a moment. It then
-marks each session whose connection has ended without a goodbye, and the messages of a marked session are dropped.
+wait in the frozen node's sockets, and would arrive out of order. So after such a stall, the fence is *shut*: the node
+holds back all clients' messages for a moment. It then marks each session whose connection has ended without a goodbye,
+and the messages of a marked session are dropped.
+
+A periodic timer keeps `open_until` in the future. A stall delays that timer, so the fence is shut before the node
+handles any message.
 """
 
 import asyncio
@@ -19,11 +23,11 @@ __all__ = ("StallFence",)
 _TICK_S: Final = 2.0
 _STALL_S: Final = 4.5  # since the last tick; a client's heartbeats time out after 5 s
 _HOLD_S: Final = 0.25  # for libzmq to read each connection up to its end
-_HOLDS_MAX: Final = 8  # in a row, while messages still arrive or the loop is late
+_HOLDS_MAX: Final = 8  # consecutive holds, while messages still arrive or the loop is late
 
 
 class StallFence:
-    """All methods belong to the data plane's loop.
+    """Detects a stall of this node, and finds the clients that have left. It runs on the data plane's loop.
 
     Args:
         has_peers: Returns whether the cluster has another member, to which a client could have moved.
@@ -39,7 +43,7 @@ class StallFence:
         self._has_peers = has_peers
         self._loop = loop
         self.sessions: dict[Session, None] = {}
-        self._ended: list[Session] = []  # without a goodbye, during the stall or the hold
+        self._ended: list[Session] = []  # sessions that have ended without a goodbye, during the stall or the hold
         self._timer: asyncio.TimerHandle | None = None
         self._opened: asyncio.Future[None] | None = None
         self.open_until = math.inf
@@ -51,7 +55,7 @@ class StallFence:
         return self._loop.time() >= self.open_until
 
     async def opened(self) -> None:
-        """Return at the end of the hold."""
+        """Return when the fence opens."""
         self._opened = self._opened or self._loop.create_future()
         await asyncio.shield(self._opened)
 
@@ -82,6 +86,7 @@ class StallFence:
         self._timer = self._loop.call_later(_HOLD_S, self._judge, holds_left - 1, self.count_held())
 
     def _judge(self, holds_left: int, held_before: int) -> None:
+        """End one hold: extend it while input may be unread, or else report the abandoned sessions and open."""
         assert self._timer is not None
         gone = [it for it in self.sessions if not it.listener.send(it.source, PROBE) and it.listener.gone]
         late_s = self._loop.time() - self._timer.when()

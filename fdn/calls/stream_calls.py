@@ -1,9 +1,9 @@
 """The calling side of streaming calls: it opens them, receives their items, and ends them.
 
-`fdn.calls.caller` has the calls with one answer; both share ids, links and the ways to a node.
+`fdn.calls.caller` has the calls with a single reply. Both modules share call ids, links and routing.
 
-A call is open until END, REPLY or ERROR has come, the other side is lost, or the caller abandons it. The last two cases
-send CANCEL, so that no remote generator waits for ever for a window.
+A call is open until END, REPLY or ERROR arrives, the callee is lost, or the caller abandons it. The last two cases send
+CANCEL, so that no remote generator waits for credit for ever.
 """
 
 import asyncio
@@ -44,24 +44,25 @@ __all__ = ("Items", "OpenCall", "StreamCaller")
 _log = logging.getLogger("fdn.messaging.stream_calls")
 Items = Iterable[Any] | AsyncIterable[Any]
 _PROGRESS: Final = "progress"  # the `to` of an ITEM that is no part of the reply
-_END_PATIENCE_S: Final = 30.0  # for a request stream's END to leave, once it is complete
+_END_PATIENCE_S: Final = 30.0  # the timeout for sending the END of a complete request stream
 
 
 class OpenCall:
-    """A call whose answer, and perhaps whose request, is a stream.
+    """An outgoing call whose reply or request may be a stream.
 
     Attributes:
         to: The target, for errors.
-        node: Node id (or client id) of the callee.
-        who: The callee as messages show it: the node id, or a client's session.
-        call_id: On the wire.
-        received: What has come of the answer.
-        sender: Of the request stream, or None.
-        pump: The task that sends it.
-        ends_at: Loop time of its deadline.
-        first: Done with the first answer, an item or an error, for a watcher; None without one.
-        on_end: Tells the observer that the call has ended, with its error; None without an observer.
-        on_progress: Takes the progress that a worker reports, or None.
+        node: The node id or client id of the callee.
+        who: The identity that the callee's frames must have: its node id, or a client's session.
+        call_id: The id on the wire.
+        received: The buffer of the reply.
+        send_exempt: Sends a frame that needs no credit, such as CANCEL or CREDIT, to the callee.
+        sender: The sender of the request stream, or None.
+        pump: The task that sends the request stream, or None.
+        ends_at: The deadline as loop time.
+        first: Resolves at the first reply, item or error, for the route's watcher. None without a watcher.
+        on_end: Reports the end of the call, with its error, to the observer. None without an observer.
+        on_progress: Receives the progress that a worker reports, or None.
     """
 
     __slots__ = (
@@ -105,22 +106,22 @@ class OpenCall:
         self._cancel = cancel
 
     def close(self) -> None:
-        """Want no more of it: CANCEL goes out, unless it has ended. Idempotent; never waits."""
+        """Abandon the call, and send CANCEL unless it has ended. Idempotent; never waits."""
         self._cancel(self, None)
         self.received.end(at_once=True)
 
     async def wait_closed(self) -> None:
-        """Return when whatever makes the request stream has been left, its cleanup included."""
+        """Return when the producer of the request stream has ended, including its cleanup."""
         pump = self.pump
         if pump is not None and pump is not asyncio.current_task():
             await asyncio.wait((pump,))
 
     async def next_body(self, timeout_s: float) -> Body | None:
-        """The next item's body, or None at the end.
+        """Return the next item's body, or None at the end.
 
         Raises:
-            TimeoutError: Nothing came within the timeout, or until the call's deadline.
-            Error: Why the stream ended, after all that came before.
+            TimeoutError: Nothing arrived within the timeout, or before the call's deadline.
+            Error: The error that has ended the stream. All earlier items are returned first.
         """
         received = self.received
         while True:
@@ -135,12 +136,12 @@ class OpenCall:
                 await received.wait()
 
     async def only_body(self, timeout_s: float) -> Body:
-        """The one answer of a handler that does not stream.
+        """Return the single reply of a handler that does not stream.
 
         Raises:
-            BadRequest: It streams.
-            DeadlineExceeded: Nothing came within the timeout.
-            Error: The handler's.
+            BadRequest: The reply is a stream.
+            DeadlineExceeded: Nothing arrived within the timeout.
+            Error: The handler raised it.
         """
         try:
             body = await self.next_body(timeout_s)
@@ -153,7 +154,7 @@ class OpenCall:
         return body
 
     def tell_first(self, error: Exception | None) -> None:
-        """Something has come of the answer, or nothing will: for the first time, if `first` is not None."""
+        """Resolve `first`, at most once: the first frame of the reply has arrived, or the call has failed."""
         first, self.first = self.first, None
         if first is None or first.done():
             return
@@ -161,10 +162,10 @@ class OpenCall:
             first.set_result(None)
         else:
             first.set_exception(error)
-            first.exception()  # the stream raises it, and the watcher may have lost interest
+            first.exception()  # mark it as retrieved: the stream raises it, and the watcher may never read it
 
     def late(self, timeout_s: float) -> DeadlineExceeded:
-        """Close the call because nothing came, and return the error to raise."""
+        """Close the call after a timeout, and return the error to raise."""
         passed = asyncio.get_running_loop().time() >= self.ends_at
         when = "before the deadline" if passed else f"in {timeout_s:g} s"
         late = DeadlineExceeded(
@@ -184,11 +185,11 @@ class OpenCall:
 
 
 class StreamCaller:
-    """All open calls of one node with streams. All methods belong to the data plane's loop.
+    """All open streaming calls of one node. All methods run on the data plane's loop.
 
     Attributes:
-        overruns: Items that came past what was granted.
-        switch: The calls that this node passes on, and that may yet turn out to be streams.
+        overruns: The number of items that exceeded the granted credit.
+        switch: The calls that this node forwards without a task. Their replies may still turn out to be streams.
         next_id: Returns an id that no open call has.
     """
 
@@ -208,7 +209,7 @@ class StreamCaller:
 
     @property
     def count(self) -> int:
-        """Calls that are open now."""
+        """The number of open and switched calls."""
         return len(self._open) + len(self.switch.calls)
 
     def has_room(self) -> bool:
@@ -225,17 +226,17 @@ class StreamCaller:
         options: SendOptions | None = None,
         first: str = "",
     ) -> OpenCall:
-        """Send the CALL to one of the nodes that offer `target`.
+        """Send the CALL to one of the nodes that offer `target`, and return the open call.
 
         Args:
-            items: The request stream, or None; taken as fast as the other side reads.
-            timeout_s: To get the CALL out.
-            tried: Nodes to be asked only if there is no other.
-            options: As for `Caller.cast_with`; the items, both ways, go over the same lane.
+            items: The request stream, or None. It is consumed as fast as the callee reads.
+            timeout_s: The timeout for sending the CALL.
+            tried: The nodes to choose only if there is no other.
+            options: As for `Caller.cast_with`. The items of both directions use the same lane.
             first: As for `Caller.way`.
 
         Raises:
-            As `Caller.cast`.
+            Error: As `Caller.cast` raises.
         """
         if self._observer is None:
             return await self._send_call(target, payload, items, timeout_s, tried, options, first)
@@ -254,7 +255,7 @@ class StreamCaller:
             on_end("", 0, error)
             raise
         call.on_end = functools.partial(on_end, call.node, call.call_id)
-        if call.received.ended:  # this node answered inline
+        if call.received.ended:  # this node has replied inline
             call.tell_end(call.received.failure)
         return call
 
@@ -292,10 +293,10 @@ class StreamCaller:
     async def open_to_client(
         self, session: Session, target: str, body: Any, items: Items | None, meta: dict[int, Any], deadline_at: float
     ) -> OpenCall:
-        """Send a CALL to a client that serves `target`; waits while its queue is full.
+        """Send a CALL to a client that serves `target`. Wait while the client's queue is full.
 
         Raises:
-            Unreachable: It is gone, or takes nothing.
+            Unreachable: The client is gone, or accepts no messages.
         """
         call = self._begin(target, session.peer, session, session.outlet, items, session.answer)
         envelope = self._envelope(call, body, items is not None, meta)
@@ -317,7 +318,7 @@ class StreamCaller:
         return self._add(switched.call_id, to, node, switched.callee, send_exempt)
 
     def fail_peer(self, who: object, error: Exception) -> None:
-        """Calls to this node (or client's session) cannot be answered any more."""
+        """Fail all calls to a lost callee, which is a node id or a client's session."""
         self.switch.promote(lambda call: call.callee == who)
         for call in [call for call in self._open.values() if call.who == who]:
             self.fail(call, error)
@@ -330,7 +331,11 @@ class StreamCaller:
                 self.fail(call, lost_call(node, reason))
 
     def fail(self, call: OpenCall, error: Exception, begun: bool = True) -> None:
-        """End a call; its reader gets this error behind what has come. The other side, if it is there, hears CANCEL."""
+        """Fail a call, and send CANCEL to the callee. The reader gets the error after the buffered items.
+
+        Args:
+            begun: Whether the callee may have run the call.
+        """
         if begun:
             may_have_run(error)
         call.tell_first(error)
@@ -339,10 +344,10 @@ class StreamCaller:
             call.received.end(error)
             call.send_exempt(Envelope(Kind.CANCEL, "", call.call_id))
 
-    # -- what comes in
+    # -- received frames
 
     def on_item(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """An ITEM of a reply came."""
+        """Handle a received ITEM of a reply."""
         call = self._call_of(origin, envelope)
         if call is None:
             self._caller.count_stray(origin, envelope)
@@ -360,7 +365,7 @@ class StreamCaller:
             self.fail(call, error)
 
     def on_end(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """The END of a reply came."""
+        """Handle the received END of a reply."""
         call = self._call_of(origin, envelope)
         if call is None:
             self._caller.count_stray(origin, envelope)
@@ -368,7 +373,7 @@ class StreamCaller:
             self._end(call, None if envelope.body == NIL else error_in(envelope.body))
 
     def on_reply(self, origin: Origin, envelope: Envelope) -> bool:
-        """A REPLY came. Whether it was to one of these calls."""
+        """Handle a received REPLY. Return whether it belongs to an open or switched call."""
         switched, sender = self.switch.calls.get(envelope.id), origin if origin.is_client else origin.peer
         if switched is not None and switched.callee == sender and switched.pass_reply(envelope.body):
             return True
@@ -384,7 +389,7 @@ class StreamCaller:
         return True
 
     def on_error(self, origin: Origin, envelope: Envelope) -> bool:
-        """An ERROR came. Whether it was to one of these calls."""
+        """Handle a received ERROR. Return whether it belongs to an open or switched call."""
         switched, sender = self.switch.calls.get(envelope.id), origin if origin.is_client else origin.peer
         if switched is not None and switched.callee == sender and switched.pass_refusal(envelope.body):
             return True
@@ -395,20 +400,20 @@ class StreamCaller:
         return True
 
     def on_credit(self, origin: Origin, envelope: Envelope) -> None:
-        """A CREDIT for a request stream came."""
+        """Handle a received CREDIT for a request stream."""
         call = self._call_of(origin, envelope)
         window = read_window(envelope.body)
         if call is not None and call.sender is not None and window is not None:
             call.sender.grant(window)
 
     def on_refused(self, node: str, call_id: int, error: Error) -> None:
-        """A node has not taken the CALL, or an item of its request stream, because it was large."""
+        """Fail a call because its node has refused a large message: the CALL, or an item of its request stream."""
         call = self._open.get(call_id)
         if call is not None and call.who == node:
             self.fail(call, error, begun=call.sender is not None and call.sender.items > 0)
 
     def close(self) -> None:
-        """End all that is open; what is opened from now on fails."""
+        """Fail all open calls, and refuse new calls."""
         self._closed = True
         self.switch.promote(lambda call: True)
         self.switch.deadlines.close()
@@ -457,6 +462,7 @@ class StreamCaller:
         return Envelope(Kind.CALL, call.to, call.call_id, 0, meta, body)
 
     async def _send_items(self, call: OpenCall, sender: StreamSender, items: Items) -> None:
+        """Send a request stream and its END. Fail the call if the producer of the items fails."""
         failure: Exception | None = None
         try:
             try:
@@ -466,16 +472,16 @@ class StreamCaller:
             async with asyncio.timeout(_END_PATIENCE_S):
                 await sender.end()
         except asyncio.CancelledError:
-            if call.call_id not in self._open:  # it was we who cancelled this task
+            if call.call_id not in self._open:  # `_drop` has cancelled this task
                 raise
             failure = Cancelled(f"the producer of the items for {call.to} was cancelled")
-        except Exception as error:  # of whatever makes the items: the caller's own code
+        except Exception as error:  # raised by the producer of the items, which is the caller's own code
             failure = error
         if failure is None:
             return
         if call.call_id in self._open:
             call.pump = None  # this task, which ends here
-            # No END: the handler must not take what it has for all. It is cancelled, as if the caller had gone.
+            # Send no END, or the handler would take the partial stream for complete. CANCEL stops the handler.
             self.fail(call, failure)
         elif failure is not sender.failure:
             _log.warning("the items for %s failed after the call had ended: %r", call.to, failure)
@@ -516,7 +522,7 @@ class StreamCaller:
             call.send_exempt(Envelope(Kind.CANCEL, "", call.call_id))
 
     def _drop(self, call: OpenCall) -> bool:
-        """The call is open no longer, and nothing more is sent. False: it was not open."""
+        """Remove a call from the table, and stop its request stream. Return False if it was not open."""
         if self._open.pop(call.call_id, None) is None:
             return False
         if call.sender is not None:
@@ -526,7 +532,7 @@ class StreamCaller:
         return True
 
     def _call_of(self, origin: Origin, envelope: Envelope) -> OpenCall | None:
-        """Return the call of this message, if it comes from the callee. A client is identified by its session."""
+        """Return the call of a frame, if the frame comes from its callee. A switched call is promoted first."""
         call, sender = self._open.get(envelope.id), origin if origin.is_client else origin.peer
         if call is None and (switched := self.switch.calls.get(envelope.id)) is not None and switched.callee == sender:
             switched.promote()

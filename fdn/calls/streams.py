@@ -1,4 +1,4 @@
-"""A streamed reply as its caller holds it: an iterator that is opened when it is first read."""
+"""`Stream`: the caller's iterator over a streamed reply. It sends the call when it is first read or entered."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ from fdn.transports.parcel import Body, Parcel
 __all__ = ("Stream",)
 
 T = TypeVar("T")
-_ITEMS_PER_PASS_MAX: Final = 256  # read without waiting before the loop gets its turn
+_ITEMS_PER_PASS_MAX: Final = 256  # items read without suspending before the reader yields to the loop
 
 
 class Stream(Generic[T]):
@@ -49,25 +49,26 @@ class Stream(Generic[T]):
     ) -> None:
         self.target = target
         self._opener = opener
-        self._tried = [] if tried is None else tried  # the nodes that have not begun the call; `opener` avoids them
+        # the nodes that have refused the call before it began; `opener` avoids them
+        self._tried = [] if tried is None else tried
         self._decoder = decoder
         self._decode = decoder.decode
         self._timeout_s = timeout_s
         self._loop = loop
         self._call: OpenCall | None = None
         self._opening = self._closed = False
-        self._is_cut_short = False  # by a read that has raised, while further items might have come
+        self._is_cut_short = False  # whether a failed read has closed the call before its end
         self._reads = 0
 
     def __repr__(self) -> str:
         return f"<stream {self.target!r}{' closed' * self._closed}>"
 
     async def __aenter__(self) -> "Stream[T]":
-        """Open it: errors that come before the first item show here, as far as they are known by then.
+        """Send the call. An error before the first item is raised here if it is known by then.
 
         Raises:
-            BadRequest: It has been closed.
-            Error: As `Node.call`.
+            BadRequest: The stream has been closed.
+            Error: As `Node.call` raises.
         """
         if self._closed:
             raise BadRequest(f"this stream of {self.target} has been closed", hint="create a new Node")
@@ -82,18 +83,18 @@ class Stream(Generic[T]):
         return self
 
     async def __anext__(self) -> T:
-        """The next item.
+        """Return the next item.
 
         Raises:
-            DeadlineExceeded: Nothing came for as long as `timeout` says, or the scope's deadline has passed.
-            BadRequest: The item is not of the type, or another task reads already.
+            DeadlineExceeded: No item arrived within `timeout`, or the scope's deadline has passed.
+            BadRequest: The item does not match the expected type, or another task is reading.
             Error: As the handler raised it, after all items that it had yielded.
         """
         call = self._call
         if call is None:
             call = await self._open()
         self._reads += 1
-        if self._reads >= _ITEMS_PER_PASS_MAX:  # before one is taken: a reader that is cancelled here loses none
+        if self._reads >= _ITEMS_PER_PASS_MAX:  # yield before taking an item, so that a cancellation here loses none
             self._reads = 0
             await loop_pass()
         body = call.received.take()
@@ -118,7 +119,7 @@ class Stream(Generic[T]):
     def __del__(self) -> None:
         call = self._call
         if call is not None and not call.received.ended:
-            with contextlib.suppress(RuntimeError):  # the loop is closed: the node is, too
+            with contextlib.suppress(RuntimeError):  # the loop is closed, and so is the node
                 self._loop.call_soon_threadsafe(call.close)
 
     async def _open(self) -> OpenCall:
@@ -131,7 +132,7 @@ class Stream(Generic[T]):
             call = self._call = await self._opener()
         finally:
             self._opening = False
-        if self._closed:  # meanwhile
+        if self._closed:  # closed while it was opening
             call.close()
         return call
 
@@ -141,6 +142,7 @@ class Stream(Generic[T]):
         return bool(is_unbegun) and call.sender is None and call.node not in self._tried
 
     async def _wait(self, call: OpenCall) -> Body:
+        """Wait for the next item. Reopen the call on another instance if this instance has not begun it."""
         try:
             body = await call.next_body(self._timeout_s)
         except TimeoutError as late:

@@ -1,11 +1,13 @@
-"""Calls that a node passes on as a switch does: one entry in a table for each, and no task, timer or context.
+"""The fast path for forwarded calls: as in a network switch, each has a table entry, and no task or context.
 
-The node cannot know whether a handler answers with one REPLY, but nearly all do. So it sends the CALL, notes the way
-back, and hands the undecoded REPLY on in the pass of the loop in which it arrives.
+The node cannot know whether a handler sends a single REPLY, but nearly all do. So it sends the CALL, records the reply
+route, and forwards the undecoded REPLY in the loop iteration in which it arrives. Such a call is *switched*. All
+switched calls share one timer.
 
-Any other outcome *promotes* the call: an ERROR, a streamed reply, a lost callee, or a caller without room. The call
-becomes an `OpenCall` with the same id, and a task continues on the general path. Retries, windows and errors therefore
-have one implementation. `fdn.calls.gateway` switches the calls from clients, and `fdn.calls.client_jobs` those to them.
+Any other outcome *promotes* the call: an ERROR, a streamed reply, a lost callee, or a caller whose queue is full. The
+call becomes an `OpenCall` with the same id, and a task continues it on the general path. Retries, windows and errors
+therefore have one implementation. `fdn.calls.gateway` switches the calls from clients, and `fdn.calls.client_jobs` the
+calls to clients.
 """
 
 import asyncio
@@ -21,12 +23,12 @@ __all__ = ("CallSwitch", "SwitchedCall")
 
 
 class SwitchedCall(msgspec.Struct, eq=False, kw_only=True):  # a plain class costs three times as much to make
-    """The way back of one call.
+    """The switch's entry for one call. Subclasses add the reply route.
 
     Attributes:
         call_id: The id under which the callee knows the call.
         callee: The id of a node, or the session of a client. None until the call is sent.
-        bucket: Where `CallSwitch.deadlines` holds the call, or None.
+        bucket: The call's bucket in `CallSwitch.deadlines`, or None.
     """
 
     call_id: int = 0
@@ -37,11 +39,11 @@ class SwitchedCall(msgspec.Struct, eq=False, kw_only=True):  # a plain class cos
         return self.call_id < other.call_id
 
     def pass_reply(self, body: Body) -> bool:
-        """Answer the caller, and leave the switch. Return False, without any effect, if the answer must wait."""
+        """Forward the reply to the caller, and leave the switch. Return False, without effect, if it must wait."""
         raise NotImplementedError
 
     def pass_refusal(self, body: Body) -> bool:
-        """Like `pass_reply`, for an ERROR that repeats a refusal. Under overload, a task for each costs too much."""
+        """Like `pass_reply`, for an ERROR that equals a recent refusal. Under overload, a task each costs too much."""
         return False
 
     def promote(self) -> object:
@@ -57,8 +59,8 @@ class CallSwitch:
     """The switched calls of one node.
 
     Attributes:
-        calls: The calls that await their callee's answer, by `call_id`.
-        deadlines: One timer for all.
+        calls: The calls that await their callee's reply, by `call_id`.
+        deadlines: The deadlines of all calls, with one shared timer.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:

@@ -1,6 +1,12 @@
-"""Dispatch: from an incoming CALL or CAST to the handler, and its answer back.
+"""The dispatcher: it routes each incoming CALL or CAST to its handler, and sends the reply.
 
-A plain `def` runs inline. Everything else goes through its service's bounded mailbox to the workers.
+The data plane calls the `on_...` methods. A plain `def` handler runs inline, inside that call. For any other handler,
+the message becomes a *job* in the service's bounded mailbox, and a worker task runs it: see `fdn.handlers.queued_jobs`.
+Messages from clients go to the `ClientForwarder` instead, because any node may serve them.
+
+A *ticket* holds the flow-control credit of a received message. A queued job holds its ticket until it begins, so a
+backlog slows the sender. A RUN is one frame with consecutive casts to one method. A *relayed* service is served by a
+client or another cluster, and this node only forwards its jobs.
 """
 
 import asyncio
@@ -55,21 +61,22 @@ __all__ = ("PING", "ClientForwarder", "DispatchStats", "Dispatcher", "no_longer_
 _CAST = int(Kind.CAST)
 _REPLY = int(Kind.REPLY)
 _NO_TICKET = NoTicket()
-_AFTER_WAITING = Raw(b"\xc3")  # true: the payload of a ping that is answered behind the client's waiting messages
-_WITHDRAWN_S = 30.0  # for which callers may not have learnt of a withdrawal
+# MessagePack `true`: the payload of a ping whose reply must wait until the client's queued messages are sent
+_AFTER_WAITING = Raw(b"\xc3")
+_WITHDRAWN_S = 30.0  # for this long after a withdrawal, callers may not know of it
 _DEFAULT_MAILBOX_MAX = CallSettings().mailbox_max
-PING = "fdn.node.ping"  # answered by the plane itself, on every channel
+PING = "fdn.node.ping"  # the dispatcher itself replies to this target, on every channel
 
 
 def no_longer_served(message: str) -> NotFound:
-    """Return the refusal of a call whose instance has gone before it began. The caller tries another instance."""
+    """Return the retryable error of a call whose instance was withdrawn before the call began."""
     error = NotFound(message, hint="`fdn service ls` shows what is offered", unserved=True, not_begun=True)
     error.retryable = True
     return error
 
 
 class ClientForwarder(Protocol):
-    """The receiver of clients' messages, which are for the whole cluster and not only for this node."""
+    """The receiver of clients' messages, which it forwards to any node of the cluster. `Gateway` implements it."""
 
     def forward(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None: ...
 
@@ -85,20 +92,20 @@ class ClientForwarder(Protocol):
 
 
 class Dispatcher(QueuedJobs):
-    """All services of one node.
+    """The table of one node's services, and the entry point for their messages.
 
     Args:
-        node_name: For contexts and errors.
-        node: Node id, for errors.
-        default_timeout_s: The deadline of a call or cast that came with none.
-        body_bytes_max: A result that is larger cannot be sent.
-        stream_window: Items and bytes of a request stream that may wait here.
-        interceptors: Around every handler.
+        node_name: The node's name, for handler contexts and errors.
+        node: The node's id, for errors.
+        default_timeout_s: The timeout of a call that arrives without a deadline.
+        body_bytes_max: The size limit of an encoded result.
+        stream_window: The items and bytes of one request stream that this node buffers.
+        interceptors: Wrap every handler.
         observer: Sees every handler run, refusal and stream item.
 
     Attributes:
-        workers_of: Returns the workers of a service by its name, or None.
-        results: What becomes of what handlers return or raise.
+        workers_of: Returns the worker tasks of a service by its name, or None.
+        results: Encodes the results and errors of handlers.
     """
 
     __slots__ = ("_accepting", "_methods", "_plain_bytes", "_run_inline")
@@ -117,11 +124,11 @@ class Dispatcher(QueuedJobs):
     ) -> None:
         self._services: dict[str, Service] = {}
         self._methods: dict[str, Method] = {}
-        self._withdrawn_at: dict[str, float] = {}  # of the targets that clients or other clusters have served lately
+        self._withdrawn_at: dict[str, float] = {}  # the time of each recent withdrawal of a relayed target
         self._hints = NameHints()
         self._workers: dict[str, Workers] = {}
         self.workers_of = self._workers.get
-        self._yielding: set[asyncio.Task[None]] = set()  # services that end in favour of another
+        self._yielding: set[asyncio.Task[None]] = set()  # the removals of services that another service has replaced
         results = Results(node, body_bytes_max, loop, self._methods)
         runner = JobRunner(node_name, results, interceptors, loop, observer, node_id=node)
         super().__init__(node_name, default_timeout_s, stream_window, loop, recorder, results, runner, observer)
@@ -129,25 +136,26 @@ class Dispatcher(QueuedJobs):
         self._plain_bytes = results.plain_bytes
         self._intercepts = bool(interceptors)
         self._accepting = True
-        self.object_to: Callable[[str], Error | None] | None = None  # why this node may not serve a name
+        # returns the error if this node may not serve a name
+        self.object_to: Callable[[str], Error | None] | None = None
         self.for_clients: ClientForwarder | None = None
         self.hold_local: Callable[[Envelope], Ticket] | None = None  # see `Loopback.hold`
         self._node = node
-        self.on_numbered: Handler | None = None  # takes CASTs that want an ACK
-        self._n_calls = self._n_casts = 0  # beside those that the present services count
+        self.on_numbered: Handler | None = None  # handles the CASTs that require an ACK
+        self._n_calls = self._n_casts = 0  # in addition to the counters of the current services
         self._n_not_found = self._n_overruns = 0
 
     # -- services
 
     def add(self, service: Service, switch: Workers | None = None) -> None:
-        """Serve it from now on.
+        """Start serving a service.
 
         Args:
-            switch: Replaces the workers of a relayed service, unless interceptors or observers must surround its jobs.
+            switch: Replaces the workers of a relayed service, unless interceptors or observers must wrap its jobs.
 
         Raises:
             ConfigError: A service of this name, or one of its targets, is served already.
-            Denied: This node may not serve it.
+            Denied: This node may not serve the name.
         """
         if self.object_to is not None and (denied := self.object_to(service.name)):
             raise denied
@@ -186,10 +194,12 @@ class Dispatcher(QueuedJobs):
                 method.inline, method.fast_decode, method.decode_run = False, None, None
 
     def remove(self, name: str) -> Coroutine[Any, Any, None]:
-        """Stop serving, at once. Await what this returns: what runs is cancelled, what waits is refused.
+        """Stop serving a service at once, and return the coroutine that closes it.
+
+        The caller must await the coroutine, which cancels the running jobs and refuses the queued jobs.
 
         Raises:
-            NotFound: It is not served.
+            NotFound: This node does not serve the name.
         """
         service = self._services.pop(name, None)
         if service is None:
@@ -206,11 +216,11 @@ class Dispatcher(QueuedJobs):
         return self._close_service(service, self._workers.pop(name))
 
     def service(self, name: str) -> Service | None:
-        """What is served under this name."""
+        """Return the service with this name, or None."""
         return self._services.get(name)
 
     def callees(self) -> dict[str, tuple[str, ...]]:
-        """What each service has called since it is served. May be asked from any thread."""
+        """Return the names that each application service has called since it was added. Thread-safe."""
         return {name: tuple(service.callees) for name, service in tuple(self._services.items()) if not service.system}
 
     def runs_inline(self, target: str) -> bool:
@@ -223,19 +233,19 @@ class Dispatcher(QueuedJobs):
         return method is not None and get_callees() is method.service.callees
 
     def targets(self) -> list[str]:
-        """Return the full names of the program's methods, on any thread."""
+        """Return the full names of the application's methods. Thread-safe."""
         return [target for it in tuple(self._services.values()) if not it.system for target in it.methods]
 
     def offers(self) -> Offers:
-        """What the cluster is told."""
+        """Return the descriptions of the application's services that this node announces to the cluster."""
         return Offers(tuple(service.offer for _, service in sorted(self._services.items()) if not service.system))
 
     def loads(self) -> dict[str, float]:
-        """How busy each service is: what it has to do, for each worker that it may have."""
+        """Return each application service's load: its running and queued jobs, divided by its concurrency."""
         return {name: workers.load for name, workers in self._workers.items() if not self._services[name].system}
 
     def holdups(self) -> Iterator[tuple[WatchedReceiver, Holdup]]:
-        """Yield the program's services whose messages wait for a run."""
+        """Yield each application service whose queued messages are blocked by a running handler."""
         for name, service in self._services.items():
             is_relayed = any(method.relay is not None for method in service.methods.values())
             if not service.system and not is_relayed and (holdup := self._workers[name].holdup(service.place)):
@@ -249,13 +259,13 @@ class Dispatcher(QueuedJobs):
                 self._workers[service.name].resize(concurrency)
 
     def lacks_default_workers(self) -> bool:
-        """Return whether all workers wait in their handlers, in a service that chose no `concurrency`."""
+        """Return whether a service with the default `concurrency` has a queue while nearly all its workers are busy."""
         return any(it.is_tunable and self._workers[it.name].is_exhausted for it in self._services.values())
 
-    # -- the data plane calls these
+    # -- called by the data plane
 
     def on_call(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """A CALL came in."""
+        """Handle a received CALL: run it inline, queue it, forward it for a client, or reply with an error."""
         method = self._methods.get(envelope.to)
         if method is None or origin.is_client:  # a client's call is counted by the service that it is forwarded to
             self._n_calls += 1
@@ -279,7 +289,7 @@ class Dispatcher(QueuedJobs):
             self._enqueue(method, origin, envelope, ticket)
 
     def on_cast(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """A CAST came in."""
+        """Handle a received CAST: run it inline, queue it, forward it for a client, or drop it."""
         if envelope.id and self.on_numbered is not None and not origin.is_client:
             self.on_numbered(origin, envelope, ticket)
             return
@@ -298,7 +308,7 @@ class Dispatcher(QueuedJobs):
                 return
             meter = self._cast_meters.known.get(method.target) or self._cast_meters[method.target]
             began = None if meter.untimed < meter.untimed_max else self._now()
-            try:  # the hot path, in no method of its own
+            try:  # the hot path, inlined to save a call
                 if self.observer is not None:
                     run = method.fresh_context().run
                     run(
@@ -340,7 +350,11 @@ class Dispatcher(QueuedJobs):
                 self._refuse(job)
 
     def _keep_beyond(self, job: Job, workers: Workers) -> bool:
-        """Let a cast wait beyond a full mailbox, if its flow slows the sender. A lowered `mailbox_max` drops it."""
+        """Queue a cast although the mailbox is full, and return whether it was queued.
+
+        The cast must hold credit, so that back-pressure bounds the excess. A service whose `mailbox_max` is below the
+        default takes no excess.
+        """
         if job.method.service.mailbox_max < _DEFAULT_MAILBOX_MAX or workers.is_closing:
             return False
         if isinstance(job.ticket, NoTicket):
@@ -351,7 +365,7 @@ class Dispatcher(QueuedJobs):
         return True
 
     def on_run(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """A RUN came in: CASTs to one method that were sent one behind the other."""
+        """Handle a received RUN: consecutive casts to one method, in one frame."""
         if (
             origin.is_client
             and self.for_clients is not None
@@ -366,14 +380,14 @@ class Dispatcher(QueuedJobs):
             except BaseException as error:  # a payload's `__post_init__` may raise anything
                 if from_signal(error):
                     raise
-                arguments = []  # perhaps it is but one of them
+                arguments = []  # perhaps only one cast is invalid, so handle them singly
             if arguments and not origin.is_client and self._take_run(method, arguments, origin, ticket):
                 return
         for cast in split_run(envelope):
             self.on_cast(origin, cast, ticket)
 
     def _take_run(self, method: Method, arguments: list[Any], origin: Origin, ticket: Ticket) -> bool:
-        """Hand over what is in a run. False: there is no room for all of it, and nothing was done."""
+        """Run or queue all casts of a RUN. Return False, without any effect, if the mailbox cannot take them all."""
         meter = self._cast_meters[method.target]
         if method.inline:
             method.counts.casts += len(arguments)
@@ -420,7 +434,7 @@ class Dispatcher(QueuedJobs):
         return True
 
     def take(self, origin: Origin, envelope: Envelope, ticket: Ticket, receipt: Receipt | None) -> Outcome:
-        """Hand over a cast that came in and wants an ACK."""
+        """Run or queue a cast that requires an ACK, and return whether it was accepted."""
         method = self._methods.get(envelope.to)
         if method is None or not self._accepting:
             self._n_not_found += 1
@@ -444,8 +458,8 @@ class Dispatcher(QueuedJobs):
         return Outcome.ACCEPTED
 
     def on_cancel(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """The caller gave up."""
-        if origin.is_client and self.for_clients is not None:  # whatever id it claims: it may be that of a node
+        """Handle a received CANCEL: the caller has abandoned its call."""
+        if origin.is_client and self.for_clients is not None:  # a client chooses its own id, which may equal a node's
             self.for_clients.cancel(origin, envelope.id)
             return
         job = self._calls.get((origin.peer, envelope.id))
@@ -454,13 +468,13 @@ class Dispatcher(QueuedJobs):
         origin.withdraw(envelope.id)
 
     def on_item(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """An ITEM, or the END, of a request stream came in."""
+        """Handle a received ITEM or END of a request stream."""
         if origin.is_client and self.for_clients is not None:
             self.for_clients.on_item(origin, envelope)
             return
         job = self._calls.get((origin.peer, envelope.id))
         if job is None or job.incoming is None:
-            return  # it has been answered already
+            return  # the call has ended already
         if self._all_observers is not None and envelope.kind == Kind.ITEM:
             instant(self._all_observers, "item.in", job.envelope.to, envelope, origin.peer)
         if not take_item(job.incoming, envelope):
@@ -470,7 +484,7 @@ class Dispatcher(QueuedJobs):
             self._cancel(job)
 
     def on_credit(self, origin: Origin, envelope: Envelope) -> None:
-        """A CREDIT for a streamed reply came in."""
+        """Handle a received CREDIT for a streamed reply."""
         if origin.is_client and self.for_clients is not None:
             self.for_clients.on_credit(origin, envelope)
             return
@@ -479,10 +493,10 @@ class Dispatcher(QueuedJobs):
         if job is not None and job.sender is not None and window is not None:
             job.sender.grant(window)
 
-    # -- the end
+    # -- shutdown and statistics
 
     async def close(self) -> None:
-        """Refuse new work and cancel what runs."""
+        """Refuse new and queued work, and cancel the running handlers."""
         self._accepting = False
         await asyncio.gather(*(self._close_workers(workers, "is stopping") for workers in self._workers.values()))
         for service in self._services.values():
@@ -516,9 +530,10 @@ class Dispatcher(QueuedJobs):
         await self._close_workers(workers, f"does not serve {service.name!r} any more")
         service.close()
 
-    # -- running
+    # -- inline handlers
 
     def _call_inline(self, method: Method, origin: Origin, envelope: Envelope) -> None:
+        """Run a plain `def` handler in a fresh context, and send its reply or error."""
         now, fresh_context, answer = self._now, method.fresh_context, origin.answer
         meters, began, peer = self._call_meters, now(), origin.peer
         deadline_at = began + (envelope.deadline_ms / 1000 or self._default_timeout_s)
@@ -553,7 +568,7 @@ class Dispatcher(QueuedJobs):
         answer(Envelope(_REPLY, "", envelope.id, 0, None, body))
         if lifted_with:
             end_deadline(scope)
-        else:  # all that it would do
+        else:  # `end_deadline`, inlined for the common case
             force_setattr(scope, "deadline_at", 0.0)
 
     def _cast_inline(self, method: Method, origin: Origin, envelope: Envelope) -> None:
@@ -568,7 +583,7 @@ class Dispatcher(QueuedJobs):
             if from_signal(error):
                 raise
 
-    # -- answers
+    # -- unknown targets
 
     def _drop_unserved(self, target: str, casts: int) -> None:
         self._n_not_found += casts
@@ -576,6 +591,7 @@ class Dispatcher(QueuedJobs):
         self.recorder.drops.report("cast", target, reason, casts)
 
     def _no_method(self, target: str) -> Error:
+        """Count a call to a target that this node does not serve, and return its error."""
         self._n_not_found += 1
         if not self._accepting:
             return Unreachable(f"node {self._node_name!r} is stopping", hint="call another node", not_begun=True)

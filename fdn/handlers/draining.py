@@ -1,6 +1,7 @@
 """Graceful drain of a node: named stages that run in order, within one timeout.
 
-No stage refuses work that comes in meanwhile: the first tells the members, which from then on turn elsewhere.
+No stage refuses work that arrives during the drain. Instead, the first stage notifies the other members, which then
+send new work to other nodes.
 """
 
 import asyncio
@@ -15,16 +16,16 @@ from fdn.background import as_future
 __all__ = ("DrainReport", "DrainStage", "Stage", "drain")
 
 _log = logging.getLogger("fdn.messaging.draining")
-_CANCEL_S: Final = 0.5  # for a stage that is cut off to take notice
+_CANCEL_S: Final = 0.5  # how long a timed-out stage may take to handle its cancellation
 
 
 class Stage(msgspec.Struct, frozen=True):
-    """One thing to wait for.
+    """One stage of a drain: a kind of unfinished work to wait for.
 
     Attributes:
-        name: For reports.
-        wait: Returns when nothing is left of it.
-        left: How much is left of it now; calls, events, members: whatever the stage is about.
+        name: The stage's name in the report.
+        wait: Returns when the stage's work has finished.
+        left: Returns the current number of unfinished items, such as calls, events or members.
     """
 
     name: str
@@ -71,12 +72,12 @@ async def drain(
     loop: asyncio.AbstractEventLoop,
     ended: Callable[[DrainStage], None],
 ) -> DrainReport:
-    """Wait for each stage in turn. What is not finished in time is reported, and left to the code that closes the node.
+    """Wait for each stage in turn, and report its unfinished work. The node's shutdown disposes of that work.
 
     Args:
-        stages: In the order of the waiting.
-        timeout_s: For all together.
-        ended: Called with each stage when it has ended.
+        stages: The stages in execution order.
+        timeout_s: The timeout of all stages together.
+        ended: Called with the result of each stage when it ends.
     """
     ends_at = loop.time() + timeout_s
     done: list[DrainStage] = []

@@ -1,7 +1,7 @@
-"""Access control for messaging: in a cluster with keys, it stops the messages that a peer is not allowed to send.
+"""Access control for messaging: in a cluster with keys, it blocks the messages that a peer may not send.
 
-It stands before the handlers of the data plane, and so before the gateway for clients and the dispatcher alike. A node
-without keys has none, and pays nothing.
+The guard wraps the handlers of the data plane, so it protects both the dispatcher and the gateway for clients. A node
+without keys has no guard, and pays nothing. Allowed actions are cached until the rules change. Denials are not cached.
 """
 
 from collections.abc import Callable
@@ -16,8 +16,9 @@ from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("AccessGuard",)
 
-_NUMBERED: Final = (Kind.CAST, Kind.EVENT)  # where a member's `id` says that it wants an ACK
-# Cache limits for allowed actions, per peer and in total. Past them, each new action is checked every time.
+_NUMBERED: Final = (Kind.CAST, Kind.EVENT)  # in these kinds, a member's nonzero `id` requests an ACK
+# Cache limits for allowed names. Past the first, which is per peer and action, new names are checked every time. At the
+# second, which is the total, the cache is cleared.
 _OF_ONE_MAX: Final = 1024
 _REMEMBERED_MAX: Final = 32_768
 
@@ -26,18 +27,20 @@ class AccessGuard:
     """Checks each peer's messages against the access rules before their handlers run.
 
     Args:
-        node: Our node id, for errors.
-        object_to: Why a peer (its id) may not do an act to something; None if it may. See `fdn.keys.rules.ACTS`.
+        node: This node's id, for errors.
+        object_to: Takes a peer's id, an action from `fdn.keys.rules.ACTS`, and a name. Returns the denial, or None if
+            the action is allowed.
     """
 
     def __init__(self, node: str, object_to: Callable[[str, str, str], Denied | None]) -> None:
         self._node = node
         self._object_to = object_to
-        self._allowed: dict[str, dict[str, set[str]]] = {}  # by act and peer; on every message's way, so no tuples
+        # allowed names by action and peer; nested, so that a look-up builds no tuple
+        self._allowed: dict[str, dict[str, set[str]]] = {}
         self._remembered = 0
 
     def forget(self) -> None:
-        """Other rules are in force now."""
+        """Clear the cache of allowed actions. Call it when the access rules change."""
         for peers in self._allowed.values():
             peers.clear()
         self._remembered = 0
@@ -53,27 +56,31 @@ class AccessGuard:
         return guarded
 
     def objects_to_numbered(self, origin: Origin, envelope: Envelope) -> Denied | None:
-        """Why a cast or event that wants an ACK must not be handled; None if it may."""
+        """Return the denial of a cast or event that requires an ACK, or None if it is allowed."""
         return self._object(origin, "call" if envelope.kind == Kind.CAST else "publish", envelope)
 
     def _may(self, origin: Origin, act: str, envelope: Envelope) -> bool:
+        """Return whether a message may pass. Reply to a denied message with an ERROR."""
         if envelope.id and envelope.kind in _NUMBERED and not origin.is_client:
-            return True  # it wants an ACK, which `objects_to_numbered` sees to
+            return True  # it requires an ACK, so `objects_to_numbered` checks it
         denied = self._object(origin, act, envelope)
         if denied is not None:
-            number = envelope.id if origin.is_client or envelope.kind == Kind.CALL else 0  # 0: nothing waits for it
+            # 0: no request awaits a reply
+            number = envelope.id if origin.is_client or envelope.kind == Kind.CALL else 0
             origin.answer(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(denied, node=self._node))))
         return denied is None
 
     def _object(self, origin: Origin, act: str, envelope: Envelope) -> Denied | None:
+        """Return the denial of an action, or None if it is allowed. Cache an allowed action."""
         peers = self._allowed.setdefault(act, {})
         if envelope.to in peers.get(origin.peer, ()):
             return None
         is_request = envelope.kind == Kind.CALL and envelope.to in DATA_REQUESTS
         if origin.is_client and (is_request or (act == "serve" and envelope.to.startswith(DURABLE_PREFIX))):
             return None  # the rule depends on the body, so the part checks it
-        what = envelope.to.partition("@")[0] if act == "call" else envelope.to  # on whichever node
-        if origin.is_client and (act, what) == ("call", "fdn.map"):  # its function would be checked for this node's key
+        what = envelope.to.partition("@")[0] if act == "call" else envelope.to  # a rule ignores the `@node` suffix
+        # `fdn.map` would check the mapped function against this node's key, not the client's
+        if origin.is_client and (act, what) == ("call", "fdn.map"):
             return Denied("only members may call fdn.map", hint="call the service, or submit the task")
         denied = None if (act, what) == ("call", PING) else self._object_to(origin.peer, act, what)
         if denied is None:

@@ -1,18 +1,19 @@
-"""Worker tasks: how `async def` handlers, and plain ones on threads, are run.
+"""Worker tasks: the asyncio tasks that run a service's `async def` handlers, and await its threads.
 
-A service has up to `concurrency` long-lived tasks that take jobs from one bounded queue. Each job runs in its own
-copied
-context, but inside the worker's task: on Python 3.11 a coroutine stepped outside a task breaks `asyncio.timeout()`, and
-one awaited in the worker's own context would leak context variables to the next job.
+A service has up to `concurrency` long-lived tasks that take jobs from one bounded queue. A job runs inside its worker's
+task, but in a copied context. Both are necessary. On Python 3.11, a coroutine that is stepped outside a task breaks
+`asyncio.timeout()`. A coroutine that is awaited in the worker's own context would leak context variables to the next
+job.
 
-A job that never waits costs no task switch: the worker goes on to the next one. Most jobs leave the context as it was
-when they began, and then the next one may have it too: so the worker runs its jobs as a *series*, one coroutine in one
-copied context, which ends at the first job that waits or has changed the context. What is left of a job that waits is
-stepped in that context with `Context.run`, and no other job ever enters it. Only then is a deadline held, and another
-worker woken for the jobs behind.
+A job that never suspends costs no task switch: the worker continues with the next job. Most jobs leave their context
+unchanged, so the next job can reuse it. A worker therefore runs its jobs as a *series*: one coroutine in one copied
+context. A series ends at the first job that suspends or changes the context.
 
-Messages that came together for one handler, and need neither a deadline nor a scope, may be queued together, as a
-*run*: a job is then made only of those that wait or fail.
+The rest of a suspended job is stepped in that context with `Context.run`, and no other job ever enters it. Only a
+suspended job registers its deadline, and wakes other workers for the queued jobs.
+
+Casts that arrive together for one handler, and need neither a deadline nor a scope, may share one queue entry: a `Run`.
+Only those of its casts that suspend or fail get a job object.
 """
 
 import asyncio
@@ -39,15 +40,16 @@ if TYPE_CHECKING:
 
 __all__ = ("GRACE_S", "Run", "WorkItem", "Workers", "loop_pass")
 
-_JOBS_PER_PASS_MAX = 256  # jobs that one worker may finish without waiting before the loop gets its turn
-_SLICE_S = 0.005  # the same in seconds, while calls wait: their replies leave only in the loop's turn
-_GROUP_MAX = 64  # workers that are woken for one pass of the loop
-# The caller is told of its deadline by its own timer, a tick late at most. The handler's end comes after that.
+_JOBS_PER_PASS_MAX = 256  # jobs that one worker may finish without suspending before it yields to the loop
+_SLICE_S = 0.005  # the same limit in seconds, while calls queue: replies leave only when the worker yields
+_GROUP_MAX = 64  # workers that are woken for one iteration of the loop
+# A handler is cancelled this long after its deadline. The caller's own timer is at most one tick late, so it fires
+# first.
 GRACE_S = 2 * TICK_S
 
 
 class WorkItem(Protocol):
-    """A handler's run, as the workers see it."""
+    """The part of a job that the workers need: its deadline."""
 
     deadline_at: float  # loop time, or 0.0 for none
 
@@ -57,19 +59,19 @@ class _Cancellable(Protocol):
 
 
 class Run:
-    """Messages for one handler that are queued as one thing and taken one by one.
+    """Casts to one handler that share one queue entry, and are taken one by one.
 
     Args:
-        messages: In their order; each is taken from here.
-        coroutines: Takes the next message and makes its coroutine. Must not raise.
-        job: Makes a job for `end`. Both are called for each message that waits or fails, and for no other.
-        spent: Called when all have been taken, or the run is abandoned.
-        timer: Times the messages that neither wait nor fail. `job` must stop it.
+        messages: The decoded casts, in order. `coroutines` consumes this iterator.
+        coroutines: Takes the next message, and yields its handler's coroutine. Must not raise.
+        job: Makes a job for the workers' `end` callback. Only a message that suspends or fails gets a job.
+        spent: Called when all messages have been taken, or the run is dropped.
+        timer: Times the messages that neither suspend nor fail. `job` must stop it.
         target: The method, for the observer.
         peer: The sender, for the observer.
 
     Attributes:
-        size: How many there were.
+        size: The initial number of messages.
     """
 
     __slots__ = ("_messages", "coroutines", "job", "peer", "size", "spent", "target", "timer")
@@ -99,7 +101,7 @@ class Run:
         return operator.length_hint(self._messages)
 
     def clear(self) -> None:
-        """Leave nothing to be taken."""
+        """Discard the remaining messages."""
         collections.deque(self._messages, maxlen=0)
 
 
@@ -113,24 +115,23 @@ class _LoopPass(Awaitable[None]):
 
 
 def loop_pass() -> _LoopPass:
-    """Await it to let everything else on the loop run once."""
+    """Return an awaitable that yields to the event loop for one iteration."""
     return _LoopPass()
 
 
 class Workers:
-    """The queue and the tasks of one service.
+    """The job queue (mailbox) and the worker tasks of one service.
 
     Args:
-        begin: Called with a job taken from the queue, in the context where it will run, whose `scope_var` is None and
-            may be set; gives the coroutine, or None if the job is void (cancelled or expired meanwhile). Must not
-            raise.
-        end: Called with the job, its result, its error or None, and whether its deadline cut it short. Must not raise.
-        concurrency: Tasks at most; they start when first needed.
-        queue_max: Jobs that may wait while every worker is busy.
-        loop: Where they run.
-        name: For the tasks' names.
-        callees: Where is noted what the jobs call; None for nowhere.
-        observer: Sees each message. After `begin`, a job must then have `activity`, `envelope` and `peer`.
+        begin: Takes a dequeued job, and returns its coroutine, or None if the job was cancelled or has expired. It is
+            called in the job's context, where `scope_var` is None and may be set. Must not raise.
+        end: Called with the job, its result, its error or None, and whether its deadline cancelled it. Must not raise.
+        concurrency: The maximum number of tasks. They start on demand.
+        queue_max: The number of jobs that may wait while every worker is busy.
+        loop: The event loop of the tasks.
+        name: The service's name, for the names of the tasks.
+        callees: The set that records the names that the jobs call, or None.
+        observer: Sees each message. With an observer, a job must have `activity`, `envelope` and `peer` after `begin`.
     """
 
     jobless = 0  # running calls that a subclass holds without a job of the dispatcher
@@ -154,12 +155,12 @@ class Workers:
         self._loop = loop
         self._name = name
         self._jobs: collections.deque[WorkItem | Run] = collections.deque()
-        self._more = 0  # messages that wait beyond one for each thing in `_jobs`, before any of a run is taken
+        self._more = 0  # the sum of `size - 1` over the queued runs, each of which is one entry of `_jobs`
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._task_count = 0  # ever started, for their names
+        self._task_count = 0  # all tasks ever started, to number their names
         self._resting: list[asyncio.Future[None]] = []
-        self._awake = 0  # workers that will look at the queue without being woken
-        self._running: dict[WorkItem, _Cancellable] = {}  # jobs whose handler waits
+        self._awake = 0  # workers that will check the queue without being woken
+        self._running: dict[WorkItem, _Cancellable] = {}  # jobs whose handler is suspended
         self._deadlines: Deadlines[_Waiting] = Deadlines(_Waiting.expire, loop)
         self._closing = False
         self._slice_ends_at = 0.0
@@ -174,18 +175,19 @@ class Workers:
 
     @property
     def queued(self) -> int:
+        """The number of queued messages. Each remaining cast of a run counts."""
         waiting = len(self._jobs) + self._more
-        first = self._jobs[0] if self._more else None  # of no other run can any have been taken
+        first = self._jobs[0] if self._more else None  # only the first run can be partly taken
         return waiting - first.size + first.left if isinstance(first, Run) else waiting
 
     @property
     def load(self) -> float:
-        """Jobs for each worker that there may be: 1 and above when all have something to do."""
+        """The running and queued jobs divided by the concurrency: 1 or more when every worker has a job."""
         return (len(self._running) + self.queued) / self._concurrency
 
     @property
     def is_exhausted(self) -> bool:
-        """Whether jobs are queued, and nearly all workers wait in a handler."""
+        """Whether jobs are queued, and at least three quarters of the workers are suspended in a handler."""
         return bool(self._jobs) and len(self._running) >= 0.75 * self._concurrency
 
     @property
@@ -194,7 +196,7 @@ class Workers:
         return self._room() <= 0
 
     def _room(self) -> int:
-        """Idle workers count as room: they take their jobs at the next turn of the loop."""
+        """Return the free capacity. Idle workers count, because they take their jobs in the next loop iteration."""
         return 0 if self._closing else self._queue_max + self._concurrency - len(self._running) - self.queued
 
     @property
@@ -216,7 +218,7 @@ class Workers:
         return True
 
     def put_beyond(self, job: WorkItem) -> None:
-        """Queue a job that `put` has not taken, because the queue is full."""
+        """Queue a job beyond the limit, after `put` has refused it because the queue is full."""
         self._jobs.append(job)
 
     @property
@@ -228,7 +230,7 @@ class Workers:
         """Queue a run. Never waits.
 
         Returns:
-            False when there is no room for all of it: nothing was taken.
+            False, without any effect, if the queue cannot take all of its messages.
         """
         if run.size > self._room():
             return False
@@ -245,18 +247,18 @@ class Workers:
             self._wake_one()
 
     def hurry(self, now: float) -> None:
-        """Note that a job has waited long. If jobs have kept the loop for `_SLICE_S`, it gets a turn after this one."""
+        """Note that a job has queued long. Yield to the loop after it, at most once per `_SLICE_S`."""
         if now > self._slice_ends_at:
             self._slice_ends_at = now + _SLICE_S
             self._must_pass = True
 
     def cancel(self, job: WorkItem) -> bool:
-        """Cancel a job's handler at the point where it waits. False if it does not wait now."""
+        """Cancel a job's suspended handler. Return False if the handler is not suspended."""
         waiting = self._running.get(job)
         return waiting is not None and waiting.cancel()
 
     def holdup(self, place: "Place | None" = None) -> Holdup | None:
-        """Return the youngest run, if messages wait because all workers or all threads of `place` are taken."""
+        """Return a holdup for the newest running job, if messages queue because no worker or thread is free."""
         if place is not None and place.slots is not None and place.slots.waiting:
             return Holdup(place.stats()["runs"], place.slots.waiting + self.queued, self.locate)
         if not self._jobs or len(self._running) < self._concurrency:
@@ -264,11 +266,14 @@ class Workers:
         return Holdup(next(reversed(self._running.values())), self.queued, self.locate)
 
     def running(self) -> list[Any]:
-        """Return the jobs whose handlers wait, the oldest first."""
+        """Return the jobs whose handlers are suspended, the oldest first."""
         return list(self._running)
 
     def locate(self, job: WorkItem | None = None) -> str:
-        """Return the line at which a job waits. The default is the oldest job that waits in the application's code."""
+        """Return the source lines at which a job is suspended.
+
+        The default is the oldest job that is suspended in the application's code.
+        """
         from fdn.runner.waiting_line import waiting_line
 
         runs = self._running.values() if job is None else [self._running[job]]
@@ -279,8 +284,9 @@ class Workers:
         return [job for job in self._jobs if isinstance(job, Run)]
 
     def refuse(self) -> list[Any]:
-        """Take no more jobs, and return those that have not begun. Runs are dropped, because no caller
-        waits for casts.
+        """Stop accepting jobs, and return the queued jobs.
+
+        Queued runs are dropped instead, because no caller waits for a cast.
         """
         self._closing = True
         self._queue_max = 0
@@ -294,24 +300,25 @@ class Workers:
         return [job for job in jobs if not isinstance(job, Run)]
 
     async def close(self) -> None:
-        """Cancel what runs and wait until the tasks have ended. What `refuse` has not taken out is dropped."""
+        """Drop the queued jobs, cancel the worker tasks, and wait for their end."""
         self.refuse()
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
         self._deadlines.close()
         if tasks:
-            await asyncio.wait(tasks)  # not `gather`, which cannot be left while a handler will not be cancelled
+            # not `gather`, whose cancellation would hang on a handler that ignores cancellation
+            await asyncio.wait(tasks)
 
     def _may_pass_limit(self, job: Any) -> bool:
         """Return whether a job is queued although the queue is full."""
         return False
 
     def _wake_group(self) -> None:
-        """Wake workers for the jobs behind a job that waits.
+        """Wake a group of workers for the queued jobs, after a job has suspended.
 
-        One worker would begin one job in each pass of the loop, and each pass costs a poll and its own frames. So the
-        group doubles while it begins its jobs within `_SLICE_S`, and halves otherwise.
+        Waking one worker at a time would begin one job per loop iteration, and each iteration costs a poll and its own
+        frames. So the group doubles while it begins its jobs within `_SLICE_S`, and halves otherwise.
         """
         now = self._loop.time()
         size = 2 * self._group_size if now < self._group_woken_at + _SLICE_S else self._group_size // 2
@@ -321,6 +328,7 @@ class Workers:
             self._wake_one()
 
     def _wake_one(self) -> None:
+        """Wake an idle worker, or start a new worker if `concurrency` allows it."""
         while self._resting:
             rest = self._resting.pop()
             if not rest.done():
@@ -334,6 +342,7 @@ class Workers:
             self._task_count += 1
 
     async def _work(self) -> None:
+        """Run one worker: take jobs while there are any, and otherwise sleep until woken."""
         task = asyncio.current_task()
         assert task is not None
         rest: asyncio.Future[None] | None = None
@@ -348,8 +357,8 @@ class Workers:
                 self._resting.append(rest)
                 await rest
         finally:
-            # The worker was told to end, or other code cancelled its task, as `asyncio.run` does at its end. Another
-            # worker replaces it if there is work.
+            # The worker is closed or surplus, or other code cancelled its task, as `asyncio.run` does at its end.
+            # Another worker replaces it if there is work.
             if rest is not None and rest in self._resting:
                 self._resting.remove(rest)
             else:
@@ -359,7 +368,7 @@ class Workers:
                 self._wake_one()
 
     async def _run_some(self, task: asyncio.Task[None]) -> None:
-        """Run jobs to their end until one waits, the queue is empty, or the loop must have its turn."""
+        """Run jobs until one has suspended and ended, the queue is empty, or the worker must yield to the loop."""
         left = _JOBS_PER_PASS_MAX
         while self._jobs and left > 0:
             context = contextvars.copy_context()
@@ -371,14 +380,16 @@ class Workers:
                 left = series.left
             else:
                 await self._run_waiting(series, task, context, coroutine, waits_for)
-                return  # it waited, so the loop has had its turn
+                return  # the job suspended, so the loop has run
         if self._jobs:
             await loop_pass()
 
     async def _run_series(self, series: "_Series") -> Any:
-        """Run jobs in one context until one changes it, or the queue is empty. Of one that waits, return the result.
+        """Run jobs in one context until a job changes that context or suspends, or the queue is empty.
 
-        The hot path: nothing here is made, entered or raised for a job that does not need it.
+        A job that suspends is the last of the series. Its result is returned, or its error raised, for `_run_waiting`
+        to report. This is the hot path: it creates no object, enters no block and raises no exception that a job does
+        not need.
         """
         jobs, begin, end, context, scope = self._jobs, self._begin, self._end, series.context, get_scope
         left, observer = series.left, self._observer
@@ -428,7 +439,7 @@ class Workers:
                 try:
                     if before != context:
                         break
-                except Exception:  # values need not be comparable: one was set, at any rate
+                except Exception:  # an incomparable value, so a variable has changed
                     break
             if scope() is not None:
                 set_scope(None)
@@ -475,7 +486,7 @@ class Workers:
             try:
                 if before == context:
                     continue
-            except Exception:  # values need not be comparable: one was set, at any rate
+            except Exception:  # an incomparable value, so a variable has changed
                 pass
             series.left = left
             return False
@@ -483,8 +494,8 @@ class Workers:
         return True
 
     def _drop(self, run: Run) -> None:
-        """All of it has been taken."""
-        if self._jobs and self._jobs[0] is run:  # else `refuse` was quicker
+        """Remove a run from the queue after its last message was taken."""
+        if self._jobs and self._jobs[0] is run:  # otherwise `refuse` has removed it already
             self._jobs.popleft()
             self._more -= run.size - 1
             run.spent()
@@ -497,6 +508,7 @@ class Workers:
         coroutine: Coroutine[Any, Any, Any],
         waits_for: Any,
     ) -> None:
+        """Drive a suspended job to its end in its context, enforce its deadline, and report its outcome."""
         job = series.job
         series.waited = True
         if type(job) is Run:
@@ -528,17 +540,17 @@ class Workers:
                 raise failure
             release_frames(failure)
         if task.cancelling():
-            raise asyncio.CancelledError  # not the job was meant, but its worker
+            raise asyncio.CancelledError  # the cancellation was meant for the worker, not for the job
 
 
 class _Series:
-    """Where a series of jobs has got to.
+    """The state of a series: consecutive jobs that share one coroutine and one context.
 
     Attributes:
-        context: Where it runs.
-        job: The one that runs, or the run that it is from.
-        left: Jobs that it may still run.
-        waited: Set when `job` waits: it is the last of this series.
+        context: The context in which the jobs run.
+        job: The current job, or the run of the current cast.
+        left: The number of jobs that the series may still run.
+        waited: Whether `job` has suspended, which makes it the last job of the series.
     """
 
     __slots__ = ("context", "job", "left", "waited")
@@ -551,7 +563,7 @@ class _Series:
 
 
 class _Waiting:
-    """A job whose handler waits, and how often we have cancelled it: those cancellations are not the worker's."""
+    """A job whose handler is suspended. It counts the cancellations that are meant for the job, not its worker."""
 
     __slots__ = ("_task", "cancels", "expired")
 

@@ -1,4 +1,8 @@
-"""Logs and reports the handlers that hold up waiting messages: a node's own, and those of its clients."""
+"""Detects stuck handlers, on a node and in its clients, and reports them in the log and as problems.
+
+A *holdup* is a running handler that blocks queued messages. The watch polls for holdups, and reports each one that has
+lasted `LASTING_S`.
+"""
 
 import asyncio
 import logging
@@ -15,10 +19,10 @@ _LOOK_S: Final = 5.0
 
 
 class WatchedReceiver(NamedTuple):
-    """A subscription or a service.
+    """A subscription or a service whose handler is watched.
 
     Attributes:
-        owner: The object that stands for the receiver from one look to the next.
+        owner: The object that identifies the receiver across polls.
         name: The name of the service, or the pattern of the subscription.
         client: The id of its client, or empty for this node.
     """
@@ -30,7 +34,7 @@ class WatchedReceiver(NamedTuple):
 
 
 class HoldupWatch:
-    """Belongs to the user's loop, which also runs the handlers whose await chains it reads.
+    """Polls all receivers for holdups. It runs on the user's loop, because it reads the handlers' await chains.
 
     Attributes:
         sources: Each yields the receivers that have a holdup now.
@@ -45,11 +49,11 @@ class HoldupWatch:
         self._timer = loop.call_later(_LOOK_S, self._look)
 
     def problems(self) -> Iterator[Problem]:
-        """Return the lasting holdups of the last look."""
+        """Return the lasting holdups that the last poll has found."""
         return iter(self._problems.values())
 
     async def close(self) -> None:
-        """Stop looking."""
+        """Stop polling."""
         self._timer.cancel()
 
     def _look(self) -> None:

@@ -14,7 +14,7 @@ __all__ = ("NodeGivens", "given", "wants")
 
 
 class NodeGivens(Mapping[type, object]):
-    """A node gives two objects by annotation: itself as `fdn.Node`, and its blocking form as `fdn.sync.Node`."""
+    """The injectable values of a node, by annotation: itself as `fdn.Node`, its blocking form as `fdn.sync.Node`."""
 
     def __init__(self, node: object) -> None:
         self._node = node
@@ -35,17 +35,18 @@ class NodeGivens(Mapping[type, object]):
 
 
 def given(target: Any, givens: Mapping[type, object]) -> Any:
-    """A target that has got what it asks for.
+    """Return `target` with its annotated dependencies injected.
 
-    A class whose `__init__` asks is made. A function that asks is bound, and has one parameter less. All else is
-    returned as it is: nothing of this is on the path of a message.
+    A class whose `__init__` has injectable parameters is instantiated. A function with such parameters is bound, and
+    loses them from its signature. Any other target is returned unchanged. Injection happens once, so it costs nothing
+    per message.
 
     Args:
         target: A class, a function or an instance.
-        givens: Type to value.
+        givens: The injectable values by type.
 
     Raises:
-        ConfigError: The `__init__` of a class cannot be called with what there is.
+        ConfigError: The `__init__` of a class needs an argument that cannot be injected.
     """
     if inspect.isclass(target):
         return _made(target, givens)
@@ -53,10 +54,13 @@ def given(target: Any, givens: Mapping[type, object]) -> Any:
 
 
 def wants(what: str, handler: Callable[..., Any], kinds: typing.Collection[type]) -> dict[str, type]:
-    """Which parameters of a handler want which of `kinds`, by their annotations.
+    """Return the parameters of a handler that are annotated with one of `kinds`, each with its type.
+
+    Args:
+        what: The description of the handler in errors.
 
     Raises:
-        ConfigError: It takes a parameter that wants none of them, and has no default.
+        ConfigError: The annotations cannot be read, or the handler has a parameter that fdn cannot supply.
     """
     try:
         hints = annotations.hints_of(handler, include_extras=False)
@@ -75,7 +79,8 @@ def wants(what: str, handler: Callable[..., Any], kinds: typing.Collection[type]
 
 
 def _made(target: type, givens: Mapping[type, object]) -> Any:
-    init = target.__init__  # type: ignore[misc]  # of whatever class: its parameters are looked at next
+    """Return an instance of a class with injected arguments, or the class itself if it needs none."""
+    init = target.__init__  # type: ignore[misc]  # any class will do: its parameters are checked next
     if not inspect.isfunction(init):
         return target
     try:
@@ -104,16 +109,17 @@ def _made(target: type, givens: Mapping[type, object]) -> Any:
 
 
 def _bound(function: Callable[..., Any], givens: Mapping[type, object]) -> Callable[..., Any]:
+    """Return a function with its injectable parameters bound, or the function itself if it has none."""
     try:
         hints = annotations.hints_of(function)
         signature = annotations.signature(function)
     except (TypeError, NameError, ValueError):
-        return function  # the code that serves it reports the error in its own words
+        return function  # the code that serves the function reports a more specific error
     wanted = {name: givens[hints[name]] for name in signature.parameters if hints.get(name) in givens}
     if not wanted:
         return function
     bound = functools.partial(function, **wanted)
-    # Those behind one that is bound by name can be given by name only.
+    # Parameters after one that is bound by keyword become keyword-only.
     kept, behind = [], False
     for parameter in signature.parameters.values():
         if parameter.name in wanted:
@@ -122,6 +128,6 @@ def _bound(function: Callable[..., Any], givens: Mapping[type, object]) -> Calla
             kept.append(parameter.replace(kind=parameter.KEYWORD_ONLY))
         else:
             kept.append(parameter)
-    bound.__signature__ = signature.replace(parameters=kept)  # type: ignore[attr-defined]  # where `inspect` looks first
+    bound.__signature__ = signature.replace(parameters=kept)  # type: ignore[attr-defined]  # `inspect` reads this first
     annotations.annotate(bound, {name: hint for name, hint in hints.items() if name not in wanted})
     return bound

@@ -27,15 +27,17 @@ def run_inline(
     observer: Observer | None = None,
     peer: str = "",
 ) -> int:
-    """Call `function` with one argument after the other, as long as `target` is `served`: one may end the service.
+    """Call `function` with each argument in turn. Stop when `target` is no longer in `served`.
+
+    A handler may remove its own service, so `served` is checked after each cast.
 
     Args:
-        failed: Called with the target and what a handler raised. An exception from a signal is also raised.
-        fresh_context: Makes the one that they run in.
+        failed: Called with the target and a handler's exception. An exception from a signal is also re-raised.
+        fresh_context: Makes a context for the handlers.
         observer: Sees each cast, as sent by `peer`.
 
     Returns:
-        How many were begun.
+        The number of casts that were begun.
     """
 
     def run_from(begun: int) -> int:
@@ -63,9 +65,9 @@ def run_inline(
                 if from_signal(error):
                     raise
             try:
-                if before != context or target not in served:  # a comparison of two pointers, if none was set
+                if before != context or target not in served:  # the contexts compare by pointer if no variable was set
                     break
-            except Exception:  # values need not be comparable: one was set, at any rate
+            except Exception:  # an incomparable value, so a variable has changed
                 break
         return begun
 

@@ -1,4 +1,4 @@
-"""Jobs: a message in a mailbox or on a worker, and the scope in which it is handled."""
+"""Jobs: a call or cast that is queued in a service's mailbox or runs on a worker, and its handler's scope."""
 
 from typing import Any, ClassVar, Final
 
@@ -15,15 +15,21 @@ from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("KEPT_BYTES_MAX", "STREAMED", "CallJob", "Job", "scope_of")
 
-KEPT_BYTES_MAX: Final = 4096  # of a job that may wait for a client without holding its sender's credit
-STREAMED: Final[Any] = object()  # the result of a job that has sent its answer itself
+KEPT_BYTES_MAX: Final = 4096  # the largest job that may wait for a client without holding its sender's credit
+STREAMED: Final[Any] = object()  # the result of a job that has sent its reply itself, as a stream
 _CALL: Final = int(Kind.CALL)  # looking up an enum member costs as much as making an envelope
 _WINDOW: Final = int(MetaKey.WINDOW)
 _NO_CONTEXT: Final = Scope()
 
 
 class Job(msgspec.Struct, eq=False):  # made for every message: a plain class costs three times as much
-    """One CAST."""
+    """A received CAST on its way through a mailbox and a worker. `CallJob` extends it for calls.
+
+    Attributes:
+        origin: The sender, and the route for replies.
+        ticket: The sender's flow-control credit, which the job holds while it is queued.
+        deadline_at: The deadline as loop time, or 0.0 for none.
+    """
 
     is_call: ClassVar[bool] = False
     activity: ClassVar[Activity] = "cast.in"
@@ -42,31 +48,31 @@ class Job(msgspec.Struct, eq=False):  # made for every message: a plain class co
     is_ticket_kept: bool = False
 
     def keep_ticket(self) -> None:
-        """Hold the sender's credit beyond the mailbox, until `release_kept`."""
+        """Keep holding the sender's credit after the job has left the mailbox, until `release_kept`."""
         self.is_ticket_kept = True
         self.ticket.held += 1
 
     def release_kept(self) -> None:
-        """End the hold of `keep_ticket`, if there is one. Idempotent."""
+        """Release the credit that `keep_ticket` has kept, if any. Idempotent."""
         if self.is_ticket_kept:
             self.is_ticket_kept = False
             self.ticket.release()
 
     def report_unbegun(self, observer: Observer, error: Exception) -> None:
-        """Tell `observer`, in this job's span, why its handler will not run."""
+        """Report to `observer`, in this job's span, the error because of which the handler will not run."""
         context = self.method.fresh_context()
         context.run(scope_var.set, scope_of(self.envelope, self.deadline_at))
         context.run(instant, observer, self.activity, self.envelope.to, self.envelope, self.origin.peer, error)
 
 
 class CallJob(Job, eq=False):
-    """One CALL.
+    """A received CALL on its way through a mailbox and a worker.
 
     Attributes:
-        sender: For a streamed reply, or None.
+        sender: The sender of the streamed reply, or None.
         incoming: The request stream, or None.
-        admitted_at: The loop time at which a call that has waited got its worker, or 0.0.
-        is_passed_on: Whether another node has run the call, and counts it.
+        admitted_at: The loop time at which a call that has queued got its worker, or 0.0.
+        is_passed_on: Whether the call was forwarded to another node, which has run and counted it.
     """
 
     is_call: ClassVar[bool] = True
@@ -78,7 +84,11 @@ class CallJob(Job, eq=False):
     is_passed_on: bool = False
 
     def admits(self, now: float) -> bool:
-        """Judge a call that is about to begin. Return False if calls queue, and it cannot finish in time."""
+        """Apply admission control to a call that is about to begin.
+
+        Returns:
+            False if the call must be shed: other calls queue, and it cannot finish in time.
+        """
         method, left_s, budget_s = self.method, self.deadline_at - now, self.envelope.deadline_ms / 1000
         if not method.admission.judges(left_s, budget_s, now) or self.sender is not None or self.incoming is not None:
             return True  # a stream always begins
@@ -93,9 +103,9 @@ class CallJob(Job, eq=False):
 
 
 def scope_of(envelope: Envelope, deadline_at: float) -> Scope:
-    """The scope in which an incoming message is handled: its trace with a span of our own, deadline and headers.
+    """Return the scope of a received message's handler: its trace with a new span, its deadline and its headers.
 
-    A CALL that belongs to no trace begins one. The deadline of a cast or event is its expiry.
+    A CALL without a trace starts a new trace. The deadline of a cast or event is its expiry.
     """
     meta = envelope.meta
     arrived_at = deadline_at - envelope.deadline_ms / 1000 if envelope.deadline_ms else None

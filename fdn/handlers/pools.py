@@ -1,4 +1,7 @@
-"""The options `processes=` and `threads=` of services and subscriptions. Without them, nothing more is imported."""
+"""Validation of the pool options of services and subscriptions: `processes=`, `threads=` and their limits.
+
+`fdn.workers` is imported lazily, so a program that uses none of these options does not load it.
+"""
 
 import inspect
 from typing import TYPE_CHECKING, Any

@@ -1,6 +1,15 @@
-"""The life cycle of a call or cast that runs on a worker: queued, begun, ended or cancelled, and answered.
+"""The life cycle of a job, which is a call or cast that runs on a worker task: enqueue, begin, end, reply.
 
-Work whose deadline has passed, or that was cancelled while it waited, is dropped before it begins, and counted.
+`_enqueue` puts a job into its service's mailbox. The worker calls `begin_job`, runs the coroutine, and calls `end_job`,
+which sends the reply. A job that has expired or was cancelled in the mailbox is dropped before it begins, and counted.
+
+Invariants:
+
+- A queued job holds its ticket, which is its sender's flow-control credit. So a backlog slows the sender.
+- Each queued or running job counts in `_unfinished` until it ends, because `drain` waits for that number to reach zero.
+
+A *relayed* job is forwarded to a client or another cluster. A *switched* job is a relayed job that needs no worker
+task: see `fdn.calls.switch`.
 """
 
 import asyncio
@@ -39,20 +48,23 @@ from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("QueuedJobs",)
 
-_PASSED_ON = "fdn.forwarded.call"  # the target under which the calls count that another node has run
+_PASSED_ON = "fdn.forwarded.call"  # the metrics target of calls that were forwarded to another node and run there
 # Plain numbers: looking up an enum member costs as much as making an envelope.
 _CALL = int(Kind.CALL)
 _REPLY = int(Kind.REPLY)
 _ERROR = int(Kind.ERROR)
 _OPEN_ENDED_MS = 86_400_000  # a longer deadline marks the call of a stream
-_LONG = 32  # jobs that wait, past which one with less left than _BEGIN_S is not begun
+_LONG = 32  # with more queued jobs than this, a job with less than `_BEGIN_S` left is dropped
 _BEGIN_S = 0.02
-_BURST_S = 0.05  # for which the refusals of one method share an error
+_BURST_S = 0.05  # for this long, the refusals of one method share one encoded error
 _UNWAITED_MS_PER_S = 1000 / (1 - WAITED_SHARE)
 
 
 class QueuedJobs:
-    """The base of `Dispatcher`, which documents the arguments. A base class adds no look-up to the hot path."""
+    """The base class of `Dispatcher`, which documents the arguments.
+
+    It is a base class, and not a separate object, to save an attribute look-up on the hot path.
+    """
 
     # The hot attributes: CPython reaches all attributes more slowly once an instance's dict has 30.
     __slots__ = ("__dict__", "_call_meters", "_cast_meters", "_now", "_runner", "observer")
@@ -81,7 +93,7 @@ class QueuedJobs:
         self.observer = observer
         self._all_observers = recorder.beside(observer)
         self._calls: dict[tuple[str, int], CallJob] = {}  # (caller, id) of calls that are queued or running
-        self._unfinished = 0  # jobs queued or running, and runs that have not been taken up
+        self._unfinished = 0  # queued or running jobs, plus one for each run that is not fully taken
         self._quiet_waiters: list[asyncio.Future[None]] = []
         self._refusals: dict[tuple[str, str], Any] = {}  # the encoded error of each target and kind, during one burst
         self._refusals_end_at = 0.0
@@ -93,7 +105,7 @@ class QueuedJobs:
             self._cancel(job)
 
     def fail_streams(self, caller: str, reason: str) -> None:
-        """What was on its way to a caller's node may be lost: its streams cannot go on."""
+        """Fail the streaming calls from a node whose link was lost, because items in transit may be missing."""
         for job in self._calls_of(caller):
             if not job.cancelled and (job.sender is not None or job.incoming is not None):
                 lost = Unreachable(f"the way back to node {caller} was lost: {reason}", hint="begin the stream again")
@@ -101,7 +113,7 @@ class QueuedJobs:
                 self._cancel(job)
 
     async def drain(self) -> None:
-        """Return when nothing is queued or running. New work is still taken; bound it with a timeout."""
+        """Return when no job is queued or running. New work is still accepted, so use a timeout."""
         while self._unfinished:
             quiet = self._loop.create_future()
             self._quiet_waiters.append(quiet)
@@ -109,17 +121,17 @@ class QueuedJobs:
 
     @property
     def unfinished(self) -> int:
-        """Calls and casts queued or running; those that wait as a run count as one."""
+        """The number of queued or running calls and casts. A queued run of casts counts as one."""
         return self._unfinished
 
     def unanswered_keys(self, calls_max: int) -> list[tuple[str, str]]:
-        """Return the service and the `key` of the oldest calls that are queued or running, on any thread."""
+        """Return the service and the `key` of the oldest queued or running calls. Thread-safe."""
         jobs = itertools.islice(self._calls.copy().values(), calls_max)
         keys = ((job.method.service.name, key_of(job.envelope.meta) or "") for job in jobs)
         return [(service, key if isinstance(key, str) else key.hex()) for service, key in keys]
 
     def pass_on(self, caller: str) -> None:
-        """Note that another node has run the call that the running code handles. Only that node counts it."""
+        """Mark the current handler's call as forwarded: another node has run it, and only that node counts it."""
         if (scope := get_scope()) is not None and (job := self._calls.get((caller, scope.call_id))) is not None:
             job.is_passed_on = True
 
@@ -127,6 +139,7 @@ class QueuedJobs:
         return [job for (peer, _), job in self._calls.items() if peer == caller]
 
     async def _close_workers(self, workers: Workers, why: str) -> None:
+        """Refuse or drop the queued jobs of a service, and cancel its workers. `why` completes "the node ..."."""
         for run in workers.runs():
             self.recorder.drops.report("cast", run.target, f"the node {why}", run.left)
         for job in workers.refuse():
@@ -144,6 +157,7 @@ class QueuedJobs:
     def _enqueue(
         self, method: Method, origin: Origin, envelope: Envelope, ticket: Ticket, receipt: Receipt | None = None
     ) -> None:
+        """Create the job of a call or cast, and queue it. Refuse it if it is invalid or the mailbox is full."""
         assert method.workers is not None
         job: Job
         if envelope.kind == _CALL:
@@ -171,7 +185,7 @@ class QueuedJobs:
             self._refuse(job)
 
     def _conflate(self, job: Job) -> bool:
-        """Give a cast the place of the waiting cast of its series. Return False if it needs a place of its own."""
+        """Replace the queued cast of the same `latest=` series by this cast. Return False if none is queued."""
         places = job.method.service.places
         job.series = series_of(job.origin.peer, job.envelope.to, job.envelope.meta)
         if job.series is None or (older := places.setdefault(job.series, job)) is job:
@@ -185,7 +199,7 @@ class QueuedJobs:
         return True
 
     def _refuse(self, job: Job) -> None:
-        """The mailbox is full."""
+        """Refuse a call, or drop a cast, because the mailbox is full."""
         if job.series is not None:
             del job.method.service.places[job.series]
         job.ticket.held -= 1
@@ -205,7 +219,11 @@ class QueuedJobs:
         self.recorder.drops.report("cast", cast.envelope.to, reason)
 
     def give_streams(self, job: CallJob) -> Error | None:
-        """What a call with streams needs beside its job; an error if caller and handler do not agree on them."""
+        """Create the streams of a call.
+
+        Returns:
+            None, or an error if the caller is unreachable or disagrees with the handler about the request stream.
+        """
         method, origin, envelope = job.method, job.origin, job.envelope
         sends, takes = announces_items(envelope), method.signature.stream_name is not None
         if sends != takes and method.relay is None:
@@ -225,7 +243,11 @@ class QueuedJobs:
         return None
 
     def begin_switched(self, job: Job) -> bool:
-        """Begin a job that runs no code on this node. Return False if it is void; otherwise `end_job` must follow."""
+        """Begin a job that runs no code on this node.
+
+        Returns:
+            False if the job was dropped, because it is cancelled or too late. Otherwise `end_job` must follow.
+        """
         job.ticket.release()
         job.began = self._now()
         if job.series is not None:
@@ -239,7 +261,7 @@ class QueuedJobs:
         return True
 
     def begin_relayed(self, job: Job) -> Coroutine[Any, Any, Any] | None:
-        """Like `begin_job`, for a job that may wait for a client. A large job keeps its credit until it has left."""
+        """Like `begin_job`, for a job that may wait for a client. A large job keeps its credit until it is sent."""
         if len(job.envelope.body) > KEPT_BYTES_MAX:
             job.keep_ticket()
         if (coroutine := self.begin_job(job)) is None:
@@ -252,12 +274,15 @@ class QueuedJobs:
         self.end_job(job, result, error, expired)
 
     def adopt(self, job: CallJob) -> None:
-        """Take over a call that has begun without a job. `end_job` must follow."""
+        """Register a call that has begun without a job, and has got its job now. `end_job` must follow."""
         self._calls[job.origin.peer, job.envelope.id] = job
         self._unfinished += 1
 
     def begin_job(self, job: Job) -> Coroutine[Any, Any, Any] | None:
-        """The coroutine that does the job, to be run in the context that this is called in; None if the job is void."""
+        """Return the coroutine of a dequeued job, or None if the job is cancelled or too late.
+
+        The coroutine must run in the current context, where this method sets the job's scope.
+        """
         job.ticket.release()
         method, envelope = job.method, job.envelope
         fast_decode, function, now = method.fast_decode, method.function, self._now
@@ -285,7 +310,7 @@ class QueuedJobs:
                 return None
         scope = job.scope = scope_of(envelope, job.deadline_at)
         set_scope(scope)
-        # What takes streams or a relay has no fast decoder.
+        # A method with streams or a relay has no fast decoder.
         if fast_decode is not None and type(envelope.body) is not Parcel:
             try:
                 call: Coroutine[Any, Any, Any] = function(fast_decode(envelope.body))
@@ -298,11 +323,11 @@ class QueuedJobs:
             return _raise(error)
 
     def _drops(self, job: Job, left_s: float) -> bool:
-        """End a job that is too late to begin, and return whether it was."""
+        """Drop a job that has expired, or shed a call that cannot finish in time. Return whether the job ended."""
         method, envelope = job.method, job.envelope
         assert method.workers is not None
         method.workers.hurry(job.began)
-        # The first job of a long queue is always nearly too late: what is begun must come in time.
+        # The head of a long queue is always close to its deadline. Without a margin, every reply would be late.
         if left_s <= 0.0 or (left_s < _BEGIN_S and method.workers.queued > _LONG):
             method.counts.expired += 1
             method.admission.on_missed(job.began)
@@ -321,7 +346,10 @@ class QueuedJobs:
         return True
 
     def _refuse_call(self, job: CallJob, kind: str, error_for: Callable[[Method], Error]) -> None:
-        """Answer a call that will not begin. A burst shares one error and one span, which saves the capacity."""
+        """Reply with an error to a call that will not begin.
+
+        A burst of refusals shares one encoded error and one span, so that refusing stays cheap under overload.
+        """
         key, now = (job.method.target, kind), self._now()
         if now > self._refusals_end_at:
             self._refusals.clear()
@@ -336,7 +364,7 @@ class QueuedJobs:
         job.origin.answer(Envelope(_ERROR, "", job.envelope.id, 0, None, self._refusals[key]))
 
     def end_job(self, job: Job, result: Any, error: BaseException | None, expired: bool) -> None:
-        """Record the outcome of a job that has begun, and answer its caller."""
+        """Record the outcome of a job that has begun, and reply to its caller."""
         if job.receipt is not None:
             job.receipt.end(error)
         is_call = type(job) is CallJob
@@ -348,7 +376,8 @@ class QueuedJobs:
                 meter.done(job.began, job.scope, job.origin.peer)
             else:
                 meter.failed(job.began, job.scope, job.origin.peer, error)
-        if error is None and not is_call and self._unfinished > 1:  # the most frequent end
+        # the common case: a successful cast, not the last job
+        if error is None and not is_call and self._unfinished > 1:
             self._unfinished -= 1
             return
         self._finish(job)
@@ -357,7 +386,7 @@ class QueuedJobs:
                 job.admitted_at, job.deadline_at, job.envelope.deadline_ms / 1000, self._now()
             )
         if job.cancelled:
-            pass  # no caller waits for an answer
+            pass  # no caller waits for a reply
         elif error is None:
             if is_call and result is not STREAMED:
                 try:
@@ -396,6 +425,7 @@ class QueuedJobs:
             self.results.report_failed_cast(job.envelope.to, error)
 
     def _finish(self, job: Job) -> None:
+        """Unregister a job, and end its request stream."""
         if type(job) is CallJob:
             self._calls.pop((job.origin.peer, job.envelope.id), None)
             if job.incoming is not None:  # a task that the handler has left behind must not wait for ever
@@ -406,6 +436,7 @@ class QueuedJobs:
             self._finish_one()
 
     def _finish_one(self) -> None:
+        """Count one job as finished, and wake `drain` if it was the last."""
         self._unfinished -= 1
         if not self._unfinished and self._quiet_waiters:
             waiters, self._quiet_waiters = self._quiet_waiters, []
@@ -415,18 +446,18 @@ class QueuedJobs:
 
     def _cancel(self, job: CallJob) -> None:
         if job.cancelled:
-            return  # once is enough: a second time would hit the handler in its cleanup
+            return  # a second cancellation would interrupt the handler's cleanup
         job.cancelled = True
         if (now := self._now()) >= job.deadline_at - _BEGIN_S:  # the caller's timer has fired
             job.method.admission.on_missed(now)
         self._n_cancelled += 1
         job.method.counts.cancelled += 1
-        if job.sender is not None:  # which finds a generator that does not wait, too
+        if job.sender is not None:  # this also stops a generator that never suspends
             job.sender.fail(Cancelled(f"{job.envelope.to} was given up by its caller"))
         if job.incoming is not None:
             job.incoming.end(Cancelled(f"{job.envelope.to} was given up by its caller"), at_once=True)
         if job.method.workers is not None:
-            job.method.workers.cancel(job)  # where it waits; in the mailbox it will be dropped
+            job.method.workers.cancel(job)  # a job that is still queued is dropped when it is dequeued
 
     def _answer_error(self, origin: Origin, call_id: int, error: BaseException, target: str = "") -> None:
         origin.answer(Envelope(Kind.ERROR, "", call_id, 0, None, self.results.error_body(error, target)))

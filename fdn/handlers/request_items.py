@@ -1,4 +1,4 @@
-"""The request stream of a call, at the side that answers it: what comes in, and the iterator that a handler reads."""
+"""The receiving end of a call's request stream: the intake of its frames, and the handler's iterator."""
 
 import asyncio
 from typing import Any, Final
@@ -16,7 +16,7 @@ from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 __all__ = ("RequestItems", "announces_items", "receive_items", "take_item")
 
 _REQUEST_STREAM: Final = int(MetaKey.REQUEST_STREAM)
-_ITEMS_PER_PASS_MAX: Final = 256  # read without waiting before the loop gets its turn
+_ITEMS_PER_PASS_MAX: Final = 256  # items read without suspending before the reader yields to the loop
 
 
 class RequestItems:
@@ -33,15 +33,15 @@ class RequestItems:
         return self
 
     async def __anext__(self) -> Any:
-        """The next item.
+        """Return the next item.
 
         Raises:
-            BadRequest: It is not of the type.
-            Error: Why the caller could not send the rest, after all items before.
+            BadRequest: The item does not match the annotated type.
+            Error: The caller has ended the stream with this error. All earlier items are returned first.
         """
         received = self._received
         self._reads += 1
-        if self._reads >= _ITEMS_PER_PASS_MAX:  # before one is taken: a reader that is cancelled here loses none
+        if self._reads >= _ITEMS_PER_PASS_MAX:  # yield before taking an item, so that a cancellation here loses none
             self._reads = 0
             await loop_pass()
         while True:
@@ -61,7 +61,7 @@ class RequestItems:
 
 
 def announces_items(envelope: Envelope) -> bool:
-    """Whether a CALL has a request stream."""
+    """Return whether a CALL has a request stream."""
     meta = envelope.meta
     return meta is not None and bool(meta.get(_REQUEST_STREAM))
 
@@ -76,7 +76,7 @@ def receive_items(origin: Origin, call_id: int, window: Window, loop: asyncio.Ab
 
 
 def take_item(incoming: StreamReceiver, envelope: Envelope) -> bool:
-    """Take an ITEM or END of a request stream in. False: it is past what was granted."""
+    """Deliver an ITEM or END to a request stream. Return False if the item exceeds the granted credit."""
     if envelope.kind == Kind.ITEM:
         return incoming.put(envelope.body)
     failure: Exception | None = None

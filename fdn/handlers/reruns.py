@@ -1,4 +1,4 @@
-"""Runs the handler of an event or a cast again after it has raised."""
+"""Retries of the handler of an event or a cast, with backoff, after the handler has raised."""
 
 import asyncio
 import logging
@@ -20,9 +20,9 @@ _log = logging.getLogger(__name__)
 
 
 async def run_with_retries(begin: Callable[[Envelope], Awaitable[Any]], envelope: Envelope, retries: int) -> Any:
-    """Await `begin(envelope)`, and repeat it up to `retries` times with a higher attempt number.
+    """Await `begin(envelope)`, and retry it up to `retries` times with a higher attempt number.
 
-    An error of `begin` itself, such as a payload that does not fit, is not retried.
+    An error of `begin` itself, such as an invalid payload, is not retried.
     """
     for pause_s in rerun_pauses(retries):
         run = begin(envelope)

@@ -1,4 +1,4 @@
-"""Converts a handler's result or exception into the body of an answer, or into a log line."""
+"""Converts a handler's result or exception into the body of a reply, or into a log line."""
 
 import asyncio
 from collections.abc import Mapping
@@ -22,12 +22,12 @@ class Results:
     """Encodes the results and errors of one node's handlers.
 
     Args:
-        node: Our own node id, which errors name.
-        body_bytes_max: A result that is larger cannot be sent.
-        methods: The served methods by target, whose services' failures are counted.
+        node: This node's id, for errors.
+        body_bytes_max: The size limit of an encoded result.
+        methods: The served methods by target, to count failures per service.
 
     Attributes:
-        failed: Handlers that raised something that is not an `fdn.Error`, and casts that failed.
+        failed: The number of handlers that raised something other than an `fdn.Error`, plus the failed casts.
     """
 
     def __init__(
@@ -37,15 +37,17 @@ class Results:
         self.failed = 0
         self._node = node
         self._body_bytes_max = body_bytes_max
-        self.plain_bytes = min(body_bytes_max, ATTACHED_BYTES_MIN)  # shorter bytes are their own body
+        self.plain_bytes = min(body_bytes_max, ATTACHED_BYTES_MIN)  # a shorter `bytes` result is sent as it is
         self._log = FailureLog(loop, "%d cast(s) failed, the last to %s: %s")
         self._calls_log = FailureLog(loop, "%d call(s) failed, the last to %s: %s")
 
     def body_of(self, result: Any) -> Any:
-        """The body of an answer. It has its own buffers, because a handler cannot learn when its answer has left.
+        """Encode a result as the body of a reply.
+
+        The body owns its buffers, because a handler cannot know when its reply has been sent, and may reuse its own.
 
         Raises:
-            BadRequest: The result cannot be sent, or is too large.
+            BadRequest: The result cannot be encoded, or is too large.
         """
         if (type(result) is bytes or type(result) is Raw) and len(result) < self.plain_bytes:
             return result
@@ -62,7 +64,7 @@ class Results:
         return owned_parcel(body) if type(body) is Parcel else body
 
     def error_body(self, error: BaseException, target: str = "") -> Any:
-        """The body of an ERROR. `target` names the method that raised it."""
+        """Encode an exception as the body of an ERROR. `target` names the method that raised it."""
         if not isinstance(error, Error):
             self._count(target)
             if target:
@@ -72,11 +74,11 @@ class Results:
             if "traceback" in body:  # it quotes source lines
                 body["traceback"] = redacted(body["traceback"])
             return encode(body)
-        except Exception as broken:  # a user's own error class; the caller must be answered all the same
+        except Exception as broken:  # a user's error class may be broken; the caller still needs a reply
             return encode(to_wire(broken, node=self._node))
 
     def report_failed_cast(self, target: str, error: BaseException) -> None:
-        """Log a failed cast, which has no caller to tell."""
+        """Log the error of a cast, which has no caller to receive it."""
         if not isinstance(error, Overloaded):
             self._count(target)
         self._log.report(target, error)

@@ -1,4 +1,7 @@
-"""Run one handler: inline, or as a coroutine with its context, streams, interceptors and thread."""
+"""Invocation of one handler: inline, or as a coroutine with its context, streams, interceptors and thread.
+
+The dispatcher has its own fast paths for handlers that take a single argument. This module covers all other cases.
+"""
 
 import asyncio
 import contextlib
@@ -32,15 +35,15 @@ __all__ = ("JobRunner",)
 
 
 class _Superseded(Exception):
-    """Ends a cast before its handler begins."""
+    """Ends a cast with `latest=` before its handler begins, because a newer cast has replaced it."""
 
 
 class JobRunner:
     """Runs the handlers of one node's services.
 
     Args:
-        node_name: For contexts.
-        interceptors: Around every handler.
+        node_name: The node's name, for each handler's `Context`.
+        interceptors: Wrap every handler.
     """
 
     def __init__(
@@ -57,14 +60,14 @@ class JobRunner:
         self._node_id = node_id
         self._results = results
         self._loop = loop
-        self._newest: dict[Series, Job] = {}  # of the casts that have or await a thread
+        self._newest: dict[Series, Job] = {}  # the newest cast of each `latest=` series that has or awaits a thread
         self._intercept: Dispatch | None = compose_dispatch(interceptors, _invoke_intercepted) if interceptors else None
 
     def run(self, job: Job, scope: Scope) -> Coroutine[Any, Any, Any]:
-        """The coroutine, to be run in the context that this is called in.
+        """Return the coroutine that runs a job. It must run in the current context.
 
         Raises:
-            BadRequest: The body does not fit the handler.
+            BadRequest: The body does not match the handler's parameters.
         """
         retries = job.method.service.retries
         if retries and not job.is_call:
@@ -127,7 +130,7 @@ class JobRunner:
         return reply
 
     def context(self, caller: str, envelope: Envelope, scope: Scope) -> Context:
-        """What a handler is told about its message."""
+        """Return the `Context` that describes a message to its handler."""
         attempt = attempt_of(envelope.meta)
         return Context(
             node=self._node_name,
@@ -147,6 +150,7 @@ class JobRunner:
     async def _run_job(
         self, job: Job, arguments: tuple[Any, ...], keywords: Mapping[str, Any], context: Context
     ) -> Any:
+        """Run a handler whose reply is no stream through the interceptors, and on a thread if it has threads."""
         method = job.method
 
         def handler(*values: Any) -> Any:
@@ -177,16 +181,20 @@ class JobRunner:
                 del self._newest[series]
 
     def _answer_on_thread(self, method: Method, /, *values: Any, **keywords: Any) -> Any:
-        """Run a handler, and fix its result. The thread may begin its next call before the loop sees that result."""
+        """Run a handler on its thread, and encode or copy its result there.
+
+        The thread may begin its next call, and change the result's buffers, before the loop sees the result.
+        """
         result = method.function(*values, **keywords)
         if self._intercept is not None:
             return with_own_buffers(result)
         try:
             return self._results.body_of(result)
-        except Exception:  # the loop awaits a coroutine, and reports any other result that cannot be sent
+        except Exception:  # the loop awaits a coroutine, and reports any other result that cannot be encoded
             return result
 
     def _on_thread_free(self, job: Job) -> None:
+        """Shed a call that has waited for its thread, and cannot finish in time any more."""
         if type(job) is CallJob and not job.admits(self._loop.time()):
             raise refusal(job.method.target)
 
@@ -210,6 +218,7 @@ class JobRunner:
         keywords: Mapping[str, Any],
         context: Context,
     ) -> object:
+        """Run an async generator, and send its items as the streamed reply."""
         function, body_of, try_send = job.method.function, self._results.body_of, sender.try_send
 
         async def handler(*values: Any) -> None:
@@ -226,8 +235,8 @@ class JobRunner:
             if not sender.items or job.cancelled or ends_task(error):
                 raise
             judge_fault(error)
-            await sender.end(self._results.error_body(may_have_run(error), job.envelope.to))  # behind the good items
-            job.cancelled = True  # the caller has its answer, so only the observer still sees the error
+            await sender.end(self._results.error_body(may_have_run(error), job.envelope.to))  # after the items
+            job.cancelled = True  # the caller has its reply, so only the observer still sees the error
             raise
         await sender.end()
         return STREAMED
@@ -238,7 +247,10 @@ async def _awaited(work: Awaitable[Any]) -> Any:
 
 
 async def _invoke_intercepted(incoming: Incoming) -> Any:
-    """An interceptor may wait while it holds the result, and the handler's next call may refill the buffers."""
+    """Invoke the handler as the innermost step of the interceptors, and copy its result's buffers.
+
+    An interceptor may suspend while it holds the result, and the handler's next call may then refill the buffers.
+    """
     try:
         return with_own_buffers(await _invoke(incoming))
     except Error as error:

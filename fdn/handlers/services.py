@@ -1,4 +1,7 @@
-"""Services: wraps a user's class or function so that it can be called by name."""
+"""Services and their methods: a user's class or function, wrapped so that it can be called by name.
+
+The constructors inspect each handler once, and precompute the flags by which the dispatcher chooses its fast paths.
+"""
 
 import contextvars
 import functools
@@ -28,7 +31,7 @@ if TYPE_CHECKING:
 
 __all__ = ("Method", "Relay", "Service", "idempotent", "valid_name")
 
-Relay = Callable[[Any], Coroutine[Any, Any, Any]]  # does one of the dispatcher's jobs
+Relay = Callable[[Any], Coroutine[Any, Any, Any]]  # forwards a job to a client or another cluster
 _log = logging.getLogger(__name__)
 _NAME = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 _NAME_CHARACTERS_MAX = 200
@@ -54,10 +57,10 @@ def idempotent(function: F) -> F:
 
 
 def valid_name(name: str) -> str:
-    """`name`, if it is a dotted name that users may take.
+    """Return `name` if it is a valid service name for an application.
 
     Raises:
-        ConfigError: It is not, or begins with `fdn.`, which is the system's.
+        ConfigError: The name is not a dotted name, or lies in the reserved namespace `fdn`.
     """
     if len(name) > _NAME_CHARACTERS_MAX or not _NAME.fullmatch(name):
         raise ConfigError(
@@ -72,29 +75,31 @@ def valid_name(name: str) -> str:
 
 
 class Method:
-    """One thing that can be called.
+    """One callable target of a service, with the precomputed facts that dispatch needs.
 
     Attributes:
-        target: Its full name.
-        fresh_context: Makes the context of a job that runs where its message arrives.
+        target: The full name, such as `math.add`.
+        fresh_context: Makes the `contextvars` context for a handler that runs inline.
         function: The callable; a bound method for a class.
-        signature: How it takes its arguments.
-        inline: A plain `def` without threads: runs where the message arrives, before the next message is looked at.
-        is_coroutine: An `async def`.
-        is_stream: An async generator: its reply is a stream.
+        signature: Decodes a body into the handler's arguments.
+        inline: Whether it is a plain `def` without threads or retries. It then runs before the next message is
+            dispatched.
+        is_coroutine: Whether it is an `async def`.
+        is_stream: Whether it is an async generator, whose reply is a stream.
         is_limited: Whether its runs have a time limit. Nothing can stop a plain `def` on the event loop.
-        place: The threads of a plain `def` that has them, or None.
+        place: The executor with the threads of a plain `def`, or None.
         admission: Refuses the calls that cannot finish in time under overload.
-        plain: An `async def` that wants neither context nor request stream: its coroutine is the job.
-        fast_decode: Decodes the one argument of a method that takes nothing else; None for others, or if it is relayed.
+        plain: Whether it is an `async def` without a context or request stream, whose coroutine needs no wrapper.
+        fast_decode: Decodes the argument of a method that takes one argument and nothing else. None for other methods,
+            and for a relayed method.
         decode_run: Decodes the arguments of several casts at once.
-        has_streams: Its reply or its request may be a stream.
-        idempotent: Whether it is marked as one that may run twice.
-        relay: Does the job, decoding nothing, for a method that a client or another cluster serves through this node;
-            else None.
+        has_streams: Whether its reply or its request is a stream.
+        idempotent: Whether it is marked as safe to run twice.
+        relay: Forwards a job, undecoded, to the client or other cluster that serves the method. None for a local
+            method.
         is_switched: Whether its relayed jobs begin without a task, and get a reply stream only when they need one.
-        workers: Where its jobs are run; set by the dispatcher.
-        service: The service it belongs to.
+        workers: The mailbox and worker tasks of its service. The dispatcher sets it.
+        service: The service that it belongs to.
     """
 
     __slots__ = (
@@ -180,27 +185,30 @@ class Service:
     """A named set of methods with one bounded mailbox and a bounded number of workers.
 
     Args:
-        name: Dotted name.
-        target: An instance or class (made without arguments) whose public methods are served, or a function.
-        version: The service's own version, for people and later for matching.
+        name: The dotted name.
+        target: A function, or an instance or class whose public methods are served. A class is instantiated without
+            arguments.
+        version: The application's version of the service, for display and matching.
         capabilities: Labels.
-        concurrency: How many `async def` calls (or threads' calls) run at once; further ones wait in the mailbox.
-        mailbox_max: How many may wait beyond `concurrency`; further calls get `Overloaded`, casts are dropped.
-        threads: Run plain `def` methods on this many threads, because they block; 0 runs them inline.
-        retries: How often the handler of a cast runs again after it has raised.
-        relay: Does the jobs of `target`, a function, which then only stands for them.
-        system: It is the node's own (`fdn.*`): every node has it, so it is not announced.
-        yields: Another service of its name may take its place.
+        concurrency: The number of calls that run at once in an `async def` or on threads. Further calls queue in the
+            mailbox.
+        mailbox_max: The number of jobs that may queue. Further calls get `Overloaded`, and further casts are dropped.
+        threads: The number of threads for blocking plain `def` methods. 0 runs those methods inline.
+        retries: The number of retries of a cast whose handler has raised.
+        relay: Forwards the jobs to a client or another cluster. `target` is then only a placeholder function.
+        system: Whether it is one of fdn's own services (`fdn.*`). Every node has those, so they are not announced.
+        yields: Whether another service of the same name may replace it.
         is_tunable: Whether `concurrency` is the node's default, which self-tuning may change.
-        runner: Surrounds the methods. None gives them no hooks.
-        has_node: Whether `target` has got the node.
+        runner: Wraps the methods in the `on_run` hooks. None means no hooks.
+        has_node: Whether the node was injected into `target`.
         sheds: Whether late calls are refused under overload.
         learns_run_times: Whether run times count in those refusals. The service of an actor leaves that to each key.
-        warnings: Is told of unknown arguments. fdn's own services have none, because newer peers may add fields.
+        warnings: Receives the warnings about unknown arguments. fdn's own services have none, because newer peers may
+            add fields.
         timeout_s: The time limit of one run, or None.
 
     Raises:
-        ConfigError: The name is not one, there is nothing to serve, or a handler's signature cannot be served.
+        ConfigError: The name is invalid, there is no method to serve, or a handler's signature cannot be served.
     """
 
     def __init__(
@@ -232,7 +240,7 @@ class Service:
         self.is_tunable = is_tunable and not threads
         self.retries = valid_retries(retries, target)
         self.version = version
-        self.trouble = ""  # why callers should prefer another instance
+        self.trouble = ""  # if not empty, the reason why callers should prefer another instance
         self.capabilities = tuple(sorted(capabilities))
         self.concurrency = concurrency
         self.mailbox_max = mailbox_max
@@ -252,7 +260,7 @@ class Service:
         self.learns_run_times = learns_run_times
         # A thread that outlives its call keeps its share of `concurrency`, because no further thread starts.
         self.place = _threads(self.runner, name, min(threads, concurrency)) if threads else None
-        self.places: dict[Series, Any] = {}  # the job of each series of `latest=` that waits in the mailbox
+        self.places: dict[Series, Any] = {}  # the queued job of each `latest=` series
         self.callees: set[str] = set()  # see `fdn.handlers.callees`
         context = contextvars.copy_context()
         context.run(callees_var.set, self.callees)
@@ -291,7 +299,7 @@ class Service:
 
     @property
     def offer(self) -> Offer:
-        """What the cluster is told."""
+        """The description of the service that the node announces to the cluster."""
         marked = tuple(
             full if full == self.name else full.rpartition(".")[2]
             for full, method in self.methods.items()
@@ -300,7 +308,7 @@ class Service:
         return Offer(self.name, self._names, self.version, self.capabilities, note=self.trouble, idempotent=marked)
 
     def close(self) -> None:
-        """Give up the threads; a call that runs on one is not waited for."""
+        """End the service's threads, without waiting for their running calls."""
         if self.place is not None:
             self.place.end_threads()
 

@@ -1,7 +1,7 @@
-"""Flow control for one direction of a stream: the sender's window and the receiver's buffer.
+"""Credit-based flow control for one direction of a stream: the sender's window and the receiver's buffer.
 
-Each direction has a window in items and bytes of its own, so that an unread stream holds up nothing else. The receiver
-grants absolute totals, a half window at a time. Wire format: spec 0001, section 4.6.
+Each direction has its own window of items and bytes, so an unread stream blocks no other traffic. The receiver grants
+credit as cumulative totals, each time that half a window has been read. Wire format: spec 0001, section 4.6.
 """
 
 import asyncio
@@ -23,14 +23,14 @@ __all__ = ("REPLY_STREAM", "REQUEST_STREAM", "StreamReceiver", "StreamSender", "
 REPLY_STREAM: Final = "reply"
 REQUEST_STREAM: Final = "request"
 Window = tuple[int, int]  # items, bytes
-# A body is a view into the batch that it came in. Small ones are copied out, or each could keep 64 KiB alive.
+# A body is a view into its received batch. Small bodies are copied, or each could keep 64 KiB alive.
 _COPIED_BYTES_MAX: Final = 16 * 1024
-_ITEMS_PER_PASS_MAX: Final = 256  # sent without waiting before the loop gets its turn
+_ITEMS_PER_PASS_MAX: Final = 256  # items sent without suspending before the sender yields to the loop
 _window_decoder = msgspec.msgpack.Decoder(Window)
 
 
 def read_window(value: object) -> Window | None:
-    """A window as `meta` or the body of a CREDIT holds it; None if it is none."""
+    """Parse a window from a `meta` value or the body of a CREDIT. Return None if the value is no window."""
     if isinstance(value, msgspec.Raw):
         try:
             window: Window = _window_decoder.decode(value)
@@ -49,18 +49,18 @@ def two_readers() -> BadRequest:
 
 
 class StreamSender:
-    """Sends the items of one direction, in order.
+    """Sends the items of one direction of a stream, in order.
 
     Args:
         stream: `REPLY_STREAM` or `REQUEST_STREAM`.
-        call_id: The call's.
-        outlet: Where they leave.
-        window: What may be sent before the first CREDIT; None sets no limit.
-        loop: For waiting.
+        call_id: The id of the call.
+        outlet: The transport of the items.
+        window: The credit before the first CREDIT. None means no limit.
+        loop: The event loop.
 
     Attributes:
-        items: Sent so far.
-        failure: Why nothing more can be sent, or None.
+        items: The number of items sent.
+        failure: The error that ends all sending, or None.
     """
 
     __slots__ = (
@@ -87,13 +87,14 @@ class StreamSender:
         self._loop = loop
         self._items_max, self._bytes_max = window or (1 << 63, 1 << 63)
         self._turn_at = _ITEMS_PER_PASS_MAX
-        self._stops_at = min(self._items_max, self._turn_at)  # items at which `try_send` has to be asked why
+        # the item count at which `try_send` refuses, for lack of credit or to yield to the loop
+        self._stops_at = min(self._items_max, self._turn_at)
         self.items = self._bytes = 0
         self._waiter: asyncio.Future[None] | None = None
         self.failure: Exception | None = None
 
     def try_send(self, body: Any) -> bool:
-        """Send one item if the window and the outlet have room for it. False: nothing was done, use `send`."""
+        """Send one item if the window and the outlet allow it. Otherwise return False, and the caller uses `send`."""
         if self.items >= self._stops_at or self._bytes >= self._bytes_max or self.failure is not None:
             return False
         if not self._outlet.try_send(Envelope(Kind.ITEM, self._to, self._call_id, 0, None, body)):
@@ -103,10 +104,10 @@ class StreamSender:
         return True
 
     async def send(self, body: Any) -> None:
-        """Send one item; waits for the window and the outlet.
+        """Send one item, and wait for credit and for space in the outlet if necessary.
 
         Raises:
-            Unreachable: The other side is gone.
+            Unreachable: The receiver is gone.
         """
         while not self.try_send(body):
             if self.failure is not None:
@@ -121,13 +122,13 @@ class StreamSender:
             self._stops_at = min(self._items_max, self._turn_at)
 
     async def end(self, error: Any = None) -> None:
-        """Say that no more items follow.
+        """Send the END of the stream.
 
         Args:
-            error: The encoded map of the error that ended it, or None.
+            error: The encoded error that has ended the stream, or None.
 
         Raises:
-            Unreachable: The other side is gone.
+            Unreachable: The receiver is gone.
         """
         while not self._outlet.try_send(Envelope(Kind.END, self._to, self._call_id, 0, None, error)):
             if self.failure is not None:
@@ -135,14 +136,14 @@ class StreamSender:
             await self._outlet.wait_room()
 
     def grant(self, window: Window) -> None:
-        """A CREDIT came: totals that may be sent; lower ones than those held are ignored."""
+        """Apply the cumulative totals of a received CREDIT. A total below the current one is ignored."""
         self._items_max = max(self._items_max, window[0])
         self._bytes_max = max(self._bytes_max, window[1])
         self._stops_at = min(self._items_max, self._turn_at)
         self._wake()
 
     def fail(self, error: Exception) -> None:
-        """Record that the other side is gone. Current and later sends fail."""
+        """Record that the receiver is gone. Current and later sends fail."""
         self.failure = self.failure or error
         self._wake()
 
@@ -159,19 +160,20 @@ class StreamSender:
 
 
 class StreamReceiver:
-    """Holds what came of one direction until it is read: never more than its window, and one item.
+    """Buffers the received items of one direction until they are read: at most one window, plus one item.
 
     Args:
-        window: Items and bytes that may wait here.
-        grant: Sends a CREDIT with these totals.
-        loop: For waiting.
-        opened: Whether the other side has the first window already; else `open` grants it.
+        window: The items and bytes that may be buffered.
+        grant: Sends a CREDIT with the given totals.
+        loop: The event loop.
+        opened: Whether the sender has the first window already. Otherwise `open` grants it.
 
     Attributes:
-        items_came: In all.
-        bytes_came: Theirs.
-        ended: No more items will come; `failure` says why, or is None.
-        one: The answer was no stream but this one REPLY.
+        items_came: The total number of received items.
+        bytes_came: The total size of the received items.
+        ended: Whether no more items will arrive.
+        failure: The error that has ended the stream, or None.
+        one: Whether the reply was a single REPLY, and not a stream.
     """
 
     __slots__ = (
@@ -209,15 +211,15 @@ class StreamReceiver:
         self.waiter: asyncio.Future[None] | None = None
 
     def open(self) -> None:
-        """Grant the first window, where the other side was given none with the CALL."""
+        """Grant the first window, if the sender has not got it yet."""
         if not self._items_granted and not self.ended:
             self._set_granted(*self._window)
             self._grant(self._window)
 
     def put(self, body: Body) -> bool:
-        """One item came. False: it is past what was granted, and was not taken."""
+        """Buffer a received item. Return False, and drop the item, if it exceeds the granted credit."""
         if self.ended:
-            return True  # one more on its way when we stopped
+            return True  # the item was in transit when the stream ended
         if self.items_came >= self._items_granted:
             return False
         if self.bytes_came >= self._bytes_granted and self.bytes_came - self._bytes_granted >= self._reframed_max():
@@ -231,11 +233,11 @@ class StreamReceiver:
         return True
 
     def end(self, failure: Exception | None = None, at_once: bool = False) -> None:
-        """No more will come.
+        """Mark the end of the stream. Only the first call sets `failure`.
 
         Args:
-            failure: Why, if not because it is complete. What it ended with first, counts.
-            at_once: What came and was not read is of no use.
+            failure: The error, or None if the stream is complete.
+            at_once: Whether to discard the unread items.
         """
         if at_once:
             self._items.clear()
@@ -244,7 +246,7 @@ class StreamReceiver:
             self._wake()
 
     def take(self) -> Body | None:
-        """The next item that has come; None if there is none."""
+        """Return the next buffered item, or None. Grant more credit when half a window has been read."""
         if not self._items:
             return None
         body = self._items.popleft()
@@ -257,7 +259,7 @@ class StreamReceiver:
         return body
 
     async def wait(self) -> None:
-        """Return when something has come, or it has ended. One waiter at a time.
+        """Return when an item is buffered or the stream has ended. Only one task may wait at a time.
 
         Raises:
             BadRequest: Another task is already waiting.
@@ -278,7 +280,7 @@ class StreamReceiver:
 
     def _set_granted(self, items: int, size: int) -> None:
         self._items_granted, self._bytes_granted = items, size
-        # What must have been read before more is granted: worked out once a grant, and not once an item.
+        # The read totals at which more credit is granted. They are computed once per grant, not once per item.
         self._grant_at_items, self._grant_at_bytes = items - self._window[0] // 2, size - self._window[1] // 2
 
     def _wake(self) -> None:

@@ -1,7 +1,8 @@
-"""Overload: while calls queue and miss their deadlines, a call that cannot finish in time is refused, not begun. Pure.
+"""Deadline-aware admission control: under overload, a call that cannot finish in time is refused. No I/O.
 
-Without this, each call of a full queue starts just before its deadline, and none is answered. A queue in which no call
-has missed its deadline refuses nothing.
+Without it, each call of a full queue would start just before its deadline, and no reply would be in time. A method
+counts as overloaded for `OVERLOAD_S` after a call has missed its deadline. Otherwise nothing is refused. A call's
+*budget* is its timeout.
 """
 
 import collections
@@ -12,39 +13,40 @@ from fdn.errors import DeadlineExceeded
 
 __all__ = ("OVERLOAD_S", "WAITED_SHARE", "CallAdmission", "refusal")
 
-WAITED_SHARE: Final = 0.05  # of its time, which a call must have spent in the queue to be timed and judged
+WAITED_SHARE: Final = 0.05  # a call is timed and checked once it has spent this share of its budget in the queue
 _SAMPLES: Final = 32
-_ESTIMATE_EVERY: Final = 8  # runs; an estimate costs as much as a quick call
+_ESTIMATE_EVERY: Final = 8  # runs between two estimates; an estimate costs as much as a quick call
 _QUANTILE: Final = 0.95
-OVERLOAD_S: Final = 10.0  # after the last miss
-_MISSED_SHARE: Final = 0.5  # of its time, which a refused call must have spent in the queue to count as a miss
-_REPLY_SHARE: Final = 0.1  # of a call's time, kept for the way of its reply
+OVERLOAD_S: Final = 10.0  # how long a method counts as overloaded after a missed deadline
+_MISSED_SHARE: Final = 0.5  # a refused call counts as a miss if it has spent this share of its budget in the queue
+_REPLY_SHARE: Final = 0.1  # the share of a call's budget that is reserved for the transit of its reply
 _REPLY_S_MIN: Final = 0.02
 _REPLY_S_MAX: Final = 0.2
-_CUT_FACTOR: Final = 1.25  # a run that its deadline has cut would have taken longer
+_CUT_FACTOR: Final = 1.25  # a run that its deadline has cancelled would have taken longer
 
 
 class CallAdmission:
-    """The recent run times of one method, and its overload.
+    """The recent run times of one method, and its overload state.
 
     Attributes:
-        overloaded_until: The loop time until which every call is judged, because a call has missed its deadline.
+        overloaded_until: The loop time until which every call is checked, because a call has missed its deadline.
     """
 
     __slots__ = ("_ended", "_estimates", "_runs", "overloaded_until")
 
     def __init__(self) -> None:
-        self._runs = collections.deque[tuple[float, bool]]((), _SAMPLES)  # seconds, and whether the deadline cut it
+        # each run's seconds, and whether it reached its deadline
+        self._runs = collections.deque[tuple[float, bool]]((), _SAMPLES)
         self._ended = 0
         self._estimates: tuple[float, float] | None = None
         self.overloaded_until = -math.inf
 
     def judges(self, left_s: float, budget_s: float, now: float) -> bool:
-        """Return whether to time and judge a call. Under overload, it may have waited before it arrived."""
+        """Return whether to time and check a call. Under overload it always is: it may have queued before arrival."""
         return left_s < (1 - WAITED_SHARE) * budget_s or now < self.overloaded_until
 
     def refuses(self, left_s: float, budget_s: float, now: float) -> bool:
-        """Return whether to refuse a call with `left_s` of its `budget_s`. Ask only while other calls wait."""
+        """Return whether to refuse a call with `left_s` of its `budget_s`. Use it only while other calls are queued."""
         if now > self.overloaded_until:
             return False
         self._estimates = fastest_s, usual_s = self._estimates or self._estimate()
@@ -60,7 +62,7 @@ class CallAdmission:
         self.overloaded_until = now + OVERLOAD_S
 
     def on_ended(self, began: float, deadline_at: float, budget_s: float, now: float) -> None:
-        """Note the end of a call that has waited. A call that ends with its time has missed its deadline."""
+        """Record the run time of a checked call. A call that ends at its deadline counts as a miss."""
         is_late = now >= deadline_at - _reply_s(budget_s) / 10
         if is_late:
             self.on_missed(now)
@@ -70,18 +72,22 @@ class CallAdmission:
             self._estimates = None
 
     def _estimate(self) -> tuple[float, float]:
-        """Return the seconds of the fastest and of a slow run. Runs that hang count only if most runs do."""
+        """Return the seconds of the fastest recent run, and of a slow run (`_QUANTILE`).
+
+        Runs that reached their deadline affect only the median, so hanging runs matter only if most runs hang.
+        """
         ended = sorted(seconds for seconds, is_cut in self._runs if not is_cut) or [0.0]
         median_s = sorted([0.0, *(seconds for seconds, _ in self._runs)])[len(self._runs) // 2]
         return ended[0], max(ended[int(_QUANTILE * (len(ended) - 1))], median_s)
 
 
 def _reply_s(budget_s: float) -> float:
+    """Return the seconds to reserve for the transit of a reply."""
     return min(max(_REPLY_SHARE * budget_s, _REPLY_S_MIN), _REPLY_S_MAX)
 
 
 def refusal(target: str) -> DeadlineExceeded:
-    """Return the error of a refused call: the class that it would have raised at its deadline."""
+    """Return the error of a refused call. It has the class that the call would have raised at its deadline."""
     return DeadlineExceeded(
         f"{target} was not begun: calls queue, and it cannot finish in the time that it has left",
         hint="call less often, allow more time, or add capacity",

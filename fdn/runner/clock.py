@@ -1,4 +1,4 @@
-"""Tells a loop in virtual time that a thread or a worker process is busy."""
+"""Support for virtual time in tests: it holds the loop's clock while a thread or worker process is busy."""
 
 import asyncio
 import contextlib
@@ -7,6 +7,10 @@ __all__ = ("outside_the_loop",)
 
 
 def outside_the_loop(*, is_timed: bool) -> contextlib.AbstractContextManager[None]:
-    """Keep a virtual clock from jumping while a worker is busy. `is_timed` lets it run at real speed."""
+    """Return a context manager that keeps a virtual clock from jumping. On a real loop it does nothing.
+
+    Args:
+        is_timed: Whether the clock advances at real speed meanwhile, so that timeouts can fire.
+    """
     hold = getattr(asyncio.get_running_loop(), "hold_clock", None)
     return contextlib.nullcontext() if hold is None else hold(real_speed=is_timed)

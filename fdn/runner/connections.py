@@ -17,9 +17,10 @@ def close_stale_connections() -> None:
 
 
 def mend_async_connections() -> None:
-    """Close the broken connections of the one thread that runs the queries of every `async def`, before the next query.
+    """Close the broken connections of asgiref's shared thread, before its next query.
 
-    An expired connection stays open there, because another run may have a cursor on it.
+    That one thread runs the queries of every `async def`. An expired connection stays open there, because another run
+    may have a cursor on it.
     """
     if (database := sys.modules.get("django.db")) is not None and (bridge := sys.modules.get("asgiref.sync")):
         executor = bridge.SyncToAsync.single_thread_executor

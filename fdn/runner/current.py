@@ -12,11 +12,11 @@ __all__ = ("CurrentRun", "current_node", "current_run_var")
 
 
 class CurrentRun(NamedTuple):
-    """The running task or step.
+    """The running task or workflow step.
 
     Attributes:
         node: Its node, or None on a client.
-        unstored: Its submissions from the loop that are under way, or have failed.
+        unstored: The tasks that it has submitted from the loop, and whose storing is in flight or has failed.
     """
 
     node: "Node | None"
@@ -27,9 +27,12 @@ current_run_var = contextvars.ContextVar[CurrentRun | None]("fdn_current_run", d
 
 
 def current_node(node_id: str = "") -> "Node | None":
-    """Return the node of the running task, or else a running node of this process: `node_id`, or one on this loop."""
+    """Return the node of the running task, or else a running node of this process, or None.
+
+    Among running nodes, it prefers `node_id`, then a node on the current loop, then a node that is not draining.
+    """
     if (run := current_run_var.get()) is not None and run.node is not None and not run.node._guard.forked:
-        return run.node  # even a stopped one, so that a left-over thread reaches no other cluster
+        return run.node  # even a stopped node, so that a leftover thread reaches no other cluster
     loop = asyncio._get_running_loop()
 
     def distance(node: "Node") -> tuple[bool, bool, bool, str]:

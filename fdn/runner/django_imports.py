@@ -14,7 +14,7 @@ from fdn.parts import resolve
 
 __all__ = ("import_web_modules", "web_imports")
 
-web_imports: Final[dict[str, str]] = {}  # the failure of each tried import, or an empty text
+web_imports: Final[dict[str, str]] = {}  # the error text of each attempted import; empty after a success
 
 
 def import_web_modules() -> None:

@@ -1,4 +1,7 @@
-"""A task that waits for another task lends its slot, so that parents cannot fill the slots that their children need."""
+"""Slot lending: a task that waits for another task frees its concurrency slots meanwhile.
+
+Otherwise waiting parents could occupy all slots that their children need, and deadlock.
+"""
 
 import contextvars
 import time
@@ -15,7 +18,8 @@ _SLICE_S: Final = 0.25
 AwaitedTask: TypeAlias = tuple[str, str]  # a name and an id
 # The slots of the running task or step.
 holding_var: "contextvars.ContextVar[Holding | None]" = contextvars.ContextVar("fdn_holding", default=None)
-# What the running code waits for. A worker process tells its node, which has the slots.
+# The task that the running code waits for; True if it is unknown, False if there is no wait. A worker process sends
+# this value to its node, which holds the slots.
 is_waiting_var = contextvars.ContextVar[AwaitedTask | bool]("fdn_is_waiting", default=False)
 
 

@@ -1,4 +1,4 @@
-"""The limits of one run in a place."""
+"""The limits and callbacks of one run of a function, as an argument of `Place.run`."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -14,14 +14,14 @@ __all__ = ("RunLimits",)
 
 
 class RunLimits(msgspec.Struct, frozen=True):
-    """The limits of one run, and what its feature wants to know of them.
+    """The limits of one run, and the callbacks of the feature that has started it.
 
     Attributes:
         timeout_s: The time limit, from the start of the function.
         on_timeout: Called at the timeout. It returns the error that the run raises; the default is `WorkerTimeout`.
-        on_start: Called when the run has a slot of its place. It may refuse the run by raising.
-        holding: The slots that the feature has taken for the run, and releases. The run must then stop for real: its
-            thread is interrupted, and a cancellation waits for the thread.
+        on_start: Called when the run has got a thread slot. It may refuse the run by raising.
+        holding: The slots that the feature has acquired for the run, and will release. With them, the run must really
+            stop: its thread is interrupted, and a cancellation waits for the thread.
     """
 
     timeout_s: float | None = None

@@ -1,4 +1,4 @@
-"""Awaits a blocking function on `WorkerThreads`, for whose threads the end of a loop does not wait."""
+"""Awaits a blocking function on `WorkerThreads`. Unlike with `asyncio.to_thread`, shutdown does not wait for it."""
 
 import asyncio
 import concurrent.futures
@@ -18,14 +18,14 @@ async def on_thread(threads: WorkerThreads, function: Callable[..., Any], *argum
     """Call `function` in a copy of the caller's context, and return its result."""
     done: concurrent.futures.Future[tuple[Any, BaseException | None]] = concurrent.futures.Future()
 
-    call = types.SimpleNamespace(thread=0)  # `fdn.runner.waiting_line` finds the thread here
+    call = types.SimpleNamespace(thread=0)  # `fdn.runner.waiting_line` reads this local by its name, to find the thread
 
     def run() -> None:
         call.thread = threading.get_ident()
         if done.set_running_or_notify_cancel():
             try:
                 done.set_result((function(*arguments), None))
-            except BaseException as error:  # as a value, because a future refuses StopIteration
+            except BaseException as error:  # passed as a value, because a future refuses StopIteration
                 done.set_result((None, error))
 
     threads.submit(functools.partial(contextvars.copy_context().run, run))

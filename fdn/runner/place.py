@@ -1,4 +1,8 @@
-"""Runs functions in one place: on the event loop, on threads, or in worker processes."""
+"""The executor of a service's or task's functions: on the event loop, on threads, or in worker processes.
+
+It gives all three the same hooks, timeouts and cancellation. A process can be killed, but a thread cannot. A thread
+that outlives its run is therefore *abandoned*: it keeps its slots until it ends, and the node reports it as a problem.
+"""
 
 import asyncio
 import functools
@@ -36,7 +40,7 @@ _DURABLE_KINDS: Final = ("task", "step")
 
 
 class Place:
-    """The workers of one service, task or other name. They start on demand.
+    """Runs the functions of one service, task or other name. Its threads and processes start on demand.
 
     With `pool`, every function runs in a worker process. Otherwise an `async def` runs on the loop, and any other
     function on a thread. A coroutine that such a function returns runs on the loop.
@@ -44,7 +48,7 @@ class Place:
     Args:
         runner: The node's runner.
         name: The name in messages and problems.
-        threads: The number of threads at once. 0 leaves the limit to the caller's `RunLimits.holding`.
+        threads: The maximum number of concurrent threads. 0 leaves the limit to the caller's `RunLimits.holding`.
         pool: The options of the `WorkerPool`.
         function: The function that each worker process gets once, so that it keeps its state there.
     """
@@ -83,10 +87,11 @@ class Place:
         kwargs: Mapping[str, Any] = _NO_KEYWORDS,
         limits: RunLimits = _NO_LIMITS,
     ) -> Any:
-        """Return a function's result, or raise its error. Cancellation stops the function as far as its place allows.
+        """Return a function's result, or raise its error. Cancellation stops the function as far as possible.
 
         Args:
-            run: What the hooks are told. None runs a function that brings its own surroundings, or needs none.
+            run: The description of the run for the hooks. None skips the hooks and the cleanup, for a function that has
+                its own or needs none.
 
         Raises:
             Error: The error of `limits.on_timeout`.
@@ -100,7 +105,7 @@ class Place:
         result = await self._begin(run, function, args, kwargs, limits)
         if (
             current is not None and current.unstored
-        ):  # a stored success must not outlive the tasks that it has submitted
+        ):  # a run succeeds only after the tasks that it has submitted are stored
             await asyncio.gather(*map(asyncio.shield, current.unstored))
         return result
 
@@ -112,7 +117,7 @@ class Place:
         kwargs: Mapping[str, Any],
         limits: RunLimits,
     ) -> Any:
-        """Return the awaitable that runs a function in its place."""
+        """Return the awaitable that runs a function in a process, on a thread or on the loop."""
         if self.pool is not None:
             sent = None if function is self._function else function
             return _exposed(run, self._in_process(self.pool, run, (sent, args, kwargs), limits))
@@ -161,6 +166,7 @@ class Place:
             await self.pool.close()
 
     def _late(self, limits: RunLimits) -> Error:
+        """Count a timeout, and return its error."""
         self._counts["timed_out"] += 1
         if limits.on_timeout is not None:
             return limits.on_timeout()
@@ -168,6 +174,7 @@ class Place:
         return WorkerTimeout(f"{self.name} ran longer than its timeout of {limit}", hint="raise timeout=")
 
     async def _within(self, run: FunctionRun | None, seconds: float, work: Any, limits: RunLimits) -> Any:
+        """Await `work` on the loop, and cancel it after `seconds` of the run's clock."""
         limit = asyncio.timeout(None)
         timer = RunTimeout(seconds, limits.holding, functools.partial(limit.reschedule, 0))
         try:
@@ -192,6 +199,7 @@ class Place:
             raise
 
     def _shown(self, run: FunctionRun | None, error: Error) -> Error:
+        """Report an error to the hooks that has ended a run from outside, and return the error."""
         show_to_hooks(self._runner.hooks, run, error)
         return error
 
@@ -203,6 +211,7 @@ class Place:
         kwargs: Mapping[str, Any],
         limits: RunLimits,
     ) -> Any:
+        """Run a function on a thread, and then any coroutine that it returns on the loop."""
         loop = asyncio.get_running_loop()
         holding = limits.holding or Holding(loop)
         try:
@@ -234,6 +243,10 @@ class Place:
     async def _outcome(
         self, run: FunctionRun | None, call: ThreadRun, began: float, holding: Holding, limits: RunLimits
     ) -> Any:
+        """Wait for a thread's result. At a timeout or cancellation, abandon the thread, and interrupt it if needed.
+
+        `fdn.runner.waiting_line` reads the parameter `call` by its name.
+        """
         must_stop = limits.holding is not None
         try:
             await asyncio.wait([call.ended], timeout=limits.timeout_s)
@@ -257,6 +270,7 @@ class Place:
         raise self._shown(run, late)
 
     def _abandon(self, call: ThreadRun, holding: Holding) -> None:
+        """Stop waiting for a thread. It keeps its slots, and is tracked as abandoned until it ends."""
         holding.blocked = call.ended
         call.abandoned_at = call.ended.get_loop().time()
         self._runner.abandoned.add(call)
@@ -264,7 +278,7 @@ class Place:
 
 
 def _exposed(run: FunctionRun | None, work: Awaitable[Any]) -> Awaitable[Any]:
-    """Let the faults of a test strike a task or a step off the loop, although it takes next to no virtual time."""
+    """Let a test's fault injection hit a task or step off the loop, although it takes almost no virtual time."""
     expose = getattr(asyncio.get_running_loop(), "expose_to_faults", None)
     return work if expose is None or run is None or run.kind not in _DURABLE_KINDS else expose(work)
 
@@ -284,6 +298,7 @@ def _in_worker(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
 ) -> Any:
+    """Run a function inside a worker process: `sent`, or else the function that the process keeps."""
     if has_web_modules:
         import_web_modules()
     function = kept if sent is None else sent

@@ -1,4 +1,4 @@
-"""The runner of one node: it has the hooks, makes the places, and knows the threads that outlive their runs."""
+"""The state that all function runs of one node share: the `on_run` hooks, and the abandoned threads."""
 
 import contextlib
 import functools
@@ -24,11 +24,11 @@ _FREEZE_SHOWN_S: Final = 300.0
 
 
 class Runner:
-    """Surrounds the functions that run on the loop. A `Place` runs the others, for a runner.
+    """Holds a node's hooks, and wraps the handlers that run on the loop. A `Place` runs all other functions.
 
     Attributes:
-        hooks: The method `on_run` of each interceptor that has its own.
-        abandoned: The calls on threads that have passed their timeout or were cancelled, and go on.
+        hooks: The method `on_run` of each interceptor that overrides it.
+        abandoned: The calls that still run on threads after their timeout or cancellation.
         node: The node, or None on a client.
         submissions: The calls of `task.delay()` on the loop whose tasks are not stored yet.
 
@@ -48,19 +48,21 @@ class Runner:
         self._made_at = time.monotonic()
 
     def on_loop(self, kind: RunKind, name: str, function: Callable[..., Any], *, has_node: bool) -> Callable[..., Any]:
-        """Return a handler in its surroundings, with its signature. A handler that needs none stays as it is.
+        """Wrap a handler in the hooks and the check for dropped coroutines. Return it unchanged if it needs neither.
 
-        A plain wrapper over an `async def` becomes an `async def`, so that its feature awaits it.
+        The wrapper keeps the handler's signature. A plain wrapper around an `async def` becomes an `async def`, so that
+        its feature awaits it.
 
         Args:
-            has_node: Whether the handler has got the node, and so may drop one of the node's coroutines.
+            has_node: Whether the node was injected into the handler, which may then forget to await one of its
+                coroutines.
         """
         hooks, run = self.hooks, FunctionRun(kind, name)
         inner = inspect.unwrap(function.func if isinstance(function, functools.partial) else function)
         is_stream = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(inner)
         is_direct = is_async_handler(function) or inspect.isasyncgenfunction(function)
         if inspect.isgeneratorfunction(function) or not callable(function):
-            return function  # its feature refuses it
+            return function  # the feature that serves it raises the error
         if not hooks and (is_direct or not (has_node or is_stream or wraps_async(function))):
             return function
 

@@ -1,4 +1,9 @@
-"""Capacity: a limit has slots, and a run holds some of them until its code has really stopped."""
+"""Concurrency limits: `Slots` is a semaphore, and `Holding` tracks the slots of one run.
+
+A run keeps its slots until its code has really stopped, so a thread that outlives its timeout still counts against the
+limit. A run that waits for another task may *lend* its slots: it frees them for the wait, and reclaims them afterwards.
+The time that it queues to reclaim them does not count against its timeout.
+"""
 
 import asyncio
 import collections
@@ -8,17 +13,18 @@ from typing import Any, Final
 
 __all__ = ("Holding", "RunTimeout", "Slots")
 
-_TICK_S: Final = 0.002  # by which a loop's timer may fire early
-_LOOK_S: Final = 0.01  # the shortest time between two looks at a clock that stands still
+_TICK_S: Final = 0.002  # a loop's timer may fire this much too early
+_LOOK_S: Final = 0.01  # the shortest interval between two polls of a paused run clock
 
 
 class Slots:
     """A fair semaphore that can be resized and overdrawn.
 
     Args:
-        size: The number of runs at once.
+        size: The number of concurrent runs.
         lent_max: The number of waiting runs that may lend their slots at once.
-        is_strict: Whether a run waits for its lent slot. Otherwise the run overdraws the limit, and cannot deadlock.
+        is_strict: Whether a run queues to reclaim its lent slot. Otherwise the run overdraws the limit, and cannot
+            deadlock.
         on_lend: Called after a run has lent a slot.
     """
 
@@ -44,7 +50,7 @@ class Slots:
         return len(self._waiters)
 
     async def take(self, *, is_first: bool = False) -> None:
-        """Wait for a slot. `is_first` passes the other waiters."""
+        """Wait for a slot. `is_first` puts the run at the head of the wait queue."""
         if self.taken < self.size:
             self.taken += 1
             return
@@ -70,14 +76,15 @@ class Slots:
 
 
 class Holding:
-    """The slots of one run.
+    """The slots that one run holds or has lent, and the run's clock.
 
     Args:
         on_wait: Called on the loop when the run begins to wait for another task.
 
     Attributes:
-        awaited: The name and the id of each task that the run waits for, by wait.
-        blocked: The end of the run's thread, if that thread has outlived the run.
+        awaited: The name and the id of each task that the run waits for, by awaitable.
+        blocked: Resolves when the run's thread or remote worker ends, if that has outlived the run. `release` waits for
+            it.
     """
 
     __slots__ = (
@@ -106,11 +113,11 @@ class Holding:
         self.blocked: asyncio.Future[Any] | None = None
 
     def time(self) -> float:
-        """Return the time of the run's clock, which stands still while the run queues for a slot that it has lent."""
+        """Return the time on the run's clock, which pauses while the run queues to reclaim a lent slot."""
         return (self._loop.time() if self._queued_at is None else self._queued_at) - self._queued_s
 
     def left_s(self, ends_at: float) -> float:
-        """Return the seconds to wait before the run's clock can show `ends_at`, or 0 if it does."""
+        """Return the seconds to wait before the run's clock can reach `ends_at`, or 0 if it has reached it."""
         left_s = ends_at - self.time()
         return max(left_s, _LOOK_S) if self._queued_at is not None or left_s > _TICK_S else 0.0
 
@@ -120,12 +127,12 @@ class Holding:
         self._held.append(slots)
 
     def take_now(self, slots: Slots) -> None:
-        """Take one of the slots, even beyond their number."""
+        """Take one of the slots without waiting, even beyond the limit."""
         slots.taken += 1
         self._held.append(slots)
 
     def give_back(self, slots: Slots) -> None:
-        """Give one of the slots back before the run's end, if the run has one."""
+        """Release the run's slot of one limit before the run's end, if the run holds or has lent one."""
         if slots in self._held:
             self._held.remove(slots)
             slots.give_back()
@@ -134,7 +141,7 @@ class Holding:
             slots.lent -= 1
 
     def release(self, _: object = None) -> None:
-        """Give all slots back: now, or when the blocked thread ends."""
+        """Release all slots: now, or when `blocked` resolves."""
         if self.blocked is not None and not self.blocked.done():
             self.blocked.add_done_callback(self.release)
             return
@@ -146,7 +153,7 @@ class Holding:
 
     @contextlib.asynccontextmanager
     async def lend(self) -> AsyncIterator[None]:
-        """Lend the slots for the block. On another thread than the loop's, the block's end blocks that thread."""
+        """Lend the slots during the block. Off the loop's thread, leaving the block blocks until they are reclaimed."""
         is_on_loop = asyncio._get_running_loop() is self._loop
         if is_on_loop:
             self._lend()
@@ -177,6 +184,7 @@ class Holding:
                 slots.on_lend()
 
     async def _reclaim(self, may_wait: bool) -> None:
+        """End one wait, and take the lent slots back if it was the last."""
         self._waits -= 1
         while self._lent and not self._waits:
             slots = self._lent.pop(0)
@@ -194,7 +202,7 @@ class Holding:
             finally:
                 self._queued_at = None
                 self._queued_s += self._loop.time() - queued_at
-                if self._is_released:  # the wait was in a task that the run has left behind
+                if self._is_released:  # the wait was in an asyncio task that has outlived the run
                     self.release()
                 elif self._waits:  # another wait has begun meanwhile
                     self._waits -= 1
@@ -202,7 +210,7 @@ class Holding:
 
 
 class RunTimeout:
-    """Calls `on_end` after `seconds` on the clock of `holding`, or of the loop without one."""
+    """A timer that calls `on_end` after `seconds` on the run's clock, or on the loop's clock without `holding`."""
 
     __slots__ = ("_handle",)
 

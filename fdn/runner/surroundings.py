@@ -1,4 +1,8 @@
-"""The surroundings of a user's function in every place: hooks, clean-up, and the check for a dropped coroutine."""
+"""The wrapping of every user function: `on_run` hooks, Django's cleanup, and the check for dropped coroutines.
+
+It applies alike on the loop, on threads and in worker processes. A *dropped* coroutine is a coroutine of fdn that a
+plain `def` has created and never awaited. Its work never happens, so the run fails with an error.
+"""
 
 import contextlib
 import contextvars
@@ -31,11 +35,14 @@ __all__ = (
 _log = logging.getLogger(__name__)
 Hooks: TypeAlias = Sequence[Callable[[FunctionRun], Any]]
 _NODE_MODULES: Final = ("fdn.node", "fdn.sync.node")
-# The name of the last coroutine of fdn that the running code has dropped. Each drop sets a new tuple.
+# The name of the last coroutine of fdn that the running code has dropped. Each drop sets a new tuple, so that a
+# comparison by identity detects it.
 _dropped_var: Final = contextvars.ContextVar[tuple[str] | None]("fdn_dropped", default=None)
 
 
 class _HookStack(contextlib.ExitStack):
+    """The entered hooks of one run. A hook sees the run's exception, but cannot suppress it."""
+
     run: FunctionRun
 
     def __exit__(self, *exception: Any) -> None:
@@ -50,7 +57,7 @@ class _HookStack(contextlib.ExitStack):
 
 
 def node_classes() -> list[type]:
-    """Return `fdn.Node` and `fdn.sync.Node`, as far as they are imported. An annotation imports its class."""
+    """Return those of `fdn.Node` and `fdn.sync.Node` that are imported. No annotation can name the others."""
     return [kind for name in _NODE_MODULES if (kind := getattr(sys.modules.get(name), "Node", None)) is not None]
 
 
@@ -61,7 +68,7 @@ def wraps_async(function: Callable[..., Any]) -> bool:
 
 
 def entered(hooks: Hooks, run: FunctionRun, call: tuple[Any, ...] | None = None) -> _HookStack:
-    """Enter the hooks, the first outermost, and return the block that leaves them.
+    """Enter the hooks, the first outermost, and return the context manager that exits them.
 
     Args:
         call: The function with its positional and keyword arguments.
@@ -86,7 +93,7 @@ def entered(hooks: Hooks, run: FunctionRun, call: tuple[Any, ...] | None = None)
 
 
 def show_to_hooks(hooks: Hooks, run: FunctionRun | None, error: Error) -> None:
-    """Enter the hooks once more, and raise at their `yield` an error that has ended a run from outside."""
+    """Report an error that has ended a run from outside: enter the hooks again, and raise it at their `yield`."""
     if not hooks or run is None:
         return
 
@@ -110,10 +117,12 @@ def bad_hook(hook: Callable[..., Any], fault: str) -> ConfigError:
 def call_surrounded(
     hooks: Hooks, run: FunctionRun, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> Any:
-    """Call a function inside the hooks. Await a returned coroutine in the same context: it leaves the hooks.
+    """Call a function inside the hooks.
+
+    The caller must await a returned coroutine in the same context, because that coroutine exits the hooks.
 
     Raises:
-        Error: A plain function has dropped a coroutine of the node. Whatever the function raises.
+        Error: A plain function has dropped a coroutine of the node. The function's own exceptions propagate.
     """
     if not hooks:
         return _call_checked(run, function, args, kwargs)
@@ -148,6 +157,7 @@ async def _finish(stack: _HookStack, coroutine: Coroutine[Any, Any, Any]) -> Any
 def _call_checked(
     run: FunctionRun, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> Any:
+    """Call a function, and raise `Error` if it has dropped a coroutine of fdn."""
     before = _dropped_var.get()
     result = function(*args, **kwargs)
     if (dropped := _dropped_var.get()) is None or dropped is before:
@@ -162,15 +172,16 @@ def _call_checked(
 
 
 def _on_never_awaited(warn: Callable[[Any], None], coroutine: Any) -> None:
-    """Note a coroutine of fdn that its last reference has left unstarted, in the context of the code that did it."""
+    """Record a coroutine of fdn that is freed unawaited, in the context of the code that has dropped it."""
     frame = coroutine.cr_frame
     is_own = frame is not None and str(frame.f_globals.get("__name__")).startswith("fdn.")
-    if is_own and not gc.is_finalized(coroutine):  # the garbage collector works in the context of any other run
+    # the cyclic garbage collector may run in the context of an unrelated run
+    if is_own and not gc.is_finalized(coroutine):
         _dropped_var.set((f"{coroutine.__name__.lstrip('_')}()",))
     warn(coroutine)
 
 
-# CPython calls this function for its warning "was never awaited". It costs nothing until then, and it tells a dropped
-# coroutine from one that waits in `run_coroutine_threadsafe`.
+# CPython calls this function for its warning "was never awaited". Patching it costs nothing until then. It also
+# distinguishes a dropped coroutine from one that waits in `run_coroutine_threadsafe`.
 if (_warn := getattr(warnings, "_warn_unawaited_coroutine", None)) is not None:
     vars(warnings)["_warn_unawaited_coroutine"] = functools.partial(_on_never_awaited, _warn)

@@ -1,4 +1,4 @@
-"""One call on a thread, which can be interrupted, and shows as a problem if it outlives its run."""
+"""One interruptible call on a thread, and the problem report for a thread that outlives its run."""
 
 import asyncio
 import contextlib
@@ -15,7 +15,7 @@ from fdn.values.units import format_duration
 
 __all__ = ("GRACE_S", "ThreadRun", "blocked_problems")
 
-GRACE_S: Final = 1.0  # for a thread to end after its run
+GRACE_S: Final = 1.0  # how long a thread may take to end after its run has timed out or was cancelled
 _FRAMES_MAX: Final = 8
 
 
@@ -24,7 +24,7 @@ class _Interrupted(BaseException):
 
 
 class ThreadRun:
-    """Made on the loop, and called once on a thread.
+    """One call of a function on a thread. Create it on the loop, and call it once on the thread.
 
     Attributes:
         ended: Resolves when the call has really ended.
@@ -92,12 +92,13 @@ class ThreadRun:
         """Return the result of the ended call, or raise its error."""
         error, self._error = self._error, None
         if isinstance(error, StopIteration | GeneratorExit | SystemExit | KeyboardInterrupt):
-            raise RuntimeError(f"the function raised {error!r}") from error  # each would end the wrong code
+            # re-raising one of these would end the awaiting code, or the loop
+            raise RuntimeError(f"the function raised {error!r}") from error
         try:
             if error is not None:
                 raise error
         finally:
-            del error  # the traceback holds this frame
+            del error  # break the reference cycle: the traceback holds this frame
         return self._result
 
     def stack(self) -> str:
@@ -114,7 +115,7 @@ class ThreadRun:
 
 
 def blocked_problems(abandoned: Collection[ThreadRun], node: str) -> Iterator[Problem]:
-    """Report the calls that go on `GRACE_S` after their runs, by name."""
+    """Yield one problem for each name whose threads still run `GRACE_S` after they were abandoned."""
     now, by_name = asyncio.get_running_loop().time(), dict[str, list[ThreadRun]]()
     for call in sorted(abandoned, key=lambda it: it.abandoned_at):
         if now - call.abandoned_at >= GRACE_S:
@@ -135,7 +136,7 @@ def blocked_problems(abandoned: Collection[ThreadRun], node: str) -> Iterator[Pr
 
 
 def _absorb_interrupt() -> None:
-    """Take an undelivered interrupt of this thread, which must not hit its next call.
+    """Consume a pending interrupt of this thread, so that it cannot hit the thread's next call.
 
     Withdrawing it would leave CPython 3.11 expecting one for ever. Under a debugger, every thread would then spin.
     """

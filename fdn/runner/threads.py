@@ -1,4 +1,4 @@
-"""Threads that run handlers: begun when they are needed, kept for the next, and never waited for at the end."""
+"""A thread pool for handlers: threads start on demand, are reused, and are never joined at exit."""
 
 import queue
 import threading
@@ -10,7 +10,10 @@ _Act = Callable[[], object]
 
 
 class _ParentOfLastingThreads(threading.Thread):
-    """A daemon thread whose own code sees an ordinary thread, because each thread that it starts inherits that flag."""
+    """A daemon thread that appears as a non-daemon to its own code.
+
+    A new thread inherits `daemon` from its creator. So the threads that a handler starts are not killed at exit.
+    """
 
     _is_running = False
 
@@ -29,8 +32,8 @@ class WorkerThreads:
     The threads are daemons, so a blocked handler does not keep the process alive.
 
     Args:
-        name: Of the threads.
-        starts_daemons: Whether a thread that an act starts is a daemon by default, and so is cut off at the exit.
+        name: The prefix of the threads' names.
+        starts_daemons: Whether a thread that a job starts is a daemon by default, and so is killed at exit.
     """
 
     def __init__(self, name: str, *, starts_daemons: bool = True) -> None:
@@ -44,11 +47,11 @@ class WorkerThreads:
 
     @property
     def threads(self) -> int:
-        """Threads begun so far."""
+        """The number of threads started so far."""
         return self._threads
 
     def submit(self, act: _Act, then: _Act | None = None) -> None:
-        """Run `act` on a thread of its own, and `then` when that thread counts as idle. Neither may raise."""
+        """Run `act` on an idle or new thread, and then `then` once that thread counts as idle. Neither may raise."""
         with self._lock:
             self._acts.put((act, then))
             if self._idle:
@@ -58,7 +61,7 @@ class WorkerThreads:
             self._kind(target=self._work, name=f"{self._name}-{self._threads}", daemon=True).start()
 
     def end(self) -> None:
-        """No further acts: each thread ends when it has finished its own. Idempotent."""
+        """Let each thread end after the submitted jobs. Submit no job afterwards. Idempotent."""
         with self._lock:
             if not self._ended:
                 self._ended = True

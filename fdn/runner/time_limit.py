@@ -1,4 +1,4 @@
-"""`handler_timeout=`: the time limit of one run of a handler, on an event loop or on a blocking class's thread."""
+"""`handler_timeout=`: the time limit of one run of a handler, on an event loop or on a thread of `fdn.sync`."""
 
 import asyncio
 import concurrent.futures
@@ -18,7 +18,7 @@ from fdn.values.units import format_duration
 
 __all__ = ("can_be_cancelled", "limit_of", "limited", "limited_on_thread", "overdue")
 
-_OVERDUE_THREADS_MAX: Final = 32  # of one handler; a further run waits for one of them
+_OVERDUE_THREADS_MAX: Final = 32  # timed-out threads per handler; a further run waits until one of them ends
 _END: Final = object()
 
 
@@ -70,7 +70,7 @@ def limited(what: str, handler: Callable[..., Any], seconds: float | None) -> Ca
         except TimeoutError as error:
             if not limit.expired():
                 raise
-            raise overdue(what, seconds) from error  # whose cause shows where the handler waited
+            raise overdue(what, seconds) from error  # the cause shows where the handler waited
 
     async def awaited(*args: Any, **kwargs: Any) -> Any:
         async with until(asyncio.get_running_loop().time() + seconds):
@@ -95,12 +95,16 @@ def limited(what: str, handler: Callable[..., Any], seconds: float | None) -> Ca
 def limited_on_thread(
     what: str, handler: Callable[..., Any], seconds: float | None, concurrency: int
 ) -> Callable[..., Any]:
-    """Return a blocking handler that raises `WorkerTimeout` after `seconds`. Its code goes on, on its own thread."""
+    """Return a blocking handler that raises `WorkerTimeout` after `seconds`.
+
+    The handler runs on a thread of its own, and continues there after the timeout.
+    """
     if seconds is None or can_be_cancelled(handler):  # the caller refuses an `async def`
         return handler
     threads = threading.Semaphore(max(1, concurrency) + _OVERDUE_THREADS_MAX)
 
     def aside(context: contextvars.Context, ends_at: float, step: Callable[[], Any]) -> Any:
+        """Run `step` on a new thread, and wait for its result until `ends_at`. The caller has acquired `threads`."""
         outcome: concurrent.futures.Future[Any] = concurrent.futures.Future()
 
         def run() -> None:
@@ -131,12 +135,13 @@ def limited_on_thread(
 
 
 def _function_of(handler: Any) -> Any:
-    """Return what holds a handler's signature: an object has it in `__call__`."""
+    """Return the callable that holds a handler's signature: the handler itself, or an object's `__call__`."""
     is_function = inspect.isroutine(handler) or isinstance(handler, functools.partial) or not callable(handler)
     return handler if is_function else handler.__call__
 
 
 def _layers(handler: Callable[..., Any]) -> tuple[Any, Any]:
+    """Return a handler's function, and the innermost function that its decorators wrap."""
     return (function := _function_of(handler)), inspect.unwrap(function)
 
 

@@ -1,4 +1,7 @@
-"""A function gets its own copy of its arguments. Decoding and pickling make one; `own_copies` serves the other ways."""
+"""Deep copies of arguments, so that a function cannot change its caller's objects.
+
+Decoding and pickling make a copy anyway. `own_copies` is for the paths that do neither.
+"""
 
 import copy
 from collections.abc import Mapping
@@ -16,10 +19,11 @@ def own_copies(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _copy(value: Any, memo: dict[int, Any]) -> Any:
+    """Return a deep copy of a value, or the value itself if it cannot be copied."""
     if type(value) is memoryview:
         return value if value.readonly else memoryview(bytearray(value)).cast(value.format, value.shape)  # type: ignore[call-overload]
     try:
         return copy.deepcopy(value, memo)
     except Exception:  # such as a model with a lock in a private field
-        memo.clear()  # it holds the unfinished copy
+        memo.clear()  # the memo holds the unfinished copy
         return value

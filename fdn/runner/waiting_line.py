@@ -1,4 +1,4 @@
-"""Finds the lines of the application at which a handler waits."""
+"""Finds the application's source lines at which a handler is suspended or blocked, for problem reports."""
 
 import asyncio
 import sys
@@ -14,14 +14,15 @@ from fdn.runtime.diagnostics.inspection import await_chain
 __all__ = ("waiting_line",)
 
 _FRAMES_MAX: Final = 4  # the outermost frames are the user's, and the innermost frame is the one that waits
-_AWAIT_THREADS: Final = (Place._outcome.__code__, on_thread.__code__)  # their `call` knows the thread
+# these await a thread; their local `call` has its id
+_AWAIT_THREADS: Final = (Place._outcome.__code__, on_thread.__code__)
 
 
 def waiting_line(runner: "asyncio.Task[Any] | int") -> str:
     """Describe the application's frames of a task or a thread, outermost first. Empty if it has none.
 
     Args:
-        runner: A task, or the id of a thread. Only a task's own loop may ask for that task.
+        runner: A task, or the id of a thread. A task may be inspected only on its own loop.
     """
     frames = _frames_of_thread(runner) if isinstance(runner, int) else _frames_of_task(runner)
     shown = [f"{it.f_code.co_qualname} ({it.f_code.co_filename}:{it.f_lineno})" for it in frames if _is_users(it)]

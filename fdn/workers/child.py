@@ -1,7 +1,12 @@
-"""A worker process: it runs one call at a time, and forwards logs, metrics and the node's verbs to its node.
+"""The code of a worker process: it runs one call at a time, and forwards logs, metrics and API calls to its node.
 
-The node sends the pool's function first, and then a `WorkerCall` for each piece of work. The worker answers each
-message with `("result", value)` or `("error", exception)`. Meanwhile it may send `log`, `tell`, `ask` and `code`.
+The node sends the pool's function first, and then a `WorkerCall` for each call. The worker replies to each message with
+`("result", value)` or `("error", exception)`. Meanwhile it may send:
+
+- `log`: a log record.
+- `tell`: a batch of one-way method calls on objects in the node's process, such as metrics.
+- `ask`: one such method call, whose result the worker waits for.
+- `code`: the source of an application module that the worker has imported before the node.
 """
 
 import asyncio
@@ -39,13 +44,18 @@ __all__ = (
     "work",
 )
 
-PARENT_KEY: Final = 0  # names the worker's `WorkerProcess` in a request; no lent object has this id
-_BATCH_MAX: Final = 512  # changes of metrics in one message
+PARENT_KEY: Final = 0  # the key of the worker's `WorkerProcess` in a request; no proxied object has this id
+_BATCH_MAX: Final = 512  # metric updates in one message
 _BATCH_S: Final = 0.1
 
 
 class WorkerCall(NamedTuple):
-    """One piece of work. A `function` of None means the pool's function."""
+    """One call for a worker process.
+
+    Attributes:
+        function: The function, or None for the pool's function.
+        levels: The node's log levels by logger name.
+    """
 
     function: Callable[..., Any] | None
     arguments: Sequence[Any]
@@ -84,7 +94,7 @@ class _NodeLink(logging.Handler):
             self.handleError(record)
 
     def tell(self, key: int, method: str, arguments: Sequence[Any], *, at_once: bool = False) -> None:
-        """Call a method of an object in the node's process, without waiting."""
+        """Call a method of an object in the node's process, without waiting. Calls are batched unless `at_once`."""
         self._told.append((key, method, arguments))
         if at_once or len(self._told) >= _BATCH_MAX or time.monotonic() - self._told_at > _BATCH_S:
             self.flush()
@@ -118,7 +128,7 @@ _link: _NodeLink
 
 
 class CallbackProxy:
-    """A `Callback` inside a worker."""
+    """The proxy of a `Callback` inside a worker."""
 
     def __init__(self, key: int) -> None:
         self._key = key
@@ -129,7 +139,7 @@ class CallbackProxy:
 
 
 class MetricProxy:
-    """`node.metrics`, a family or a metric inside a worker. Changes travel to the node in batches."""
+    """The proxy of `node.metrics`, a family or a metric inside a worker. Updates travel to the node in batches."""
 
     def __init__(self, key: int) -> None:
         self._key = key
@@ -143,7 +153,7 @@ class MetricProxy:
         raise AttributeError(f"a metric in a worker process has no {name!r}")
 
     def read(self) -> Any:
-        """Return the node's value."""
+        """Return the metric's value from the node."""
         return _link.ask(self._key, "read")
 
     @contextlib.contextmanager
@@ -177,7 +187,7 @@ class NodeProxy:
         )
 
     def _act(self, path: str, /, *arguments: Any, **keywords: Any) -> Any:
-        """Let the node call a member such as `kv.get`, with this worker's trace, deadline and headers."""
+        """Let the node call an API method such as `kv.get`, with this worker's trace, deadline and headers."""
         return _link.ask(self._key, "_act_for_worker", plain_scope(), is_waiting_var.get(), path, arguments, keywords)
 
     def _send(self, verb: str, /, *arguments: Any, **keywords: Any) -> Any:
@@ -198,6 +208,7 @@ class _CallRunner:
         self._loop = asyncio.Runner()
 
     def load(self, buffers: Sequence[bytes | memoryview]) -> None:
+        """Unpickle the pool's function, and redirect all logging to the node."""
         try:
             self._function = loads(buffers)
         except Exception as error:
@@ -211,6 +222,7 @@ class _CallRunner:
         logging.root.handlers = [_link]
 
     def call(self, buffers: Sequence[bytes | memoryview]) -> Any:
+        """Unpickle and run one `WorkerCall`, with its scope and the node's clock and log levels."""
         function, arguments, keywords, scope, offset_s, levels = loads(buffers)
         if levels != self._levels:
             for name in self._levels | levels:
@@ -218,13 +230,13 @@ class _CallRunner:
             self._levels = levels
         scope_var.set(scope)
         clock_var.set(lambda: time.monotonic() + offset_s)
-        context = contextvars.copy_context()  # a hook that the call has entered leaves in the coroutine
+        context = contextvars.copy_context()  # shared, because the coroutine exits the hooks that the call has entered
         result = context.run(self._function if function is None else function, *arguments, **keywords)
         return self._loop.run(result, context=context) if inspect.iscoroutine(result) else result
 
 
 def work(pipe: WorkerPipe) -> None:
-    """Answer the node's messages until it closes the socket."""
+    """Serve the node's messages until it closes the socket."""
     global _link
     _link, runner = _NodeLink(pipe), _CallRunner()
     PINNED.report = _link.report_import
@@ -260,6 +272,7 @@ def flush_output() -> None:
 
 
 def _answer(step: Callable[..., Any], buffers: Sequence[bytes | memoryview]) -> list[bytes | memoryview]:
+    """Run one step, and return the pickled reply with its result or error."""
     try:
         result = step(buffers)
     except BaseException as error:

@@ -26,11 +26,13 @@ _log = logging.getLogger("fdn.workers")
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 Job = tuple[Callable[..., Any], Sequence[Any], Mapping[str, Any]]
-# Work takes the function that marks its future as running.
+# A unit of work. Its argument marks the future as running, and returns False if the future was cancelled.
 Work = Callable[[Callable[[], bool]], Coroutine[Any, Any, Any]]
 
 
 class _ExecutorFuture(concurrent.futures.Future[_T]):
+    """A future that refuses to block the node's loop, and keeps its done callbacks off that loop."""
+
     def __init__(self, executor: "NodeExecutor") -> None:
         super().__init__()
         self._executor = executor
@@ -45,7 +47,7 @@ class _ExecutorFuture(concurrent.futures.Future[_T]):
 
 
 class NodeExecutor(concurrent.futures.Executor):
-    """An executor for any thread. `fdn.Node.executor` describes it."""
+    """An executor that any thread may use. `fdn.Node.executor` documents it. Without `pool`, it uses the cluster."""
 
     def __init__(self, node: "Node", pool: "WorkerPool | None") -> None:
         self._node, self._pool = node, pool
@@ -55,7 +57,7 @@ class NodeExecutor(concurrent.futures.Executor):
         self._tasks: dict[concurrent.futures.Future[Any], asyncio.Task[None] | None] = {}
         self._lock = threading.Lock()
         self._is_shut = False
-        # One thread runs the callbacks in order, as in a `ProcessPoolExecutor`. It ends when none is left.
+        # One thread runs the callbacks in order, as in a `ProcessPoolExecutor`. It ends when no callback is left.
         self._callbacks: collections.deque[Callable[[], object]] = collections.deque()
         self._callback_thread: threading.Thread | None = None
         self._settled = threading.Condition(self._lock)
@@ -120,7 +122,7 @@ class NodeExecutor(concurrent.futures.Executor):
         return self._callback_thread is None and all(future.cancelled() for future in self._tasks)
 
     def _call_back(self, callback: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
-        """Run a future's callback here, unless this is the node's loop."""
+        """Run a future's callback on the current thread, or on the callback thread if this is the node's loop."""
         if threading.get_ident() != self._thread:
             callback(future)
             return
@@ -144,6 +146,7 @@ class NodeExecutor(concurrent.futures.Executor):
                 _log.exception("a done callback of an executor's future failed")
 
     def _check_thread(self) -> None:
+        """Raise `Error` on the node's loop, where a blocking wait would deadlock."""
         if threading.get_ident() == self._thread:
             raise Error(
                 "waiting for an executor on the node's own loop would wait for itself",
@@ -160,6 +163,7 @@ class NodeExecutor(concurrent.futures.Executor):
         return future
 
     def _begin(self, future: concurrent.futures.Future[Any], work: Work) -> None:
+        """Start a future's work as a task on the node's loop, and resolve the future when the task ends."""
         begin = functools.cache(future.set_running_or_notify_cancel)
 
         def settle(task: "asyncio.Task[Any]") -> None:

@@ -1,4 +1,4 @@
-"""The orderly end of a worker: its threads finish, its exit handlers run, and its files are flushed."""
+"""The orderly exit of a worker process: its threads finish, its exit handlers run, and its files are flushed."""
 
 import atexit
 import gc
@@ -14,16 +14,16 @@ from fdn.workers.imports import open_descriptors
 
 __all__ = ("WorkerExit", "guard_deletions")
 
-_DELETIONS: Final = ("os.remove", "os.rmdir", "shutil.rmtree")  # audit events with a path and a folder's descriptor
+_DELETIONS: Final = ("os.remove", "os.rmdir", "shutil.rmtree")  # audit events whose arguments are a path and a `dir_fd`
 _STANDARD_STREAMS: Final = {0, 1, 2}
 
 
 class _SharedPathError(PermissionError):
-    """An exit handler would delete what the node or other workers may use."""
+    """An exit handler has tried to delete a path that the node or other workers may use."""
 
 
 class WorkerExit:
-    """Ends a worker through Python's own exit. Make it before any import, so that its handler runs last."""
+    """Ends a worker through Python's normal exit. Create it before any import, so that its exit handler runs last."""
 
     def __init__(self) -> None:
         self._descriptor: int | None = None
@@ -41,13 +41,17 @@ class WorkerExit:
         sys.exit(0)
 
     def _abandon_threads(self) -> None:
+        """Run the exit handlers and exit without waiting for the threads, unless the main thread runs the handlers."""
         if self._handlers.acquire(blocking=False):
             atexit.unregister(self._handlers.acquire)
             atexit._run_exitfuncs()
             os._exit(0)
 
     def _skip_teardown(self) -> None:
-        """The interpreter's teardown copies every shared page, and only open files need it."""
+        """Exit without the interpreter's teardown, unless a file is still open.
+
+        The teardown would copy every page that is shared with the forkserver, and only open files need it.
+        """
         if self._descriptor is not None:
             flush_output()
             if open_descriptors() <= {self._descriptor, *_STANDARD_STREAMS}:
@@ -56,7 +60,11 @@ class WorkerExit:
 
 
 def guard_deletions(made: Collection[str]) -> None:
-    """From now on, refuse to delete paths outside `made`. The node has registered the same exit handlers."""
+    """Make every later deletion of a path outside `made` fail quietly.
+
+    The node has imported the same modules, and so has registered the same exit handlers. This process must not delete
+    the files that the node still uses.
+    """
 
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
         if event in _DELETIONS and arguments[-1] in (None, -1):  # `rmtree` names its entries by descriptor

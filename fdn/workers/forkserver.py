@@ -1,4 +1,8 @@
-"""The node's side of the forkserver. All pools of one event loop share a server, which ends with the last pool."""
+"""The node's side of the forkserver, which is the process that preloads modules and forks the workers.
+
+All pools of one event loop share a forkserver, which ends with the last pool. `fdn.workers.server` is its code. Only
+one fork request is outstanding at a time, and it is sent again if the forkserver restarts itself.
+"""
 
 import asyncio
 import contextlib
@@ -23,9 +27,9 @@ from fdn.workers.site import worker_site
 
 __all__ = ("ForkServer",)
 
-_DJANGO_PROJECT: Final = "fdn.django.whole_project"  # no module with a model can be imported before it
+_DJANGO_PROJECT: Final = "fdn.django.whole_project"  # it must be imported before any module with a model
 _log = logging.getLogger("fdn.workers")
-# Each worker takes one core. A variable that the user has set wins.
+# Limit numeric libraries to one thread, because each worker takes one core. A variable that the user has set wins.
 _ONE_THREAD: Final = dict.fromkeys(
     (
         *("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "BLIS_NUM_THREADS", "VECLIB_MAXIMUM_THREADS"),
@@ -42,7 +46,7 @@ _servers: dict[asyncio.AbstractEventLoop, "ForkServer"] = {}
 
 
 class ForkServer:
-    """Starts workers, and reports their ends. A server that has died is replaced for the next worker."""
+    """Starts worker processes, and reports their exits. A dead forkserver is replaced at the next fork."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -52,7 +56,8 @@ class ForkServer:
         self._reports: dict[int, Callable[[int, int | None], None]] = {}
         self._ordering = asyncio.Lock()
         self._forked: asyncio.Future[None] | None = None
-        self._order: tuple[ForkOrder, socket.socket] | None = None  # until the server has answered it
+        # the outstanding request, and the worker's end of its socket
+        self._order: tuple[ForkOrder, socket.socket] | None = None
         self._unsafe: dict[str, UnsafeImport] = {}
         self._code: dict[str, ModuleSource] = {}  # replaced at each change, so that identity tells its version
         self._sent_code: object = None
@@ -86,12 +91,12 @@ class ForkServer:
         return self._code
 
     def keep(self, source: ModuleSource) -> None:
-        """Give all workers the version of a module that one worker has imported, unless the node has its own."""
+        """Pin the version of a module that one worker has imported for all workers, unless a version is known."""
         if source.name not in self._code:
             self._code = self._code | {source.name: source}
 
     async def fork(self, modules: Collection[str], report: Callable[[int, int | None], None]) -> WorkerPipe:
-        """Order a worker that has `modules` imported, and return the connection to it.
+        """Request a worker that has `modules` imported, and return the connection to it.
 
         Args:
             modules: Names of modules to preload.
@@ -99,7 +104,7 @@ class ForkServer:
         """
         self._guard.check()
         async with self._ordering:
-            if self._forked is not None and not self._forked.done():  # one order at a time fits the socket's buffer
+            if self._forked is not None and not self._forked.done():  # the socket's buffer holds only one request
                 await asyncio.shield(self._forked)
             if not self._users:
                 raise Cancelled("the worker processes have stopped", hint="their node is stopping")
@@ -138,6 +143,7 @@ class ForkServer:
         )
 
     def _send_order(self) -> None:
+        """Send the outstanding request, after the application's sources if those have changed."""
         assert self._running is not None
         assert self._order is not None
         pipe = self._running[1]
@@ -156,7 +162,8 @@ class ForkServer:
             on_failure.enter_context(ours)
             process = subprocess.Popen(
                 [sys.executable, "-c", _PROGRAM, str(theirs.fileno()), str(os.getpid()), "", *LOADED.search_path()],
-                stdin=None if "_FDN_INPUT" in os.environ else subprocess.DEVNULL,  # `--reload` lends it to a debugger
+                # `--reload` provides stdin for a debugger
+                stdin=None if "_FDN_INPUT" in os.environ else subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
                 env=_ONE_THREAD | dict(os.environ),
                 start_new_session=True,  # Ctrl-C reaches only the node, which lets running work finish
@@ -181,6 +188,7 @@ class ForkServer:
             self._stop()
 
     def _on_restart(self, restart: ServerRestart) -> None:
+        """Record the imports that the restarted forkserver cannot share, and send the outstanding request again."""
         for name, found in restart.unsafe.items():
             text = f"each worker process imports {name} itself, because its import leaves {found.leftover.kind}"
             if found.shared:
@@ -199,6 +207,7 @@ class ForkServer:
         settle(self._forked)
 
     def _stop(self) -> None:
+        """Kill the forkserver, and report all its workers as ended."""
         if self._running is None:
             return
         (process, pipe), self._running = self._running, None
@@ -211,7 +220,10 @@ class ForkServer:
             self._reports.popitem()[1](0, code)
 
     def _disown(self) -> None:
-        """In a forked child: let go of the socket, whose end tells the server that the node is gone."""
+        """In a forked child, close the inherited socket.
+
+        Otherwise the forkserver would not see EOF at the node's end.
+        """
         _servers.clear()
         if self._running is not None:
             self._running[1].socket.close()

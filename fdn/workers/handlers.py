@@ -1,4 +1,7 @@
-"""Handlers that run in a pool. The node serves an `async def` with the handler's signature, which awaits the pool."""
+"""Handlers that run in a pool. The node serves a stub: an `async def` with the same signature that awaits the pool.
+
+A *chunk* is a batch of calls from `node.map` or an executor, which one worker runs in sequence.
+"""
 
 import asyncio
 import functools
@@ -19,10 +22,11 @@ from fdn.workers.limits import PoolLimits
 
 __all__ = ("ChunkOutcome", "PooledTarget")
 
-_CHUNK_S_MAX: Final = 1.0  # a chunk that takes longer returns what it has, and the caller spreads the rest
+# a chunk that takes longer returns its results so far, and the caller resends the other calls
+_CHUNK_S_MAX: Final = 1.0
 
 Call = tuple[Sequence[Any], Mapping[str, Any]]
-ChunkOutcome = tuple[list[Any], dict[int, dict[str, Any]], float]  # results, errors by place, and seconds
+ChunkOutcome = tuple[list[Any], dict[int, dict[str, Any]], float]  # results, errors by index, and seconds
 
 
 class _Functions:
@@ -53,9 +57,9 @@ class PooledTarget:
         name: The name in messages.
         target: The function, class or instance.
         limits: The pool's options. Without processes and threads, only chunks of an `async def` can run.
-        injected: The values that a constructor may ask for, by annotation.
+        injected: The values that can be injected into a constructor, by annotation.
         runner: The node's runner.
-        about: What hooks are told of the target's runs.
+        about: The description of the target's runs for the hooks.
 
     Attributes:
         functions: The functions by method name, for their signatures. A plain function has the empty name.
@@ -91,14 +95,14 @@ class PooledTarget:
             self.pool = Place(runner, name, threads=limits.threads, pool=options, function=self._run)
 
     def front(self) -> Any:
-        """Return the function or object that the node serves in the target's place."""
+        """Return the stub function or object that the node serves instead of the target."""
         fronts = {method: self._front(method, function) for method, function in self.functions.items()}
         if "" in fronts:
             return fronts[""]
         return type(self.name, (), {method: staticmethod(front) for method, front in fronts.items()})()
 
     async def run_chunk(self, method: str, calls: Sequence[Call]) -> ChunkOutcome:
-        """Run the first calls of a chunk, or all of them."""
+        """Run the calls of a chunk in order. Stop early after `_CHUNK_S_MAX`."""
         if self.pool is None:
             async with asyncio.timeout(self.limits.timeout):
                 return await _run_async_chunk(self.functions[method], calls)

@@ -1,4 +1,4 @@
-"""All pools of one node: those of its services, subscriptions, mapped tasks and local executors."""
+"""The registry of one node's pools: those of its services, subscriptions, mapped tasks and local executors."""
 
 import asyncio
 import functools
@@ -24,8 +24,8 @@ class PoolHost:
     """Creates, finds and closes a node's pools.
 
     Args:
-        injected: The values that functions may ask for, by annotation.
-        keep: Keeps a task until its end.
+        injected: The values that can be injected into functions, by annotation.
+        keep: Keeps a reference to an asyncio task until it ends.
         runner: The node's runner.
     """
 
@@ -78,7 +78,11 @@ class PoolHost:
             await self._close(service.pool)
 
     def function(self, name: str, task: Any) -> MappedFunction | None:
-        """Return the service's method with this name, or else the function of `task`, a definition or None."""
+        """Return the function for `node.map`: the pooled service method `name`, or else the function of `task`.
+
+        Args:
+            task: The definition of the task with this name, or None.
+        """
         if name not in self._functions:
             for service, method in ((name, ""), name.rpartition(".")[::2]):
                 if service in self._services and method in self._services[service].functions:
@@ -122,7 +126,7 @@ class PoolHost:
             limits = limits._replace(threads=limits.threads or task.slots or cores())
         supplied = dict(self._injected)
         for kind in task.signature.supplied.values():
-            if hasattr(kind, "progress"):  # `fdn.TaskContext`; a mapped call has no record that takes its progress
+            if hasattr(kind, "progress"):  # `fdn.TaskContext`; a mapped call has no stored task to record its progress
                 supplied[kind] = kind("", task.name)
         return MappedFunction(
             self.pooled(task.name, task.function, limits, FunctionRun("task", task.name)),

@@ -1,4 +1,9 @@
-"""Imports modules for workers, and finds what an import has left that forked workers must share, or must not."""
+"""Imports modules for workers, and detects the side effects that make an import unsafe to share by forking.
+
+Forked workers must not share a thread, connection, random generator or temporary file that an import has created. Such
+an object is a *leftover*. Other objects, such as the locks and queues of `multiprocessing`, are meant for all workers
+and must stay shared.
+"""
 
 import _thread
 import contextlib
@@ -41,7 +46,7 @@ class Leftover(NamedTuple):
 
 
 class ImportWatch:
-    """Imports modules once, and compares the process before and after.
+    """Imports modules once, and compares the state of the process before and after.
 
     Attributes:
         made: The folders and the exclusively created files that the imports have made.
@@ -56,7 +61,7 @@ class ImportWatch:
         self._id_place = ""
 
     def run(self, modules: Mapping[str, str | None]) -> None:
-        """Import modules, each given with its file. A worker repeats a failed import, and reports the error."""
+        """Import modules, each given with its file. A failure is ignored: the worker retries, and reports the error."""
         with contextlib.ExitStack() as stack:
             for owner, name in _ENTROPY:
                 stack.enter_context(_observed(owner, name, self._on_entropy))
@@ -70,12 +75,12 @@ class ImportWatch:
                     _import(name, file)
 
     def shared(self) -> str:
-        """Return the name of an object that the imports have made for all workers, or empty."""
+        """Return the name of an object that the imports have made for all workers to share, or empty."""
         made = [*_process_shared(gc.get_objects()), *self._files.still_open]
         return self._name_of(made) if made else ""
 
     def leftover(self) -> Leftover | None:
-        """Return what the imports have left that workers must not share. It ignores frozen objects."""
+        """Return an object from the imports that workers must not share, or None. It skips objects of `gc.freeze`."""
         if self._id_place or random.getstate() != self._random_state:
             return Leftover("a random generator or an id", self._id_place or "the module random")
         if path := next(filter(os.path.exists, self.made), ""):
@@ -83,14 +88,15 @@ class ImportWatch:
         if _thread._count() or threading.active_count() > 1:
             return Leftover("a thread", self._name_of(threading.enumerate()[::-1]))
         if self._leftover_object():
-            gc.collect()  # garbage may hold it
+            gc.collect()  # the object may be uncollected garbage
         return self._leftover_object()
 
     def _leftover_object(self) -> Leftover | None:
+        """Find a random generator, a child process or an open descriptor that workers must not share."""
         numpy_random = sys.modules.get("numpy.random")
         generators = (random.Random, numpy_random.BitGenerator) if numpy_random else (random.Random,)
         objects = gc.get_objects()
-        # Each worker seeds numpy's global generator anew, and `tempfile` does so with its own.
+        # Each worker reseeds numpy's global generator, and `tempfile` reseeds its own.
         reseeded = {id(vars(it).get("_rng")) for it in objects if type(it) is _TEMPORARY_NAMES}
         reseeded.add(id(numpy_random and numpy_random.mtrand._rand._bit_generator))
         opened = open_descriptors() - self._descriptors
@@ -98,7 +104,7 @@ class ImportWatch:
             opened = {it for it in opened if not _is_nameless(it)}
         holders: list[Any] = []
         for it in objects:
-            kind = type(it)  # `isinstance` would wake a lazy proxy
+            kind = type(it)  # `isinstance` would evaluate a lazy proxy
             if issubclass(kind, generators) and id(it) not in reseeded and not issubclass(kind, random.SystemRandom):
                 return Leftover("a random generator", self._name_of([it]))
             if issubclass(kind, subprocess.Popen) and it.poll() is None:
@@ -130,7 +136,10 @@ class ImportWatch:
         return str(objects[0].name) if issubclass(kind, io.IOBase) else f"a {kind.__module__}.{kind.__name__}"
 
     def _on_entropy(self, caller: types.FrameType, *_: Any) -> None:
-        """Libraries draw random values for their sentinels, so only the body of an application's module counts."""
+        """Record a use of entropy by the body of an application's module.
+
+        Other uses do not count, because libraries draw random values for their sentinels.
+        """
         frame: types.FrameType | None = caller
         while frame is not None and frame.f_code.co_name != "<module>":
             if frame.f_globals.get("__package__") == "multiprocessing":  # the name of a lock or of shared memory
@@ -140,6 +149,7 @@ class ImportWatch:
             self._on_getpid(frame)
 
     def _on_getpid(self, caller: types.FrameType) -> None:
+        """Record the first line at which an application's module obtains an id that each process needs for itself."""
         if (module := caller.f_globals.get("__name__")) in PINNED.sources:
             self._id_place = self._id_place or f"line {caller.f_lineno} of {module}"
 
@@ -155,7 +165,7 @@ def open_descriptors() -> set[int]:
     """Return the descriptors of this process, without devices such as `/dev/urandom`."""
     found = set()
     for descriptor in map(int, os.listdir("/dev/fd")):
-        with contextlib.suppress(OSError):  # that of the listing is closed
+        with contextlib.suppress(OSError):  # the descriptor of the listing itself is closed
             if not stat.S_ISCHR(os.fstat(descriptor).st_mode):
                 found.add(descriptor)
     return found
@@ -202,7 +212,7 @@ def _observed(owner: Any, name: str, observe: Callable[..., None]) -> Iterator[N
 
     # A class that keeps a built-in function as an attribute must not bind it.
     standing = wrapper if isinstance(original, types.FunctionType) else staticmethod(wrapper)
-    if original in os.supports_dir_fd:  # libraries ask at their import
+    if original in os.supports_dir_fd:  # libraries check this set at their import
         os.supports_dir_fd.add(standing)
     setattr(owner, name, standing)
     try:

@@ -1,4 +1,8 @@
-"""Keeps a repeated import from emptying the files that the node and its workers have written."""
+"""Protects files from truncation when the forkserver or a worker imports a module again.
+
+A module may open a file in the mode `w` at its import. Repeating that import would erase what the node and its workers
+have written since.
+"""
 
 import builtins
 import contextlib
@@ -16,17 +20,20 @@ _COMPARED_BYTES: Final = 64 * 1024
 
 
 class _Opened(NamedTuple):
-    file: "weakref.ref[IO[Any]]"  # a file that the import drops closes as usual
+    """A file that an import has opened in the mode `w`."""
+
+    file: "weakref.ref[IO[Any]]"  # weak, so that a file that the import drops closes as usual
     path: str
-    twin: int  # a duplicate of the descriptor, which tells the position after the file's closing
-    head: bytes  # the first bytes from before
+    twin: int  # a duplicate of the descriptor, which still has the position after the file is closed
+    head: bytes  # the file's first bytes before the import
 
 
 class KeptFiles:
-    """Opens files in the mode `w` without emptying them.
+    """Opens files in the mode `w` without truncating them.
 
-    The import writes over the file's beginning, as a rule with the same bytes. A file that stays open then continues
-    at its end. A file that the import has closed is cut to the written length only if those bytes have changed.
+    The import overwrites the file's beginning, usually with the same bytes. A file that stays open then continues at
+    its end. A file that the import has closed is truncated to the written length only if those bytes have changed, or
+    are too many to compare.
 
     Attributes:
         still_open: The files in the mode `w` that the import has left open.
@@ -34,7 +41,7 @@ class KeptFiles:
 
     def __init__(self, *, appends: bool) -> None:
         self.still_open: list[IO[Any]] = []
-        self._appends = appends  # other processes have a position of their own in the file
+        self._appends = appends  # use `O_APPEND`, because other processes have their own position in the file
         self._opened: list[_Opened] = []
         self._is_active = False  # `from io import open` keeps the replacement
         self._original = io.open
@@ -71,6 +78,7 @@ class KeptFiles:
         return opened
 
     def _settle_closed(self) -> None:
+        """Truncate each closed file to its written length, unless the import has rewritten the same bytes."""
         for it in [it for it in self._opened if _is_closed(it.file())]:
             self._opened.remove(it)
             written = os.lseek(it.twin, 0, os.SEEK_CUR)

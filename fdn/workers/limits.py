@@ -1,4 +1,4 @@
-"""The size and the limits of a pool, checked. This module is light, so that a decorator can use it."""
+"""The validated size and limits of a pool. This module imports little, so that a decorator can use it."""
 
 import math
 import os

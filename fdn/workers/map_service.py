@@ -1,7 +1,8 @@
 """The system service `fdn.map`: it runs chunks of calls of the functions that this node has registered.
 
-A request is `{name, calls}`, and each call is `[arguments, keywords]`. The function's annotations decode them, as they
-decode a call's payload. A request without calls asks for the number of the function's workers.
+A request is `{name, calls}`, and each call is `[arguments, keywords]`. The function's annotations decode the arguments,
+as they decode a call's payload. A request without calls only queries the number of the function's workers.
+`fdn.workers.spreading` sends the requests.
 """
 
 import collections
@@ -31,10 +32,14 @@ _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYW
 
 
 class _Named(msgspec.Struct):
+    """A request, decoded only as far as the function's name."""
+
     name: str
 
 
 class _Shapes(msgspec.Struct):
+    """A request with undecoded arguments, to count and name them."""
+
     calls: list[tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]]
 
 
@@ -43,13 +48,13 @@ _read_shapes: Final = decoder_of(_Shapes)
 
 
 class MappedFunction:
-    """One function that `node.map` can run here.
+    """One function that `node.map` can run on this node.
 
     Args:
         target: The function's pool.
         method: The function's name in `target`.
         subject: The subject of the permission `call`.
-        supplied: The values of the parameters that no caller gives, by annotation.
+        supplied: The values to inject into the parameters that callers do not pass, by annotation.
         ignored: The options of the function's task that a map does not apply.
     """
 
@@ -89,7 +94,7 @@ class MappedFunction:
         """Return the positional and keyword arguments of each call of a request.
 
         Raises:
-            BadRequest: An argument does not fit its annotation.
+            BadRequest: An argument does not match its annotation.
         """
         supplied = {name: context if it is Context else it for name, it in self._supplied.items()}
         try:
@@ -134,7 +139,7 @@ class MappedFunction:
 
 
 def _chunk_decoder(places: list[Any], named: dict[str, Any]) -> Any:
-    """Return the decoder of calls whose arguments have these types, by place and by name. Each may be absent."""
+    """Return the decoder of calls whose arguments have these types, by position and by name. Each may be absent."""
 
     def fields(kinds: Iterable[Any]) -> list[tuple[str, Any, Any]]:
         return [(f"f{at}", kind, _UNSET) for at, kind in enumerate(kinds)]
@@ -147,11 +152,11 @@ def _chunk_decoder(places: list[Any], named: dict[str, Any]) -> Any:
 
 
 class MapService:
-    """Answers `fdn.map`.
+    """The handler of `fdn.map`.
 
     Args:
         find: Returns the function of a name, or None.
-        allows: Whether a peer may do an act to a subject; None without keys.
+        allows: Returns whether a peer may perform an action on a subject. None in a cluster without keys.
     """
 
     def __init__(
@@ -160,7 +165,7 @@ class MapService:
         self._find, self._allows = find, allows
 
     async def answer(self, body: Any, context: Context) -> dict[str, Any]:
-        """Run a chunk, and return its results, its errors by place, its seconds, and the number of workers."""
+        """Run a chunk, and return its results, its errors by index, its seconds, and the number of workers."""
         name = decode(body, _read_name).name
         if (function := self._find(name)) is None:
             raise NotFound(f"node {context.node!r} has no function {name[:200]!r}", hint="declare it with processes=")

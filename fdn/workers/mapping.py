@@ -1,4 +1,8 @@
-"""`node.map`: it reads items as workers need them, cuts them into chunks, and yields the results in order."""
+"""`node.map`: it reads items as workers need them, groups them into chunks, and yields the results.
+
+A *slot* is one worker of the function in the cluster. The running and the buffered chunks are limited per slot, so a
+slow consumer also slows the reading of the input. `fdn.workers.spreading` runs each chunk on a node.
+"""
 
 import asyncio
 import collections
@@ -19,9 +23,9 @@ if TYPE_CHECKING:
 
 __all__ = ("MapRun",)
 
-_RUNNING_PER_SLOT: Final = 2  # chunks
-_HELD_PER_SLOT: Final = 8  # chunks, with those whose results wait for an earlier chunk
-_READ_S: Final = 0.005  # for the input to fill a chunk
+_RUNNING_PER_SLOT: Final = 2  # chunks in flight
+_HELD_PER_SLOT: Final = 8  # chunks in flight, plus finished chunks whose results are not yielded yet
+_READ_S: Final = 0.005  # the longest wait for the input to fill a chunk
 _BAR_CELLS: Final = 24
 
 
@@ -73,7 +77,11 @@ class MapRun:
             await self._close()
 
     def blocking_results(self, run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]) -> Iterator[Any]:
-        """Yield the results on the caller's thread, which also reads the items. `run` visits the node's loop."""
+        """Yield the results on the caller's thread, which also reads the items.
+
+        Args:
+            run: Runs a coroutine function on the node's loop, and returns its result.
+        """
         try:
             items: list[Any] = []
             while (step := run(lambda: self._step(items))) is not None:  # noqa: B023  (it runs at once)
@@ -86,6 +94,7 @@ class MapRun:
     # -- on the consumer's thread
 
     def _read(self, count: int) -> list[Any]:
+        """Read up to `count` items from a synchronous input, for about `_READ_S` at most."""
         items: list[Any] = []
         if count and isinstance(self._items, Iterator):
             ends_at = time.monotonic() + _READ_S
@@ -100,6 +109,7 @@ class MapRun:
         return items
 
     def _delivered(self, outcomes: list[Any]) -> Iterator[Any]:
+        """Report the progress, and yield a chunk's results. Raise a failure, unless exceptions are returned."""
         if outcomes and self._report is not None:
             self._done += len(outcomes)
             self._report(self._done, self._total)
@@ -137,6 +147,7 @@ class MapRun:
             await self._changed.wait()
 
     def _room(self) -> int:
+        """Return the size of the next chunk, or 0 while too many chunks are running or buffered."""
         assert self._route is not None
         slots = self._route.slots
         is_full = self._running >= _RUNNING_PER_SLOT * slots or len(self._chunks) >= _HELD_PER_SLOT * slots
@@ -154,7 +165,7 @@ class MapRun:
     def _on_chunk_done(self, chunk: "asyncio.Future[list[Any]]") -> None:
         self._running -= 1
         if not chunk.cancelled():
-            chunk.exception()  # the consumer may stop before this chunk
+            chunk.exception()  # mark it as retrieved: the consumer may stop before this chunk
         self._wake()
 
     def _wake(self) -> None:
@@ -162,6 +173,7 @@ class MapRun:
         self._has_room.set()
 
     async def _read_async(self, items: AsyncIterator[Any]) -> None:
+        """Read an asynchronous input, and start each chunk when it is full or `_READ_S` has passed."""
         try:
             async for item in items:
                 while not (room := self._room()):

@@ -1,7 +1,8 @@
 """Pickles for a node's own worker processes. They never cross the network.
 
-A worker never imports `__main__`, so a script needs no guard. cloudpickle sends the script's functions and classes by
-value, like lambdas and closures. A class that was sent by value returns as a token, so results have the node's class.
+A worker never imports `__main__`, so a script needs no `if __name__` guard. cloudpickle sends the script's functions
+and classes by value, like lambdas and closures. A class that was sent by value returns as a token, so results are
+instances of the node's original class.
 """
 
 import contextlib
@@ -67,7 +68,7 @@ def dumps(
 
 def loads(buffers: Sequence[bytes | memoryview]) -> Any:
     """Rebuild a value from the result of `dumps`."""
-    return pickle.loads(buffers[0], buffers=buffers[1:])  # noqa: S301  (from the own parent or child)
+    return pickle.loads(buffers[0], buffers=buffers[1:])  # noqa: S301  # only from this process's parent or child
 
 
 def adopt_script(main: types.ModuleType) -> None:
@@ -79,8 +80,9 @@ def adopt_script(main: types.ModuleType) -> None:
 class PortableError:
     """Pickles as a copy of an exception with one more note. Neither side fails, whatever the exception holds.
 
-    The copy has the exception's class and text. An attribute that cannot travel becomes a text. If the receiver
-    cannot rebuild the class, the copy has a class of the same name, below the nearest base class that it can rebuild.
+    The copy has the exception's class and text. An attribute that cannot be pickled or unpickled becomes a placeholder
+    text. If the receiver cannot rebuild the class, the copy gets a class of the same name. That class derives from the
+    nearest base class that the receiver can rebuild.
     """
 
     def __init__(self, error: BaseException, note: str = "") -> None:
@@ -103,6 +105,8 @@ class PortableError:
 
 
 class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types
+    """A cloudpickle pickler that also handles Structs, exceptions and proxies, and records the modules it needs."""
+
     replace: Callable[[Any], Any] | None
     modules: set[str]
 
@@ -131,6 +135,7 @@ class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle 
         return super().reducer_override(value)
 
     def _reduce_class(self, kind: type) -> Any:
+        """Reduce a class that is sent by value, with a token that identifies it when it comes back."""
         if kind in _received:
             return _known_class, (_received[kind],)
         reduced = super().reducer_override(kind)
@@ -145,6 +150,7 @@ class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle 
 
 
 def _complete(made: Any, setter_and_state: tuple[Callable[[Any, Any], None], Any]) -> None:
+    """Set the state of an unpickled function or class, and add it to the worker's `__main__` if it belongs there."""
     set_state, state = setter_and_state
     set_state(made, state)
     if _script is not None and made.__module__ == "__main__" and made.__qualname__.isidentifier():
@@ -218,7 +224,7 @@ def _try_dumps(value: Any) -> list[bytes]:
 
 
 def _part(value: Any) -> tuple[list[bytes], str]:
-    """Return the pickle of a value, and the text that replaces the value if it does not arrive."""
+    """Return the pickle of a value, and the placeholder text to use if the value cannot be loaded."""
     if not (buffers := _try_dumps(value)) and type(value) is dict:  # such as the facts of an `fdn.Error`
         buffers = _try_dumps({key: it if _try_dumps(it) else _placeholder(it) for key, it in value.items()})
     return buffers, _placeholder(value)
@@ -244,6 +250,11 @@ def _load_error(
     text: str,
     note: str,
 ) -> BaseException:
+    """Rebuild the exception of a `PortableError`.
+
+    It tries the exception's own pickle, then its class, and then a substitute class on each base. The first copy with
+    the original class name and text wins.
+    """
     def rebuilt(base: list[bytes], *, is_stand_in: bool) -> BaseException:
         kind = loads(base)
         if is_stand_in:
@@ -293,7 +304,7 @@ def _make_struct(
         (field, Any, msgspec.field(name=encoded, default=default, default_factory=factory))  # type: ignore[call-overload]
         for field, encoded, default, factory in described
     ]
-    # msgspec keeps the hook that it finds now. The real one arrives with the other attributes.
+    # msgspec caches the `__post_init__` that it finds now. The real method arrives later, with the other attributes.
     namespace = {"__post_init__": lambda self: type(self).__post_init__(self)} if has_post_init else {}
     return msgspec.defstruct(name, fields, bases=bases, namespace=namespace, **options)
 

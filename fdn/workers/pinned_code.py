@@ -1,4 +1,8 @@
-"""In the forkserver and its workers: import the application's modules as the node has read them."""
+"""An import hook for the forkserver and its workers, which pins the application's modules to the node's version.
+
+The files may change after the node has imported them. Workers that start later must still run the same code as the
+node.
+"""
 
 import importlib.machinery
 import importlib.util
@@ -26,12 +30,12 @@ class _PinnedLoader(importlib.machinery.SourceFileLoader):
 
 
 class PinnedCode:
-    """A finder that takes over where a module's file differs from the node's source, or is gone.
+    """A meta path finder that loads the node's source where a module's file has changed or is gone.
 
     Attributes:
         sources: The application's modules by name.
-        started_at: When the node started, in seconds since 1970. A younger file is no part of its release.
-        report: Gets each module of the release that this process imports before the node does.
+        started_at: The node's start as Unix time. A file that was modified later is not pinned.
+        report: Called with each older application module that this process imports before the node does.
     """
 
     def __init__(self) -> None:
@@ -45,7 +49,7 @@ class PinnedCode:
         """Return the spec of a pinned module, or None to let Python import from the disk."""
         source = self.sources.get(name)
         is_library = source is None and is_library_name(name)
-        if is_library or target is not None:  # a reload asks for the file
+        if is_library or target is not None:  # `importlib.reload` must read the file
             return None
         found = importlib.machinery.PathFinder.find_spec(name, path)
         file = (found and found.origin) or ""
@@ -66,6 +70,6 @@ PINNED: Final = PinnedCode()
 
 
 def pin(sources: Mapping[str, ModuleSource]) -> bool:
-    """Take over the node's sources. Return False if this process has imported another version of one of them."""
+    """Adopt the node's sources. Return False if this process has imported another version of one of them."""
     former, PINNED.sources = PINNED.sources, dict(sources)
     return all(sources[name].checksum == it.checksum for name, it in former.items() if name in sys.modules)

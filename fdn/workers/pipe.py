@@ -23,9 +23,9 @@ _MAPPED_BYTES_MIN: Final = 1024 * 1024  # copying a smaller message is cheaper t
 _MAPPINGS_MAX: Final = 64  # each mapping holds a descriptor; further messages are copied
 _SPARES_MAX: Final = 2
 _SPARE_BYTES_MAX: Final = 65 * 1024 * 1024
-_PIECE_BYTES: Final = 1024 * 1024  # one copy holds the GIL
+_PIECE_BYTES: Final = 1024 * 1024  # copied at a time, because a copy holds the GIL
 _ALIGNMENT: Final = 64
-_HEADER: Final = struct.Struct("=IB")  # the bytes that follow, and their kind
+_HEADER: Final = struct.Struct("=IB")  # the length of the data that follows, and its kind
 _INLINE, _SHARED, _WITH_DESCRIPTOR = range(3)
 
 
@@ -37,7 +37,7 @@ class PipeMessage(NamedTuple):
 
 
 class _Mapping(mmap.mmap):
-    """A received file. It returns to its sender when no array refers to it."""
+    """The mapping of a received file. When nothing refers to it any more, it marks the file as free for its sender."""
 
     owner = 0
 
@@ -47,7 +47,7 @@ class _Mapping(mmap.mmap):
 
 
 class _Spare(NamedTuple):
-    """A file that its sender keeps mapped, so that the next message causes no page faults."""
+    """A shared-memory file that its sender keeps mapped for reuse, so that the next message causes no page faults."""
 
     file: int
     memory: mmap.mmap
@@ -149,6 +149,7 @@ class WorkerPipe:
             self.socket.sendall(frame[sent:])
 
     def _send_shared(self, buffers: Sequence[bytes | memoryview]) -> None:
+        """Copy the buffers into a free shared-memory file, and send its descriptor with their sizes."""
         sizes = [len(each) for each in buffers]
         places = list(_places(sizes))
         size = places[-1][1]
@@ -198,6 +199,7 @@ class WorkerPipe:
 
 
 def _places(sizes: Sequence[int]) -> Iterator[tuple[int, int]]:
+    """Yield the aligned start and the end of each buffer in a shared file. The first block holds the in-use flag."""
     start = _ALIGNMENT
     for size in sizes:
         yield start, start + size
@@ -205,6 +207,7 @@ def _places(sizes: Sequence[int]) -> Iterator[tuple[int, int]]:
 
 
 def _read_shared(file: int, sizes: Sequence[int]) -> list[memoryview]:
+    """Return the buffers of a shared file: views into its mapping if they are large, and otherwise copies."""
     places = list(_places(sizes))
     mapping = _Mapping(file, places[-1][1])
     mapping.owner = os.getpid()

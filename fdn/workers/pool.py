@@ -36,10 +36,10 @@ __all__ = ("Callback", "WorkerPool")
 
 _log = logging.getLogger("fdn.workers")
 _MEMORY_CHECK_S: Final = 0.05
-_CLOSE_S: Final = 5.0  # for a killed process to end
+_CLOSE_S: Final = 5.0  # the timeout for a killed process to end
 _RETRY_MIN_S: Final = 0.1
 _EXITING_MAX: Final = 8  # processes beyond the pool's size, which still run their exit handlers
-_IDLE_S: Final = 60.0  # after which a process above the lower bound ends
+_IDLE_S: Final = 60.0  # a process above the lower bound ends after it was not needed for this long
 _Timers: TypeAlias = dict[str, asyncio.TimerHandle | RunTimeout]
 
 
@@ -82,7 +82,7 @@ class WorkerPool:
         self.size = self.limits.size
         self._kept = self.limits.processes if self.limits.processes_min is None else self.limits.processes_min
         self._shrinking: asyncio.TimerHandle | None = None
-        self._busy_max = 0  # the most calls at once since the last look at the demand
+        self._busy_max = 0  # the peak of concurrent calls since the last check for idle processes
         if not self.size:
             raise ConfigError(f"the pool of {self.name} has no workers", hint="pass processes=N")
         self._slots = asyncio.Semaphore(self.size)
@@ -129,9 +129,11 @@ class WorkerPool:
         timeout_s: float | None = None,
         holding: Holding | None = None,
     ) -> Any:
-        """Run another function, which is sent with each call, as `run` does. `timeout_s` replaces `timeout`.
+        """Like `run`, for a function that is sent with each call. None means the pool's function.
 
-        `holding` has the clock of the timeout, and the slots that the call lends while no worker can start.
+        Args:
+            timeout_s: Replaces the pool's `timeout`.
+            holding: The run's slots, which it lends while no worker can start. The timeout uses the run's clock.
         """
         counts = self._counts
         counts["waiting"] += 1
@@ -204,12 +206,13 @@ class WorkerPool:
         timeout_s: float | None,
         holding: Holding | None,
     ) -> Any:
+        """Run a call on a worker, within the time and memory limits. It releases the slot that `apply` has acquired."""
         loop, lent, worker = asyncio.get_running_loop(), LentObjects(), None
         timers: _Timers = {}
         try:
             call = WorkerCall(function, arguments, keywords, plain_scope(), 0.0, _log_levels())
             if not self._idle:
-                self._pack(call, LentObjects())  # names the modules to preload
+                self._pack(call, LentObjects())  # only to collect the modules to preload
             worker = await self._take_worker(holding)
             buffers = self._pack(call._replace(clock_offset_s=loop.time() - time.monotonic()), lent)
             self._lent.update(lent)
@@ -263,7 +266,11 @@ class WorkerPool:
         await self._changed.wait()
 
     async def _update(self, worker: WorkerProcess) -> bool:
-        """Send a worker the modules that the node has imported since. Stop it if the node has reloaded one."""
+        """Send a worker the modules that the node has imported since the worker's last update.
+
+        Returns:
+            Whether the worker is usable. It is stopped if the node has reloaded one of its modules.
+        """
         assert self._server is not None
         worker.code = self._server.code()
         call = WorkerCall(pin, [worker.code], {}, None, 0.0, _log_levels())
@@ -274,7 +281,11 @@ class WorkerPool:
         return False
 
     async def _start_for_calls(self, function: Sequence[bytes | memoryview]) -> None:
-        """Add an idle worker. The start outlives a caller that gives up, and the last one to fail tries again."""
+        """Start a worker, and add it to the idle workers.
+
+        The start outlives a caller that gives up. If several concurrent starts fail, only the last one retries, with
+        backoff.
+        """
         pause_s = _RETRY_MIN_S
         try:
             while sum(worker.is_usable for worker in self._workers) < self.size:
@@ -295,12 +306,16 @@ class WorkerPool:
             self._starts.discard(asyncio.current_task())
 
     async def _report_slow_start(self) -> None:
-        """Name a start that may hang. It goes on, because an import may also load a large model."""
+        """Report a slow start as a start failure.
+
+        The start continues, because an import may be loading a large model.
+        """
         for rounds in itertools.count(1):
             await asyncio.sleep(slow_s := _settings().slow_start_s)
             self._set_start_failure(f"its start has taken {format_duration(rounds * slow_s)}; an import may hang")
 
     def _set_start_failure(self, reason: str) -> None:
+        """Set or clear the reason why no worker can start, publish it as a problem, and wake the waiting calls."""
         failures = worker_site(asyncio.get_running_loop()).failures
         if not reason or self._is_closed:
             reason = ""

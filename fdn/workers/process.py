@@ -1,4 +1,7 @@
-"""The node's side of one worker process, and the objects that a worker uses from afar."""
+"""The node's handle of one worker process, and the node's objects that a worker uses through proxies.
+
+`fdn.workers.child` is the other end, and describes the messages.
+"""
 
 import asyncio
 import contextlib
@@ -48,7 +51,7 @@ class LentObjects(dict[int, Any]):
     """The node, metrics and callbacks, by id. They stay in the node's process, and a worker gets proxies."""
 
     def replace(self, value: Any) -> Any:
-        """Return the reduction of `value` to its proxy, or None if `value` can travel."""
+        """Return the pickle reduction of `value` to its proxy, or None if `value` needs no proxy."""
         key = id(value)
         reduced: Any
         if isinstance(value, Callback):
@@ -64,7 +67,7 @@ class LentObjects(dict[int, Any]):
 
 
 class WorkerProcess:
-    """A worker process that answers one message at a time.
+    """The handle of a worker process, which serves one message at a time.
 
     Attributes:
         pid: The process id, or 0 before the fork.
@@ -89,7 +92,7 @@ class WorkerProcess:
         self._asked: asyncio.Task[None] | None = None
 
     async def fork(self, modules: Collection[str]) -> None:
-        """Order the process from the server."""
+        """Request the process from the forkserver."""
         try:
             self._pipe = await self._server.fork(modules, self._on_report)
         except BaseException:
@@ -101,7 +104,7 @@ class WorkerProcess:
         """Send a message, and return the worker's result or raise its error. Cancellation kills the worker.
 
         Raises:
-            WorkerDied: The process ended without an answer.
+            WorkerDied: The process ended without a reply.
         """
         self._answer, self._context = self._loop.create_future(), contextvars.copy_context()
         try:
@@ -119,7 +122,7 @@ class WorkerProcess:
         return value
 
     def stop(self, timeout_s: float) -> None:
-        """Let an idle worker exit in order, and kill it after `timeout_s`."""
+        """Let an idle worker exit gracefully, and kill it after `timeout_s`."""
         self.is_usable = False
         if self._pipe is not None:
             self._exit_timer = self._loop.call_later(timeout_s, self._kill_late, context=contextvars.Context())
@@ -140,7 +143,7 @@ class WorkerProcess:
                 os.killpg(self.pid, signal.SIGKILL)
 
     def blocking_node(self) -> object:
-        """Return the blocking form of the running node, or None. A worker asks for it in `task.delay()`."""
+        """Return the blocking form of the running node, or None. A worker calls this by name in `task.delay()`."""
         node = current_node()
         return None if node is None else node._injected[resolve("fdn.sync.node:Node")]
 
@@ -192,6 +195,7 @@ class WorkerProcess:
                 self.kill()
 
     def _serve(self, kind: str, value: Any) -> None:
+        """Handle a worker's message other than its reply: a log record, a source, a request or notifications."""
         if kind == "log":
             logging.getLogger(value["name"]).handle(logging.makeLogRecord(value))
         elif kind == "code":
@@ -207,6 +211,7 @@ class WorkerProcess:
                     _log.exception("a worker of %s called %s%.80r, which failed", self._name, method, arguments)
 
     async def _reply(self, key: int, method: str, arguments: Sequence[Any], keywords: dict[str, Any]) -> None:
+        """Run a worker's request on a proxied object, and send the result or the error back."""
         try:
             result = getattr(self if key == PARENT_KEY else self._lent[key], method)(*arguments, **keywords)
             reply = dumps(("result", await result if inspect.isawaitable(result) else result), self._lent.replace)
@@ -215,17 +220,18 @@ class WorkerProcess:
         await self._send(reply)
 
     def _on_report(self, pid: int, code: int | None) -> None:
+        """Handle the forkserver's report that the process has started (`code` is None) or ended."""
         if code is None:
             self.pid = pid
             if not self.is_usable:
                 self.kill()
             return
-        if not pid:  # the server has died, and only Linux ends its children then
+        if not pid:  # the forkserver has died, and only Linux then kills its children
             self.kill()
         self.is_usable = False
         self.ended.set_result(code)
         if (pipe := self._pipe) is not None:
-            self._read(pipe, 100_000)  # the last log lines, or the answer
+            self._read(pipe, 100_000)  # the last log lines, or the reply
             self._pipe = None
             self._loop.remove_reader(pipe.socket)
             pipe.close()

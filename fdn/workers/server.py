@@ -1,8 +1,11 @@
 """The forkserver's process: it imports the modules of the node's functions once, and forks workers from that state.
 
-It has no thread, event loop or connection. An import that leaves one is unsafe: the server then executes itself anew,
-keeps its workers, and lets each further worker import that module. `gc.freeze` keeps a worker's collector from writing
-to the shared pages. The server reports each worker's end, and kills all workers when the node's process ends.
+Invariant: the forkserver has no thread, event loop or connection of the application, because forked workers must not
+share those. An import that leaves one is *unsafe*. The server then restarts itself with `execve`, which keeps its
+workers, and each further worker imports that module itself.
+
+`gc.freeze` keeps a worker's collector from writing to the shared pages. The server reports each worker's exit, and
+kills all workers when the node's process ends. `fdn.workers.forkserver` is the node's side.
 """
 
 import atexit
@@ -37,7 +40,12 @@ _SIGNALS: Final = (signal.SIGHUP, signal.SIGCHLD, signal.SIGTERM, signal.SIGINT)
 
 
 class UnsafeImport(NamedTuple):
-    """What a module's import leaves, and the libraries below it, which workers may still share."""
+    """A module whose import is unsafe to share by forking.
+
+    Attributes:
+        leftover: The object that makes the import unsafe.
+        libraries: The libraries that the module imports, which the server may still preload.
+    """
 
     leftover: Leftover
     libraries: list[str]
@@ -45,10 +53,10 @@ class UnsafeImport(NamedTuple):
 
 
 class ForkOrder(NamedTuple):
-    """The request for one worker, with the state of the node's process that the worker takes over."""
+    """The request for one worker, with the state of the node's process that the worker inherits."""
 
     number: int
-    modules: dict[str, str | None]  # each with its file
+    modules: dict[str, str | None]  # the file of each module to preload
     path: list[str]
     argv: list[str]
     directory: str  # empty if it was deleted
@@ -59,26 +67,29 @@ class ForkOrder(NamedTuple):
 
 
 class ServerRestart(NamedTuple):
-    """The server has dropped its imports, and needs the node's code and the last order again."""
+    """The server's notice that it has dropped its imports. The node must resend its sources and the last request."""
 
     unsafe: dict[str, UnsafeImport]
 
 
 class _Server:
+    """The state of the forkserver. A forked worker continues in the same object, with `work`."""
+
     def __init__(self, descriptor: int, workers: dict[int, int]) -> None:
         self._pipe = WorkerPipe(socket.socket(fileno=descriptor))
-        self._workers = workers  # the order's number by pid
+        self._workers = workers  # the request's number by pid
         self._environment = dict(os.environ)
         self._unsafe: dict[str, UnsafeImport] = {}
         self._is_current = True
-        self._holds_shared = False  # whether a restart would part the workers from an object that they share
+        # whether an import has made an object that all workers share, which a restart would lose
+        self._holds_shared = False
         self._tried: set[str] = set()
         self._is_copy = False
         self._exit = WorkerExit()
         self._woken, self._wake = os.pipe()
 
     def run(self, parent: int) -> tuple[ForkOrder, int]:
-        """Serve until the node is gone. Only a new worker returns, with its order and its socket."""
+        """Serve until the node is gone. Only a newly forked worker returns, with its request and its socket."""
         os.set_blocking(self._wake, False)
         signal.set_wakeup_fd(self._wake, warn_on_full_buffer=False)
         for caught in _SIGNALS:  # systemd signals every process of a draining node
@@ -99,7 +110,7 @@ class _Server:
         return self._end()
 
     def work(self, order: ForkOrder, descriptor: int) -> NoReturn:
-        """In a new worker: import what the server has not, answer the node, and exit as a program does."""
+        """In a new worker: import the modules that are not preloaded, serve the node, and exit normally."""
         gc.enable()
         made: set[str] = set()
         if missing := {name: file for name, file in order.modules.items() if name not in sys.modules}:
@@ -109,7 +120,8 @@ class _Server:
             random.seed()  # as the fork does after a shared import
         if (numpy_random := sys.modules.get("numpy.random")) is not None:
             numpy_random.seed()  # all workers would draw the same numbers
-        atexit.register(guard_deletions, made)  # it runs after the calls' handlers, and before those of the imports
+        # it runs after the exit handlers of the calls, and before those of the imports
+        atexit.register(guard_deletions, made)
         pipe = WorkerPipe(socket.socket(fileno=descriptor))
         with contextlib.suppress(ConnectionError):  # the node is gone
             child.work(pipe)
@@ -142,7 +154,10 @@ class _Server:
         return False
 
     def _can_preload(self, order: ForkOrder) -> bool:
-        """Try the new imports in a copy of this process. After an unsafe one, the node repeats its order."""
+        """Test the new imports in a forked copy, and return whether they are safe.
+
+        This avoids a restart of the server itself. After an unsafe import, the copy makes the node resend its request.
+        """
         if self._tried >= order.modules.keys() - sys.modules.keys():
             return True
         try:
@@ -162,6 +177,7 @@ class _Server:
         return True
 
     def _preload(self, order: ForkOrder) -> None:
+        """Adopt the node's path, environment and directory, and import the modules that workers can share."""
         sys.path[:] = order.path
         sys.argv[:] = order.argv
         os.environ.update(order.environment)
@@ -180,6 +196,7 @@ class _Server:
         child.flush_output()
 
     def _share(self, name: str, file: str | None, order: ForkOrder) -> None:
+        """Preload one module for all workers. Restart the server if the import is unsafe."""
         if name in sys.modules:
             return
         known = set(sys.modules)
@@ -196,7 +213,7 @@ class _Server:
         gc.freeze()
 
     def _restart(self, unsafe: Mapping[str, UnsafeImport]) -> NoReturn:
-        """Drop all imports. The process keeps its id, and so its workers."""
+        """Drop all imports by executing the server again. The process keeps its id, and so its workers."""
         atexit._run_exitfuncs()
         child.flush_output()
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
@@ -208,7 +225,7 @@ class _Server:
         os.execve(sys.executable, [*sys.orig_argv[:5], workers, *sys.orig_argv[6:]], self._environment)
 
     def _leave(self, server: int) -> None:
-        """In a new worker: give up the server's descriptors and signals."""
+        """In a new worker: close the server's descriptors, and reset its signal handlers."""
         signal.set_wakeup_fd(-1)
         self._pipe.close()
         os.close(self._woken)
@@ -238,7 +255,7 @@ def serve(descriptor: str, parent: str, workers: str) -> NoReturn:
     Args:
         descriptor: The socket to the node.
         parent: The node's process id.
-        workers: The workers from before a restart, as `pid:number` with commas between them.
+        workers: The workers from before a restart, as comma-separated pairs `pid:number`.
     """
     _buffer_by_line()
     sys.meta_path.insert(0, PINNED)
@@ -258,7 +275,7 @@ def _buffer_by_line() -> None:
 
 
 def _ignore(number: int, frame: types.FrameType | None) -> None:
-    """Unlike `SIG_IGN`, a handler does not pass to the programs that a worker starts."""
+    """Ignore a signal. Unlike `SIG_IGN`, a handler is not inherited by the programs that a worker starts."""
 
 
 def _hand_back_sigterm() -> None:
@@ -267,7 +284,7 @@ def _hand_back_sigterm() -> None:
 
 
 def _signal_at_end_of(parent: int, number: int) -> None:
-    """On Linux, have the kernel send a signal when the parent ends. Other systems rely on the end of the socket."""
+    """On Linux, make the kernel send a signal when the parent ends. Other systems rely on the socket's EOF."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number)
     if os.getppid() != parent:

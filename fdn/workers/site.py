@@ -1,4 +1,4 @@
-"""The state that an event loop's pools share with its node: the settings, and the reasons why workers do not start."""
+"""The state that an event loop's pools share with its node: the settings, and the failures to start workers."""
 
 import asyncio
 import weakref
@@ -11,7 +11,7 @@ __all__ = ("WorkerSite", "worker_site")
 
 
 class WorkerSite:
-    """The meeting point of a node and the pools that its parts make.
+    """The state of one event loop's pools. A pool finds it through its loop, and so needs no reference to the node.
 
     Attributes:
         settings: The settings of the node that has started last on this loop.
@@ -40,5 +40,5 @@ _sites: "weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, WorkerSite]" = wea
 
 
 def worker_site(loop: asyncio.AbstractEventLoop) -> WorkerSite:
-    """Return the site of a loop."""
+    """Return the state of a loop's pools, and create it at the first use."""
     return _sites.get(loop) or _sites.setdefault(loop, WorkerSite())

@@ -1,6 +1,8 @@
-"""The caller's side of `node.map` and of executors: it finds a function's nodes, and runs chunks of calls on them.
+"""The scheduler of `node.map` and of executors: it finds a function's nodes, and runs chunks of calls on them.
 
-A chunk goes to the node with the most free workers. The chunk of a dead worker or node is split, and repeated.
+A *chunk* is a batch of calls that one worker runs. It goes to the node with the lowest load per worker, through the
+service `fdn.map`. The chunk of a dead worker or node is split in halves and retried, which isolates a call that kills
+its worker. A call may therefore run more than once.
 """
 
 import asyncio
@@ -40,10 +42,10 @@ _log = logging.getLogger("fdn.workers")
 _CHUNK_S: Final = 0.05
 _CHUNK_ITEMS_MAX: Final = 512
 _CHUNK_BYTES_MAX: Final = 1024 * 1024
-_TRIES_MAX: Final = 3  # of a call that is alone in its chunk when its worker dies
-_LOOK_S: Final = 0.25  # between two looks at the members
-_ASK_AGAIN_S: Final = 5.0  # for a node that lacked the function
-_PLAIN_SLOTS: Final = 4  # calls at once to a service without worker processes
+_TRIES_MAX: Final = 3  # attempts of a call that is alone in its chunk when its worker dies
+_LOOK_S: Final = 0.25  # between two polls of the members
+_ASK_AGAIN_S: Final = 5.0  # before a node that lacked the function is probed again
+_PLAIN_SLOTS: Final = 4  # concurrent calls to a service without worker processes
 
 Call = tuple[Sequence[Any], Mapping[str, Any]]
 
@@ -88,11 +90,11 @@ def registered(function: Callable[..., Any] | str) -> RegisteredFunction:
 
 
 class FunctionRoute:
-    """The nodes that have one function, and the calls under way on each.
+    """Schedules the chunks of one function on the nodes that have it.
 
     Attributes:
-        chunk_items: The number of calls that should share a chunk, by their time and size so far.
-        on_slots: Runs when a node has answered the question for its workers.
+        chunk_items: The recommended number of calls per chunk, from their run times and sizes so far.
+        on_slots: Called when a probe for a node's number of workers has ended.
     """
 
     def __init__(self, node: "Node", function: RegisteredFunction) -> None:
@@ -118,7 +120,10 @@ class FunctionRoute:
         return sum(self._slots.values()) or 1
 
     async def run(self, calls: Sequence[Call], begin: Callable[[], bool] = lambda: True) -> list[Any]:
-        """Return a result or a `ItemFailure` for each call. `begin` runs once when a worker is free, and may cancel.
+        """Run a chunk, and return a result or an `ItemFailure` for each call.
+
+        Args:
+            begin: Called once when a worker is free. If it returns False, nothing runs, and the result is empty.
 
         Raises:
             Error: No node can run the function.
@@ -154,7 +159,7 @@ class FunctionRoute:
         return outcomes + await self._run_halves(rest) if rest else outcomes
 
     def close(self) -> None:
-        """Stop asking nodes."""
+        """Cancel the probes in flight."""
         cancel(*self._probes)
 
     async def _run_halves(self, calls: Sequence[Call]) -> list[Any]:
@@ -167,6 +172,7 @@ class FunctionRoute:
                 half.cancel()
 
     async def _send(self, node: str, calls: Sequence[Call]) -> list[Any]:
+        """Run a chunk on a node, and adapt `chunk_items`. The node may run only the first calls."""
         try:
             request = encode({"name": self._name, "calls": calls})
         except BadRequest as error:
@@ -195,11 +201,12 @@ class FunctionRoute:
             return [ItemFailure(_with_builtin_class(error))]
 
     async def _acquire(self) -> str:
+        """Wait for a node with a free worker, count a chunk for it, and return its id."""
         async with self._turn:
             gives_up_at = self._loop.time() + self._node.settings.calls.timeout_s
             while True:
                 self._look()
-                ahead = self.chunk_items > 1  # a short chunk waits at the node, so that no worker idles in between
+                ahead = self.chunk_items > 1  # queue one more chunk of short calls at the node, so that no worker idles
                 free = [node for node, slots in self._slots.items() if self._busy[node] < slots + ahead]
                 if free:
                     node = min(free, key=lambda node: (self._busy[node] + 1) / self._slots[node])
@@ -208,7 +215,7 @@ class FunctionRoute:
                 if self._slots:
                     gives_up_at = self._loop.time() + self._node.settings.calls.timeout_s
                 elif not self._probes and (self._trouble is None or not self._trouble.transient):
-                    self._ask_at, self._looked_at = {}, -math.inf  # an executor's next call asks again
+                    self._ask_at, self._looked_at = {}, -math.inf  # an executor's next call probes again
                     raise self._trouble or NotFound(
                         f"no node has the function {self._name!r}",
                         hint="start a node with the app that declares it; `fdn service ls` shows the services",
@@ -220,7 +227,7 @@ class FunctionRoute:
                 await done_within(_LOOK_S, self._changed.wait())
 
     def _look(self) -> None:
-        """Forget the nodes that take no work, and ask the new ones."""
+        """Remove the nodes that accept no work, and probe the new nodes. It runs at most once per `_LOOK_S`."""
         if (now := self._loop.time()) < self._looked_at + _LOOK_S:
             return
         self._looked_at = now
@@ -241,6 +248,7 @@ class FunctionRoute:
                 probe.add_done_callback(self._on_probed)
 
     async def _probe(self, node: str, *, is_service: bool) -> None:
+        """Query a node for its number of workers for the function."""
         try:
             reply = await self._node.call(f"fdn.map@{node}", {"name": self._name, "calls": ()}, retry=0)
             access = None if is_service else self._node._access  # the registry has checked a service's permission
@@ -263,6 +271,7 @@ class FunctionRoute:
         self._changed.set()
 
     def _set_aside(self, node: str, error: Error) -> None:
+        """Stop using a node until a later probe succeeds, and record the error."""
         self._slots.pop(node, None)
         self._plain.discard(node)
         self._ask_at[node] = self._loop.time() + _LOOK_S

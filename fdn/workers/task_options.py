@@ -1,4 +1,4 @@
-"""The options of a task that hold only for stored tasks, and so not for maps and executors."""
+"""Warnings about task options that apply only to stored tasks, and that maps and executors ignore."""
 
 from collections.abc import Sequence
 from typing import Any, Final
@@ -9,7 +9,7 @@ from fdn.workers.limits import PoolLimits
 
 __all__ = ("ignored_options", "warn_of_options")
 
-# These options concern a stored task's wait, or only a run that goes wrong. A map may be right without them.
+# These options affect only a stored task's wait, or a run that fails. A map may be correct without them.
 _IN_DOUBT: Final = frozenset(("fair", "unique", "debounce", "expires", "retries", "soft_timeout", "timeout", "memory"))
 
 
@@ -34,7 +34,10 @@ def ignored_options(task: Any, pool: PoolLimits) -> list[str]:
 
 
 def warn_of_options(warnings: WarningLog, name: str, ignored: Sequence[str]) -> None:
-    """Warn of a task's ignored options, before its first call. Under `strict`, a limit raises `BadRequest`."""
+    """Warn of a task's ignored options, before its first call.
+
+    Under `strict`, an ignored limit such as `rate` raises `BadRequest` instead.
+    """
     if ignored:
         options = ", ".join(f"{it}=" for it in ignored)
         kind = MAP_IGNORES_OPTIONS.in_doubt if _IN_DOUBT.issuperset(ignored) else MAP_IGNORES_OPTIONS
