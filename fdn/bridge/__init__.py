@@ -1,19 +1,22 @@
 """`fdn bridge`: links programs with plain ZeroMQ sockets to a cluster. This package is not public API.
 
-Each socket has an `fdn.Client` of its own, and uses only its public methods. So failover, credit, leases and keys are
-the client's, and a flooded or blocked socket delays no other socket's connection.
+A *program* is an external ZeroMQ application. For each kind of program socket, the bridge opens the matching *typed
+socket*, such as a ROUTER for a REQ, and converts its messages. A *tunnel* passes bytes unchanged.
 
-    options              reads the line that describes a socket
-    curve                reads a socket's key files
-    bodies               converts frames to payloads, topics to subjects, and back
-    ends                 the counters, tasks and waits of a typed socket or tunnel
-    tunnel               passes connections byte for byte
-    sockets              one typed socket on the event loop, with its `connections` and `large_messages`
-    callers              REQ and DEALER, with the requests of `state`
-    repliers             REP and ROUTER, with `shedding` and `request_connections`
-    one_way              PUB and PUSH, which waits for its `receivers`
-    subs, pulls          SUB and PULL, with `durable_pulls` and their `handover`
-    running              starts and stops all sockets
+Each socket has an `fdn.Client` of its own, and uses only its public methods. So the client provides failover, credit,
+leases and keys, and a flooded or blocked socket delays no other socket's connection.
+
+- `fdn.bridge.running` starts and stops all sockets.
+- `fdn.bridge.options` parses the line that describes a socket, and `fdn.bridge.curve` reads its key files.
+- `fdn.bridge.bodies` converts frames to payloads, topics to subjects, and back.
+- `fdn.bridge.ends` is the base of typed sockets and tunnels: counters, tasks and waits.
+- `fdn.bridge.tunnel` passes connections byte for byte.
+- `fdn.bridge.sockets` runs one typed socket, with `fdn.bridge.connections` and `fdn.bridge.large_messages`.
+- `fdn.bridge.callers` serves REQ and DEALER programs, and `fdn.bridge.state` their `fdn.*` requests.
+- `fdn.bridge.repliers` serves REP and ROUTER programs, with `fdn.bridge.shedding` and `fdn.bridge.request_connections`.
+- `fdn.bridge.one_way` serves PUB and PUSH programs, with the back-pressure of `fdn.bridge.receivers`.
+- `fdn.bridge.subs` serves SUB programs, and `fdn.bridge.pulls` PULL programs.
+- `fdn.bridge.durable_pulls` serves durable PULL programs, with `fdn.bridge.handover`.
 """
 
 __all__ = ()

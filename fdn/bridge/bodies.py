@@ -1,4 +1,4 @@
-"""Converts frames to payloads, topics to subjects, and errors to replies. Pure.
+"""The bridge's conversions: ZeroMQ frames to payloads, topics to subjects, errors to replies, and back. No I/O.
 
 Each conversion of raw frames has an inverse, so a message between two bridges arrives byte for byte.
 """
@@ -33,27 +33,36 @@ __all__ = (
 
 MessageParts: TypeAlias = list[bytes]
 
-MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024  # above a client's limit, so that a request near that limit gets an answer
-# Headers that keep a message's shape. Their value is the subject, because a handler's own events inherit headers.
+MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024  # above a client's limit, so that a request near that limit gets a reply
+# Headers that record a message's framing. Their value is the subject, so that they do not apply to a handler's own
+# events, which inherit headers.
 ONE_FRAME: Final = "zmq-word"  # the topic and the body were a single frame
 WHOLE: Final = "fdn-zmq-whole"  # the payload is the whole message
 _ERROR: Final = "fdn.error"
 _ERROR_PREFIX: Final = b"fdn.error "
 _BINARY: Final = (bytes, bytearray, memoryview)
-_ESCAPED: Final = re.compile(r"[\s%*>\x00-\x1f\x7f-\x9f\udc80-\udcff]")  # `%`, and what no subject may contain
+# `%`, and the characters that no subject may contain
+_ESCAPED: Final = re.compile(r"[\s%*>\x00-\x1f\x7f-\x9f\udc80-\udcff]")
 _EMPTY_TOKEN: Final = "%"
-_BODY_BYTES_MAX: Final = 16 * 1024 * 1024  # of bytes and text; the bridge's queues count messages
+_BODY_BYTES_MAX: Final = 16 * 1024 * 1024  # for raw and text bodies; the bridge's queues count only messages
 _TOPIC_BYTES_MAX: Final = 1024  # no subject is longer, and the caches stay small
 _SUBJECT_CHARACTERS_MAX: Final = 256
 
 
 class Oversized(list[bytes]):
-    """Stands for a message above `MESSAGE_BYTES_MAX`. It holds only the beginnings of frames, such as the envelope."""
+    """A placeholder for a message above `MESSAGE_BYTES_MAX`. It keeps only the start of each frame, for routing."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class BodyFormat:
-    """One value of the option `body`."""
+    """A body format, as the option `body` selects it.
+
+    Attributes:
+        name: The format's name in error messages.
+        decode: Converts one frame to a value.
+        encode: Converts a value to one frame.
+        has_maps: Whether the format is structured, as JSON and MessagePack are.
+    """
 
     name: str
     decode: Callable[[bytes], Any]
@@ -126,14 +135,17 @@ BODIES: Final[Mapping[str, BodyFormat]] = {
 
 
 def fitting(frames: MessageParts) -> MessageParts:
-    """Return a received message, or raise `BadRequest` if it is oversized."""
+    """Return a received message unchanged, or raise `BadRequest` if it is oversized."""
     if type(frames) is Oversized:
         raise BadRequest("the frames of a message exceed 64 MiB together", hint="send it through a --tunnel")
     return frames
 
 
 def frames_of(event: Any, body: BodyFormat, shape: str) -> MessageParts:
-    """Return the message of an event, or raise `BadRequest`. `shape` is the option `topic`."""
+    """Return the frames of an event, or raise `BadRequest`.
+
+    `shape` is the option `topic`: `frame`, `word` or `none`. If it is empty, the event's headers decide.
+    """
     frames = body.write(event.payload)
     if not shape and (headers := event.headers):
         if headers.get(WHOLE) == event.subject:
@@ -162,13 +174,13 @@ def subject_of(topic: bytes) -> str:
     text = _ESCAPED.sub(
         lambda it: urllib.parse.quote(it[0], errors="surrogateescape"), topic.decode(errors="surrogateescape")
     )
-    if text.partition(".")[0] == "fdn":  # the system's first token
+    if text.partition(".")[0] == "fdn":  # subjects that begin with `fdn` are reserved
         text = f"%66{text[1:]}"
     return ".".join(token or _EMPTY_TOKEN for token in text.split("."))
 
 
 def cut_subject(topic: bytes) -> tuple[str, bool]:
-    """Return as much of a topic's subject as a subject can hold, and whether that is all."""
+    """Return a topic's subject, truncated if it is too long, and whether it is complete."""
     subject = subject_of(topic[:_TOPIC_BYTES_MAX])
     if len(subject) <= _SUBJECT_CHARACTERS_MAX and len(topic) <= _TOPIC_BYTES_MAX:
         return subject, True
@@ -185,10 +197,11 @@ def topic_of(subject: str) -> bytes:
 def pattern_of(prefix: bytes, scope: str) -> str:
     """Return the narrowest pattern inside `scope` that covers a SUB's prefix, or "" if no subject is in both.
 
-    A pattern selects whole tokens, and a prefix may end inside a token. ZeroMQ's own filter removes the surplus.
+    A pattern selects whole tokens, and a prefix may end inside a token. ZeroMQ's own filter removes the surplus events.
     The bytes after a space may belong to the body of a single frame, so they select nothing here.
     """
-    if not {"*", ">"} & {*scope.split(".")}:  # the messages of one subject may lack a topic, and begin with anything
+    # the messages of a single subject may lack a topic, and so begin with any bytes
+    if not {"*", ">"} & {*scope.split(".")}:
         return scope
     whole = subject_of(prefix[:_TOPIC_BYTES_MAX].partition(b" ")[0]).split(".")[:-1]
     allowed = scope.split(".")

@@ -1,9 +1,11 @@
-"""REQ and DEALER programs call services, and make the requests of `fdn.bridge.state`.
+"""Serves REQ and DEALER programs: turns their requests into calls, or into those of `fdn.bridge.state`.
 
-Each request gets exactly one reply. Requests with equal envelopes are answered in order, as by a REP, because order is
-then the program's only way to match them. A DEALER that puts an id into the envelope gets each reply at once.
+Each request gets exactly one reply. Requests with equal ZeroMQ envelopes get their replies in order, as from a REP,
+because order is then the program's only way to match them. A DEALER that puts an id into the envelope gets each reply
+at once.
 
-The bridge reads ahead of `concurrency`, so that a full socket holds back neither a lock's release nor a heartbeat.
+The bridge reads requests beyond `concurrency` into a bounded queue. So a busy socket delays neither a lock's release
+nor a heartbeat.
 """
 
 import asyncio
@@ -30,29 +32,34 @@ __all__ = ("answer_callers",)
 _log = logging.getLogger(__name__)
 _CONCURRENCY: Final = 256
 _AHEAD_BYTES_MAX: Final = 16 * 1024 * 1024
-_REQUEST_BYTES: Final = 512  # that a request costs beside its frames
-_ROOMLESS: Final = (b"fdn.lock.", b"fdn.barrier.")  # these requests wait for other requests, or end such waits
+_REQUEST_BYTES: Final = 512  # the overhead of a queued request, beside its frames
+# these take no slot, because they wait for other requests, or end such waits
+_ROOMLESS: Final = (b"fdn.lock.", b"fdn.barrier.")
 _BACKOFF: Final = Backoff(0.02, 0.5)
 
 
 async def answer_callers(socket: BridgeSocket, client: Client) -> None:
-    """Answer the requests of a socket until the bridge stops."""
+    """Reply to the requests of a socket until the bridge stops."""
     await _Callers(socket, client).run()
 
 
 @dataclasses.dataclass(slots=True)
 class _Request:
+    """One request of a program, from its arrival until its reply is sent."""
+
     envelope: tuple[bytes, ...]
     body: MessageParts
-    requester: ProgramConnection | None = None  # only for the requests of `state`
+    requester: ProgramConnection | None = None  # set only for the requests of `fdn.bridge.state`
     needs_room: bool = True
-    ahead_bytes: int = 0  # its share of the read-ahead
+    ahead_bytes: int = 0  # the bytes that it counts in the read-ahead queue
     large_bytes: int = 0  # its size, if it is large
     reply: MessageParts | None = None
     is_refused: bool = False
 
 
 class _Callers:
+    """The admission, fair scheduling and reply ordering of one socket's requests."""
+
     def __init__(self, socket: BridgeSocket, client: Client) -> None:
         self._socket = socket
         self._client = client
@@ -60,12 +67,13 @@ class _Callers:
         self._room = socket.options.concurrency or _CONCURRENCY
         self._is_in_turn = self._room == 1
         self._ahead_bytes = 0
-        self._running_bytes = 0  # of the large requests that have started
-        # With heartbeats, a waiting request may be refused, so only `concurrency` makes it wait.
+        self._running_bytes = 0  # the bytes of the running large requests
+        # With heartbeats, a waiting request may be refused. So only `concurrency`, and no byte limit, makes it wait.
         self._running_bytes_max = math.inf if socket.options.heartbeat else 2 * socket.queue_bytes_max
         self._busy: set[bytes] = set()  # with `concurrency=1`, the routing ids that have a running request
-        self._waiting: dict[bytes, collections.deque[_Request]] = {}  # by routing id; the first has the next turn
-        self._idle: list[asyncio.Future[_Request | None]] = []  # one for each waiting worker
+        # by routing id; the first program has the next turn
+        self._waiting: dict[bytes, collections.deque[_Request]] = {}
+        self._idle: list[asyncio.Future[_Request | None]] = []  # one future for each idle worker task
         # The requests whose replies are unsent, by envelope.
         self._open = collections.defaultdict[tuple[bytes, ...], collections.deque[_Request]](collections.deque)
         self._answered: set[tuple[bytes, ...]] = set()  # the envelopes that have new replies
@@ -104,7 +112,7 @@ class _Callers:
                 worker.cancel()
             self._idle.clear()
 
-    # -- turns
+    # -- scheduling
 
     def _has_room(self, request: _Request) -> bool:
         """Return whether a request may start. A program with too many bytes of unread replies waits."""
@@ -113,6 +121,10 @@ class _Callers:
         return not request.large_bytes or self._running_bytes < self._running_bytes_max
 
     def _admit(self, request: _Request) -> None:
+        """Queue a request that cannot start directly.
+
+        Start it if it needs no slot, or refuse it if the queue is full.
+        """
         request.ahead_bytes = self._socket.last_bytes + _REQUEST_BYTES
         if request.needs_room and self._ahead_bytes >= _AHEAD_BYTES_MAX and self._socket.options.heartbeat:
             request.ahead_bytes = _REQUEST_BYTES
@@ -126,7 +138,7 @@ class _Callers:
         self._ahead_bytes += request.ahead_bytes
 
     def _start_waiting(self) -> None:
-        """Start the waiting requests that have room. The programs take turns, as in ZeroMQ's fair queueing."""
+        """Start waiting requests while slots are free. The programs take turns, as in ZeroMQ's fair queueing."""
         has_started = True
         while has_started:
             has_started = False
@@ -150,7 +162,7 @@ class _Callers:
             self._socket.spawn(self._work(request))
 
     async def _work(self, request: _Request | None) -> None:
-        """Answer one request after another. Waking a task costs less than starting a task."""
+        """Handle one request after another. Waking an idle task costs less than starting a task."""
         while request:
             await self._answer(request)
             request = None  # an idle worker must keep no body alive
@@ -158,9 +170,10 @@ class _Callers:
                 self._idle.append(self._socket.loop.create_future())
                 request = await self._idle[-1]
 
-    # -- answers
+    # -- replies
 
     async def _answer(self, request: _Request) -> None:
+        """Carry out a request, and store its reply. Every failure becomes an error reply."""
         options = self._socket.options
         body = self._socket.body
         try:
@@ -204,7 +217,7 @@ class _Callers:
         return await repeat(attempt, _BACKOFF, when=_is_unserved, limit_s=client.timeout, on_retry=report)
 
     def _refuse(self, request: _Request, error: Error) -> None:
-        """Answer a request that has not started."""
+        """Reply with an error to a request that has not started."""
         request.needs_room = False
         request.large_bytes = 0
         self._set_error(request, error)
@@ -222,7 +235,7 @@ class _Callers:
         self._answered.add(request.envelope)
 
     def _send_replies(self) -> None:
-        """Send the replies of one pass of the loop together, so that ZeroMQ's thread wakes once for many."""
+        """Send the replies of one loop iteration together, so that ZeroMQ's I/O thread wakes once for many."""
         socket = self._socket
         was_ahead = self._ahead_bytes
         while self._answered:

@@ -1,7 +1,11 @@
-"""The connections of one typed socket, as libzmq's monitor reports them.
+"""Tracks the TCP and ipc connections of one bridge socket, from the events of libzmq's monitor.
 
-libzmq reports a wrong socket type only as a connection that ends before its handshake. It also never dials again
-after a protocol error, which shows as a disconnection that no retry follows.
+It works around two gaps of libzmq:
+
+- A wrong socket type shows only as a connection that ends before its handshake. The bridge logs that as a failed
+  handshake.
+- libzmq never dials again after a protocol error, which shows as a disconnection that no retry follows. The bridge then
+  dials again itself.
 """
 
 import asyncio
@@ -25,8 +29,9 @@ from fdn.values.backoff import Backoff
 
 __all__ = ("IoBarrier", "ProgramConnections", "SendState", "borrowed")
 
-_HANDSHAKE_S: Final = 5.0  # an older connection has passed its handshake, also if libzmq reports none, as for ZMTP 2.0
-_DOUBT_S: Final = 0.5  # for the handshakes of other connections, whose events name no descriptor
+# an older connection counts as past its handshake, even if libzmq reports none, as for ZMTP 2.0
+_HANDSHAKE_S: Final = 5.0
+_DOUBT_S: Final = 0.5  # the wait for other connections' handshake events, which name no descriptor
 _REDIAL: Final = Backoff(0.25, 2.0)
 _BYTES_ACKED: Final = slice(120, 128)  # in Linux's `struct tcp_info`
 _CAUSES: Final[dict[int, str]] = {
@@ -36,11 +41,11 @@ _CAUSES: Final[dict[int, str]] = {
 
 
 class SendState(NamedTuple):
-    """The kernel's view of what the bridge has written to one connection.
+    """The kernel's view of the bytes that the bridge has written to one connection.
 
     Attributes:
         is_ipc: Whether it is an ipc connection.
-        is_clear: For ipc, whether the program has read everything. For TCP, whether the kernel has room.
+        is_clear: For ipc, whether the program has read everything. For TCP, whether the send buffer has free space.
         position: For ipc, the unread bytes. For TCP, all bytes that were ever written.
     """
 
@@ -50,7 +55,10 @@ class SendState(NamedTuple):
 
 
 class IoBarrier:
-    """A private connection through a context's I/O thread. `stack` closes it."""
+    """A barrier for a context's I/O thread: a private PAIR connection whose messages pass through that thread.
+
+    `stack` closes it.
+    """
 
     def __init__(self, context: "zmq.Context[zmq.Socket[bytes]]", stack: contextlib.AsyncExitStack) -> None:
         self._near = stack.enter_context(context.socket(zmq.PAIR))
@@ -62,7 +70,7 @@ class IoBarrier:
         self._sent = self._arrived = 0
 
     async def cross(self) -> None:
-        """Return when the I/O thread has written what it could write at the call."""
+        """Wait until the I/O thread has written all that it could write at the time of this call."""
         self._near.send(b"")
         self._sent += 1
         while self._arrived < self._sent:
@@ -77,11 +85,11 @@ class ProgramConnections(dict[int, float]):
     """The opening time of each connection, by descriptor. The handshake may be unfinished.
 
     Args:
-        refresh: Follows each operation on `watched`, which may consume the edge of its descriptor.
+        refresh: Called after each operation on `watched`, because an operation may consume its descriptor's edge.
 
     Attributes:
         dialled: With `connect=`, the address of each connection.
-        on_disconnect: Each function gets the descriptor and the opening time of a connection that has ended.
+        on_disconnect: Callbacks that get the descriptor and the opening time of a connection that has ended.
     """
 
     def __init__(
@@ -93,15 +101,15 @@ class ProgramConnections(dict[int, float]):
         self._end = end
         self._watched = watched
         self._refresh = refresh
-        self._admitted = 0  # connections that have finished their handshake
-        self._suspected = 0  # ended connections that seem to have failed their handshake
+        self._admitted = 0  # the number of connections that have finished their handshake
+        self._suspected = 0  # the number of ended connections that seem to have failed their handshake
         self._cause = ""
         self._failures = 0
         self._redials: dict[str, asyncio.TimerHandle] = {}  # by address
         self._monitor = Monitor(reactor, watched, Channel.DATA, self._on_event, zmq.EVENT_CONNECT_RETRIED)
 
     def catch_up(self) -> None:
-        """Take in all events that have happened so far."""
+        """Process all monitor events that have happened so far."""
         self._monitor.catch_up()
 
     def congested(self) -> set[int]:
@@ -153,7 +161,7 @@ class ProgramConnections(dict[int, float]):
             self._failures = 0
             if self._admitted < len(self):
                 self._admitted += 1
-            elif self._suspected:  # the connection that has ended was an admitted one
+            elif self._suspected:  # so the connection that has ended had finished its handshake
                 self._suspected -= 1
         elif event in _CAUSES:
             self._cause = _CAUSES[event]
@@ -197,6 +205,7 @@ class ProgramConnections(dict[int, float]):
         return {it for it in self._end.addresses if it.rpartition(":")[2] == reported.rpartition(":")[2]}
 
     def _redial(self, address: str, has_failed_handshake: bool) -> None:
+        """Dial an address again, unless libzmq has retried it meanwhile."""
         self.catch_up()
         if self._redials.pop(address, None) is None:
             return

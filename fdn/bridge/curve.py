@@ -1,7 +1,7 @@
-"""The CURVE keys of a bridge's socket, from the files that ZeroMQ's users already have.
+"""Reads the CURVE keys of a bridge socket from the file formats that ZeroMQ's users already have.
 
-A key is 40 characters of Z85 or 64 hexadecimal digits. It stands first on its line, or in a certificate of CZMQ or
-pyzmq. No error quotes a line, because the line may hold a secret.
+A key is 40 characters of Z85, or 64 hexadecimal digits. It is the first word of its line, or a field of a CZMQ or pyzmq
+certificate. No error quotes a line, because the line may hold a secret.
 """
 
 import logging
@@ -55,11 +55,11 @@ def read_keys(path: Path, field: str = _PUBLIC) -> list[bytes]:
         ConfigError: The file has no key, or a line that is not a key.
     """
     keys = []
-    is_in_section = False  # of a certificate, whose fields are `NAME = VALUE`
+    is_in_section = False  # inside a section of a certificate, whose fields are `NAME = VALUE`
     for number, line in enumerate(map(trim, read_text(path).split("\n")), 1):
         if line in ("metadata", "curve"):
             is_in_section = True
-        elif line and not line.startswith("#"):  # Z85 has `#`, but never first
+        elif line and not line.startswith("#"):  # Z85 uses `#`, but never as a key's first character
             named = re.fullmatch(r"""([\w.-]+)(?:\s+=\s*|=(?=["']))(.+)""", line)
             if named and named[1] != field and (is_in_section or named[1] in (_PUBLIC, _SECRET)):
                 continue

@@ -1,7 +1,9 @@
-"""A PULL with `durable=true`. The bridge acknowledges an event only when a stop can no longer lose it.
+"""Feeds PULL programs with `durable=true` from a durable consumer group.
 
-`fdn.bridge.handover` watches the events, which is costly. So over TCP, a small event counts as safe in ZeroMQ's queue.
-That queue is short, and the kernel buffers are small. The stop enlarges the buffers, which then take the rest.
+The bridge acknowledges an event only when it is *safe*: a stop of the bridge can no longer lose it.
+`fdn.bridge.handover` tracks an event until then, which is costly. So over TCP, a small event counts as safe as soon as
+it is in ZeroMQ's queue. That holds because the queue is short and the kernel buffers are small. At a stop, the bridge
+enlarges the buffers, which then take the rest of the queue.
 """
 
 import asyncio
@@ -18,25 +20,26 @@ __all__ = ("DurableMember",)
 
 _log = logging.getLogger("fdn.bridge.one_way")
 _UNACKNOWLEDGED_MAX: Final = 256
-_SMALL_BYTES: Final = 2048  # times the socket's high-water mark, it must fit the enlarged buffer
-_FRAME_BYTES: Final = 42  # on the wire beside a frame's content, under CURVE
+# the largest untracked event; a full ZeroMQ queue of these must fit into the enlarged buffer
+_SMALL_BYTES: Final = 2048
+_FRAME_BYTES: Final = 42  # the overhead of one frame on the wire, under CURVE
 
 
 class DurableMember:
-    """One socket's member of a durable group. The stream repeats each event that it has not acknowledged."""
+    """One socket's membership of a durable group. The stream redelivers each event that is not acknowledged."""
 
     def __init__(self, socket: BridgeSocket, client: Client) -> None:
         self._socket = socket
         self._client = client
         self._handover = EventHandover(socket)
-        self._handlers: set[asyncio.Task[Any]] = set()  # that wait for the handover
-        self._held_bytes = 0  # by these handlers
-        self._watched = 0  # events
+        self._handlers: set[asyncio.Task[Any]] = set()  # the handlers that wait until their event is safe
+        self._held_bytes = 0  # the bytes of those handlers' events
+        self._watched = 0  # the number of events that the handover tracks
         self._is_member = False
-        self._narrowed: dict[int, float] = {}  # the connections that have a small buffer
+        self._narrowed: dict[int, float] = {}  # the connections whose kernel buffer has been made small
 
     async def feed(self) -> None:
-        """Take the group's events, and return when the last PULL has left, or the bridge has stopped."""
+        """Pass the group's events to the PULLs, until the last PULL has left or the bridge stops."""
         socket = self._socket
         closing = TaskSet()
         try:
@@ -47,7 +50,10 @@ class DurableMember:
             await self._leave(closing)
 
     async def _take_until_full(self, closing: TaskSet) -> None:
-        """Subscribe while the held events fit the limit in bytes. A closing subscription lets its handlers finish."""
+        """Stay subscribed while the held events are below the byte limit.
+
+        Then close the subscription in the background, which lets its handlers finish.
+        """
         socket = self._socket
         options = socket.options
         concurrency = min(options.limit, _UNACKNOWLEDGED_MAX)
@@ -66,7 +72,7 @@ class DurableMember:
         """Let the handlers finish while a PULL is connected. A cancelled handler gives its event back to the stream."""
         socket = self._socket
         try:
-            await asyncio.sleep(0)  # no further event begins
+            await asyncio.sleep(0)  # lets the subscription's close begin, so that no further handler starts
             await socket.until(lambda: not closing or not socket.connections, outlasts_stop=True)
         finally:
             await cancel_all(*self._handlers)
@@ -76,6 +82,7 @@ class DurableMember:
                 _log.info("%s has left the group %s", socket, socket.options.queue)
 
     async def _send(self, event: Any) -> None:
+        """Handle one event: send it, and return when it is safe. Returning acknowledges the event."""
         socket = self._socket
         if not (frames := take_event(socket, event, socket.options.topic or "none")):
             return

@@ -1,4 +1,4 @@
-"""The part that every end of the bridge has, be it a typed socket or a tunnel: its counters, tasks and waits."""
+"""The base class of the bridge's typed sockets and tunnels: their counters, tasks and waits."""
 
 import asyncio
 import logging
@@ -15,14 +15,14 @@ from fdn.messages.drops import DropLog
 __all__ = ("STOPPING", "UNSERVED_S", "BridgeEnd", "is_taken", "unusable")
 
 STOPPING: Final = "the bridge has stopped"
-UNSERVED_S: Final = 1.0  # that a sender waits for a name before the bridge logs the name
+UNSERVED_S: Final = 1.0  # how long a sender waits for an unserved name before the bridge logs the name
 _log = logging.getLogger("fdn.bridge.sockets")
 _RETRY_S: Final = 1.0
-_QUIET_S: Final = 10.0  # between two warnings of one kind
+_QUIET_S: Final = 10.0  # the least interval between two warnings with one template
 
 
 class BridgeEnd:
-    """One line of the bridge's options, at work.
+    """One running socket or tunnel, which one line of the bridge's options describes.
 
     Each received message ends in exactly one of `sent`, `refused`, `drops` and `unknown`. A tunnel counts bytes.
 
@@ -34,8 +34,8 @@ class BridgeEnd:
         refused: The requests that got an error.
         drops: The lost messages.
         unknown: The messages of which the bridge cannot know whether they have arrived.
-        is_stopping: Whether the bridge finishes its work.
-        changed: Is set after each change that a condition of `until` may read.
+        is_stopping: Whether the bridge is finishing its work in order to stop.
+        changed: Set after each change that a condition of `until` may read.
     """
 
     def __init__(self, options: BridgeOptions) -> None:
@@ -89,13 +89,13 @@ class BridgeEnd:
     # -- waiting
 
     async def until(self, is_met: Callable[[], object], *, outlasts_stop: bool = False) -> None:
-        """Wait until a condition on this end's state is met, or the bridge stops."""
+        """Wait until `is_met` returns true, or the bridge stops. With `outlasts_stop`, a stop does not end the wait."""
         while not is_met() and (outlasts_stop or not self.is_stopping):
             self.changed.clear()
             await self.changed.wait()
 
     async def during(self, work: Coroutine[Any, Any, None], holds: Callable[[], object]) -> None:
-        """Run `work`, and cancel it when a condition on this end's state ends, or the bridge stops."""
+        """Run `work`, and cancel it when `holds` returns false, or the bridge stops."""
         task = start_task(work, self.loop)
         task.add_done_callback(lambda _: self.changed.set())
         try:
@@ -106,7 +106,10 @@ class BridgeEnd:
             task.result()
 
     async def persist(self, work: Callable[[], Awaitable[object]]) -> None:
-        """Repeat `work` until the bridge stops. An outage or a missing permission is logged, and may pass."""
+        """Run `work` again and again until the bridge stops.
+
+        An error, such as an outage or a missing permission, may be temporary. It is logged, and retried after a second.
+        """
         logged = ""
         while not self.is_stopping:
             try:

@@ -1,13 +1,18 @@
-"""Hands durable events to the PULLs of one socket, and tells when a stop can no longer lose each event.
+"""Sends durable events to the PULLs of one socket, and detects when each is safe to acknowledge.
 
-Over TCP, an event is safe in the kernel. When ZeroMQ releases an event, it holds at most a batch of 8 KiB, which a stop
-still writes. Two cases need a proof beyond that release:
+An event is *safe* when a stop of the bridge can no longer lose it. Over TCP, that is so once the kernel has it. When
+ZeroMQ releases an event's buffer, it holds at most a batch of 8 KiB, which a stop still writes. So the release usually
+suffices. Two cases need further proof, from the kernel's send state:
 
-- Under CURVE, ZeroMQ releases an event when it has encrypted it, and then holds the whole copy.
-- libzmq discards the unread bytes of a closed ipc connection. There, an event is safe when the program's libzmq has it.
+- Under CURVE, ZeroMQ releases an event when it has encrypted it, and then holds the whole encrypted copy.
+- libzmq discards the unread bytes of a closed ipc connection. There, an event is safe when the program's libzmq has
+  read it.
 
-ZeroMQ does not tell which connection got an event. So an event waits until each connection has been clear once. Only a
-connection that was blocked all the time is exempt, so that a stalled PULL does not stop the others.
+ZeroMQ does not report which connection got an event. So an event waits until each connection has been *clear* once
+(`SendState.is_clear`). Only a connection that was blocked since before the event's send is exempt, so that a stalled
+PULL does not stop the others.
+
+The work proceeds in *rounds*: send some events, then check the connections.
 """
 
 import asyncio
@@ -25,22 +30,25 @@ from fdn.values.backoff import Backoff
 
 __all__ = ("BUFFER_BYTES", "EventHandover")
 
-BUFFER_BYTES: Final = 48 * 1024  # of each connection's kernel buffer
-_LEAST_BUFFER_BYTES: Final = 1  # Linux grants about 4.6 KB
-_PLUG_BYTES: Final = 10 * 1024  # unread; the least buffer never fills that far, so a read cannot go unnoticed
-_SHARE: Final = 32  # events of a round, if the socket has several connections
+BUFFER_BYTES: Final = 48 * 1024  # the normal size of each connection's kernel send buffer
+_LEAST_BUFFER_BYTES: Final = 1  # the send buffer of a stalled connection; Linux grants about 4.6 KB
+# unread bytes at which an ipc connection is full; the smallest buffer never fills that far, so no read goes unnoticed
+_PLUG_BYTES: Final = 10 * 1024
+_SHARE: Final = 32  # the events of one round, if the socket has several connections
 _BACKOFF: Final = Backoff(0.001, 0.05)
 
 
 @dataclasses.dataclass(slots=True, eq=False)
 class _Handed:
+    """One event from `hand`, with the future that completes when it is safe."""
+
     number: int
     frames: MessageParts
     is_watched: bool
     safe: "asyncio.Future[None]"
-    sent_in: int = 0  # the round
-    disconnects: int = 0  # of the socket, before the event was sent
-    suspects: set[int] | None = None  # the connections that may hold it
+    sent_in: int = 0  # the round in which it was sent
+    disconnects: int = 0  # the socket's count of disconnections when it was sent
+    suspects: set[int] | None = None  # the connections that may still hold it; None before the first check
 
 
 @dataclasses.dataclass(slots=True)
@@ -48,8 +56,8 @@ class _Stall:
     """A connection that is not clear, and has made no progress."""
 
     state: SendState
-    offered: int = 0  # events that the socket has sent since
-    blocked_in: int | None = None  # the round after which ZeroMQ's thread has taken no event for it
+    offered: int = 0  # the events that the socket has sent since the stall began
+    blocked_in: int | None = None  # the round after which ZeroMQ's thread has taken no event for this connection
 
 
 class EventHandover:
@@ -71,7 +79,10 @@ class EventHandover:
         socket.connections.on_disconnect.append(self._on_disconnect)
 
     def hand(self, frames: MessageParts, *, is_watched: bool) -> "asyncio.Future[None]":
-        """Send an event in its turn, until it is safe. Without `is_watched`, it is safe in ZeroMQ's queue."""
+        """Queue an event for sending in order, and return a future that completes when the event is safe.
+
+        Without `is_watched`, the event counts as safe as soon as it is in ZeroMQ's queue.
+        """
         event = _Handed(next(self._numbers), frames, is_watched, self._socket.loop.create_future())
         self._unsent.append(event)
         self._stir()
@@ -107,7 +118,8 @@ class EventHandover:
         """Queue the next events in ZeroMQ, and return their number."""
         socket = self._socket
         share = len(self._unsent)
-        if self._needs_proof and len(socket.connections) > 1:  # a stalled connection holds up each event of its rounds
+        # a stalled connection delays every event of its round, so rounds are small
+        if self._needs_proof and len(socket.connections) > 1:
             share = len(socket.connections) if self._is_filling else _SHARE
         sent = 0
         while self._unsent and sent < share:
@@ -125,6 +137,7 @@ class EventHandover:
         return sent
 
     def _on_released(self, event: _Handed) -> None:
+        """Handle ZeroMQ's release of an event's buffer: it was written, encrypted, or discarded with a connection."""
         if event.safe.done():
             return
         self._socket.connections.catch_up()  # libzmq reports a disconnection before it discards the queue
@@ -137,7 +150,10 @@ class EventHandover:
             settle(event.safe)
 
     async def _prove(self, barrier: IoBarrier, sent: int) -> bool:
-        """Look at the connections twice, and end the events that none of them holds. Return whether any has ended."""
+        """Complete the released events that no connection may still hold. Return whether the state has advanced.
+
+        A connection's state counts only if it is equal before and after a barrier of ZeroMQ's I/O thread.
+        """
         connections = self._socket.connections
         if sent:
             await barrier.cross()
@@ -147,7 +163,7 @@ class EventHandover:
         await barrier.cross()
         after = connections.send_states()
         connections.catch_up()
-        if disconnects != self._disconnects:  # a descriptor may have changed its connection
+        if disconnects != self._disconnects:  # a descriptor may now belong to another connection
             return True
         steady = {descriptor: it for descriptor, it in after.items() if before.get(descriptor) == it}
         clear = {descriptor for descriptor, it in steady.items() if it.is_clear}
@@ -166,6 +182,10 @@ class EventHandover:
         return len(self._released) < count
 
     def _note_stalls(self, steady: dict[int, SendState], sent: int) -> None:
+        """Update the stalled connections.
+
+        A newly full connection gets the smallest send buffer, and one that makes progress gets the normal buffer back.
+        """
         connections = self._socket.connections
         for descriptor, stall in list(self._stalls.items()):
             if steady.get(descriptor) != stall.state:
@@ -173,7 +193,8 @@ class EventHandover:
                 connections.set_send_buffer(descriptor, BUFFER_BYTES)
             elif stall.blocked_in is None:
                 stall.offered += sent
-                if stall.offered >= len(connections):  # ZeroMQ takes turns, so the kernel has refused an event
+                # ZeroMQ sends round-robin, so the kernel has refused an event for this connection
+                if stall.offered >= len(connections):
                     stall.blocked_in = self._round
         for descriptor, state in steady.items():
             is_full = not state.is_clear and (not state.is_ipc or state.position >= _PLUG_BYTES)
@@ -189,7 +210,7 @@ class EventHandover:
         self._repeat(lost)
 
     def _repeat(self, events: list[_Handed]) -> None:
-        """Send events again, in their first order, because a disconnection may have discarded them."""
+        """Send events again, in their original order, because a disconnection may have discarded them."""
         events = [it for it in events if not it.safe.done()]
         for event in events:
             event.suspects = None

@@ -1,7 +1,8 @@
-"""Bounds the bytes in libzmq's queues, whose high-water marks count only messages.
+"""Helps to bound the bytes in libzmq's queues, whose high-water marks count only messages.
 
-A mark cannot follow the size of the messages. In libzmq 4.3.5, changing it on a socket with connections can block a
-connection for ever, or crash the I/O thread.
+The bridge cannot adapt a high-water mark to the size of the messages. In libzmq 4.3.5, changing it on a socket with
+connections can block a connection for ever, or crash the I/O thread. So the bridge receives with a low mark and a
+`ReadAhead` buffer, and counts unsent bytes with `FrameReleases`.
 """
 
 import asyncio
@@ -15,15 +16,15 @@ import zmq
 
 __all__ = ("FRAME_BYTES", "LARGE_BYTES", "FrameReleases", "ReadAhead")
 
-LARGE_BYTES: Final = 256 * 1024  # `limit` bounds the memory of smaller messages
-FRAME_BYTES: Final = 64  # that an empty frame costs
+LARGE_BYTES: Final = 256 * 1024  # larger messages are counted in bytes; `limit` bounds the memory of smaller ones
+FRAME_BYTES: Final = 64  # the overhead of one frame
 _NOW: Final = int(zmq.DONTWAIT)
 
 
 class ReadAhead:
-    """The messages that a busy bridge has taken from a socket with a low high-water mark.
+    """A buffer of the messages that a busy bridge has read early from a socket with a low high-water mark.
 
-    It keeps as many small messages as ZeroMQ's usual mark would, and only as many large messages as fit its bytes.
+    It keeps as many small messages as ZeroMQ's usual mark would, and only as many large messages as fit its byte limit.
     """
 
     def __init__(self, recv: Callable[[int, bool], Any]) -> None:
@@ -52,7 +53,7 @@ class ReadAhead:
 
 
 class FrameReleases:
-    """Tells the loop when libzmq has written or discarded a frame that refers to a `memoryview`.
+    """Notifies the event loop when libzmq has written or discarded a frame that refers to a `memoryview`.
 
     Args:
         on_released: Runs once for many releases, after their own callbacks.

@@ -1,4 +1,4 @@
-"""PUB and PUSH programs send events, casts and tasks.
+"""Serves PUB and PUSH programs: forwards their messages to the cluster as events, casts or tasks.
 
 These sockets have no replies, so the bridge counts and logs each message that it cannot pass on. While the cluster is
 slow, the bridge stops reading, and a PUSH then blocks. A PUSH also waits for an absent receiver, and for a full PULL.
@@ -24,15 +24,18 @@ from fdn.values.backoff import Backoff
 __all__ = ("forward", "submit")
 
 _STORE_S: Final = 60.0
-_SUBMISSIONS: Final = 64  # at once; events are stored one at a time by default, which keeps their order
-# The share of a PUSH after one look at its receivers. A client's whole credit would overflow even a quick subscriber.
+# concurrent task submissions; events are stored one at a time by default, which keeps their order
+_SUBMISSIONS: Final = 64
+# The window: the bytes that a PUSH may send after one check of its receivers. A client's whole credit would overflow
+# even a quick subscriber.
 _WINDOW_BYTES: Final = 2 * 1024 * 1024
-_MESSAGE_BYTES: Final = _WINDOW_BYTES // 512  # that each message costs beside its frames
-_WINDOW_S: Final = 0.1  # well below the time for which a leaving PULL stays subscribed
-_SHORT_TOPIC_BYTES: Final = 64  # its subject is complete, even if each byte is percent-encoded
+_MESSAGE_BYTES: Final = _WINDOW_BYTES // 512  # the overhead that each message counts against the window
+_WINDOW_S: Final = 0.1  # a window's lifetime; well below the time for which a leaving PULL stays subscribed
+_SHORT_TOPIC_BYTES: Final = 64  # the subject of such a topic needs no truncation, even if each byte is percent-encoded
 _CONFIRM_S: Final = 1.0
-_FULL_S: Final = 10.0  # that a PUSH waits for room before the bridge logs the wait
-_WAITING_BYTES_QUIET: Final = 512 * 1024 * 1024  # of one connection; the bridge logs more
+_FULL_S: Final = 10.0  # how long a PUSH waits for a full PULL before the bridge logs the wait
+# the bridge warns if the waiting messages of one connection may exceed this
+_WAITING_BYTES_QUIET: Final = 512 * 1024 * 1024
 _BACKOFF: Final = Backoff(0.002, 0.1)
 
 
@@ -45,12 +48,12 @@ async def forward(socket: BridgeSocket, client: Client) -> None:
 
 
 def _shape_of(socket: BridgeSocket) -> dict[str, str] | None:
-    """Return the headers that a fixed name needs, if any."""
+    """Return the headers that mark a PUB's message under a fixed subject as having no topic, or None."""
     return {WHOLE: socket.options.name} if socket.options.kind == "pub" and socket.options.name else None
 
 
 def _read(socket: BridgeSocket, frames: MessageParts) -> tuple[str, Any, dict[str, str] | None]:
-    """Return a message's name in the cluster, its payload, and the headers that keep its shape."""
+    """Return a message's name in the cluster, its payload, and the headers that record its framing."""
     if name := socket.options.name:
         return name, socket.body.read(fitting(frames)), _shape_of(socket)
     is_pair = len(frames) == 2 and type(frames) is list
@@ -72,7 +75,7 @@ class _Sender:
         self._is_cast = socket.options.use == "cast"
         self._receivers = ReceiverCounts(client, "call" if self._is_cast else "publish", socket.options.name)
         self._unconfirmed = 0
-        self._connections = client.connections  # at the last confirmation
+        self._connections = client.connections  # the client's connection count at the last confirmation
         self._confirming = asyncio.Lock()
         self._is_unheard = False  # whether the wait for a receiver has timed out
         self._window_bytes = 0
@@ -117,7 +120,7 @@ class _Sender:
             socket.doubt(f"{STOPPING} before the node's confirmation", self._unconfirmed)
 
     async def _open_window(self) -> None:
-        """Wait until a receiver has room, or until `timeout` has passed without any receiver."""
+        """Open a PUSH's next window, once a receiver has capacity or `timeout` has passed without any receiver."""
         socket = self._socket
         name = socket.options.name
         if self._is_unheard or (self._window_bytes <= 0 and not self._is_cast):
@@ -152,7 +155,10 @@ class _Sender:
             await self._confirm()
 
     async def _confirm(self) -> None:
-        """Count the messages since the last confirmation. A slow node leaves them for the next confirmation."""
+        """Flush the client, and count the messages since the last confirmation as sent, dropped or unknown.
+
+        If the node is too slow to confirm, they remain for the next confirmation.
+        """
         socket = self._socket
         async with self._confirming:
             if not (count := self._unconfirmed):
@@ -175,7 +181,7 @@ class _Sender:
             self._connections = self._client.connections
 
     async def _flush(self) -> None:
-        if self._is_cast:  # `flush` follows only the events
+        if self._is_cast:  # `flush` covers only events, so a ping on the data channel confirms the casts
             await self._client.ping()
             if self._client.connections != self._connections:
                 raise Error("the connection to the node was lost")
@@ -215,7 +221,7 @@ async def _store_all(socket: BridgeSocket, client: Client) -> None:
 
 
 async def _store(socket: BridgeSocket, client: Client, frames: MessageParts) -> None:
-    """Store an event or task, also through an outage. The id makes each repetition harmless."""
+    """Store an event or task, and retry through an outage. The id makes the retries idempotent."""
     id = uuid.uuid4().hex
 
     async def attempt() -> None:

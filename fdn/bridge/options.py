@@ -1,7 +1,7 @@
-"""Reads the description of a socket, such as `req bind=5555 call=greet body=text`.
+"""Parses the description of a bridge socket, such as `req bind=5555 call=greet body=text`.
 
-The first word is the type of the *program's* socket, because the operator knows that type. An option that would have
-no effect is refused.
+The first word is the type of the *program's* socket, because the operator knows that type. The option that says what
+the socket does, such as `call` or `serve`, is its *use*. An option that would have no effect is refused.
 """
 
 import dataclasses
@@ -53,7 +53,10 @@ _SECONDS_MAX: Final = 7 * 24 * 3600  # ZeroMQ counts milliseconds in 31 bits
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class BridgeOptions:
-    """One socket. `docs/reference/bridge.md` describes each field. Zero and None select the default of the use."""
+    """The options of one socket. `docs/reference/bridge.md` describes each field.
+
+    Zero and None select the default for the socket's use.
+    """
 
     kind: str
     endpoints: tuple[Endpoint, ...]
@@ -134,6 +137,7 @@ def _values(words: list[str]) -> dict[str, Any]:
 
 
 def _checked(kind: str, values: dict[str, Any]) -> BridgeOptions:
+    """Check that the options suit each other and the socket's type, and return them. Raise `ValueError` if not."""
     uses = KINDS[kind]
     use = next((it for it in uses if it in values), "")
     if use not in uses:

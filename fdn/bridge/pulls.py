@@ -1,7 +1,8 @@
-"""PULL programs receive events as a member of a queue group. `durable_pulls` has the durable groups.
+"""Feeds PULL programs with the events of a consumer group. `fdn.bridge.durable_pulls` has the durable groups.
 
-A PULL that falls behind tells the PUSHes through its full group (`fdn.bridge.receivers`). It leaves its group while
-another member has room, as ZeroMQ skips a full peer. It leaves by draining, so no event in flight is lost.
+A PULL that falls behind also subscribes in its *full group*, which makes the PUSHes wait (`fdn.bridge.receivers`). It
+leaves its own group while another member has capacity, as ZeroMQ skips a full peer. It leaves by draining its
+subscription, so no event in flight is lost.
 """
 
 import asyncio
@@ -23,9 +24,10 @@ from fdn.repetition import repeat
 __all__ = ("feed_pulls",)
 
 _log = logging.getLogger("fdn.bridge.one_way")
-_BACKLOG_MAX: Final = 1024  # events; a subscription holds several times as many, for the PUSHes' open windows
-_STEP: Final = 128  # events between two looks at the backlog
-_LINGER_S: Final = 0.3  # for which the last member stays after its PULL has left, so that the PUSHes notice in time
+# the backlog at which a PULL is full; a subscription holds several times as many, for the PUSHes' open windows
+_BACKLOG_MAX: Final = 1024
+_STEP: Final = 128  # events between two checks of the backlog
+_LINGER_S: Final = 0.3  # how long the last member stays after its PULL has left, so that the PUSHes notice in time
 _POLL_S: Final = 0.05
 
 
@@ -42,6 +44,8 @@ async def feed_pulls(socket: BridgeSocket, client: Client) -> None:
 
 
 class _Member:
+    """One socket's membership of a consumer group that is not durable."""
+
     def __init__(self, socket: BridgeSocket, client: Client) -> None:
         self._socket = socket
         self._client = client
@@ -68,7 +72,8 @@ class _Member:
         shape = socket.options.topic or "none"
         steps = itertools.cycle(range(_STEP))
         frames = None
-        counted = 0  # of `events.dropped`: each event's `missed` reports all overflows before it
+        # the part of `events.dropped` that is counted: each event's `missed` reports all overflows before it
+        counted = 0
         try:
             async for event in events:
                 if event.missed:
@@ -98,7 +103,10 @@ class _Member:
         return self._socket.is_stopping or not self._socket.connections
 
     async def _steer(self, events: ClientSubscription) -> None:
-        """Hold the PUSHes back while the PULL is behind. Return when the kept events have no PULL to wait for."""
+        """Apply back-pressure to the PUSHes while the PULL is behind, and leave the group when that is due.
+
+        After leaving, return when the remaining events have no PULL to wait for.
+        """
         socket = self._socket
         has_left = False
         while not has_left:
@@ -126,7 +134,7 @@ class _Member:
         return False
 
     async def _hold_back_if_alone(self) -> None:
-        """After leaving, keep the PUSHes waiting if the other members have left too."""
+        """After leaving the group, keep the PUSHes waiting while the group has no other member."""
 
         async def is_alone() -> bool:
             await asyncio.sleep(10 * _POLL_S)

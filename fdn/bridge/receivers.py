@@ -1,7 +1,7 @@
-"""How a PUSH learns whether its receivers exist and have room.
+"""Back-pressure for PUSH programs: how the bridge learns whether receivers exist and have capacity.
 
-Events have no back-pressure of their own. So a full PULL also subscribes in a second queue group, its *full group*.
-A PUSH counts the members of both groups, and waits while they are equal. That needs no further permission.
+Events have no back-pressure of their own. So a full PULL also subscribes in a second consumer group, its *full group*.
+A PUSH counts the members of both groups, and waits while the counts are equal. That needs no further permission.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ __all__ = ("ReceiverCounts", "full_group", "has_room")
 
 _FULL: Final = ".zmq-full"
 _GROUP_CHARACTERS_MAX: Final = 100
-_UNSUPPORTED_S: Final = 10.0  # for which the bridge does not ask a node that has refused the request
+_UNSUPPORTED_S: Final = 10.0  # how long the bridge stops polling a node that has refused the request
 
 
 def full_group(group: str) -> str:
@@ -30,7 +30,10 @@ def has_room(counts: Mapping[str, int]) -> bool:
 
 
 class ReceiverCounts:
-    """Asks the node about one name. `act` is a key of the request `fdn.node.receivers`."""
+    """Fetches the number of receivers of one name from the node.
+
+    `act` is the key of the request `fdn.node.receivers`: `call`, `publish` or `subscribe`.
+    """
 
     def __init__(self, client: Client, act: str, name: str) -> None:
         self._client = client
@@ -38,7 +41,7 @@ class ReceiverCounts:
         self._asks_at = 0.0
 
     async def ask(self) -> dict[str, int] | None:
-        """Return the counts by group, or None if the node does not tell them. A node of 0.4.0 never does."""
+        """Return the counts by group, or None if the node does not report them. A node of 0.4.0 never does."""
         now = asyncio.get_running_loop().time()
         if now >= self._asks_at:
             try:

@@ -1,9 +1,10 @@
-"""REP and ROUTER programs serve calls, or run tasks.
+"""Serves REP and ROUTER programs: offers them to the cluster as a service, or as a worker for a task.
 
-The name is offered exactly while a program has room. A request keeps its slot until its reply or its failure, even
-after its caller has left. So stale requests cannot pile up, and a late reply never answers another request.
+The name is offered exactly while a program can accept a request. A request keeps its slot until its reply or its
+failure, even after its caller has left. So stale requests cannot pile up, and a late reply is never matched with
+another request.
 
-ZeroMQ does not tell which connection got a request. The end of a connection therefore fails each request that the
+ZeroMQ does not report which connection got a request. The end of a connection therefore fails each request that the
 connection may have got, unless another program replies within `_GRACE_S`.
 """
 
@@ -31,7 +32,7 @@ _log = logging.getLogger(__name__)
 _GRACE_S: Final = 1.0
 _CONCURRENCY: Final = {"serve": 64, "work": 1}
 _TIMEOUT_S: Final = {"serve": 30.0, "work": 3600.0}
-_RETRIES: Final = 3  # of a task; a program's death is a failed run
+_RETRIES: Final = 3  # the default retries of a task; a program's death counts as a failed run
 
 
 async def serve_repliers(socket: BridgeSocket, client: Client) -> None:
@@ -53,26 +54,31 @@ class _OpenRequest:
 
 
 class _Repliers:
+    """The open requests of one socket, with their slots, timeouts and replies."""
+
     def __init__(self, socket: BridgeSocket, client: Client) -> None:
         self._socket = socket
         self._client = client
         self._options = options = socket.options
-        # A REP returns any envelope. A ROUTER's own code does, and usually expects the envelope of a REQ.
+        # A REP echoes any envelope. A ROUTER leaves that to the program's code, which usually expects the envelope of a
+        # REQ.
         self._envelope = options.envelope or ("id" if options.kind == "rep" else "empty")
         wanted = options.concurrency or (_CONCURRENCY[options.use] if self._envelope == "id" else 1)
-        self._concurrency = min(wanted, options.limit // 2 or 1)  # ZeroMQ may call a half-full queue full
+        self._concurrency = min(wanted, options.limit // 2 or 1)  # ZeroMQ may treat a half-full queue as full
         self._timeout_s = options.timeout or _TIMEOUT_S[options.use]
         self._slots = asyncio.Semaphore(self._concurrency)
         # A program that connects may send its reply to the next bridge, whose ids must differ.
         self._numbers = itertools.count(random.getrandbits(62))
         self._open: dict[bytes, _OpenRequest] = {}  # by id
-        self._timer: asyncio.TimerHandle | None = None  # for the oldest request; one for each would cost more
+        # one timer, for the oldest request; a timer for each would cost more
+        self._timer: asyncio.TimerHandle | None = None
         self._replied_at = 0.0
         self._shedder = LoadShedder()
-        # Without ids, a ROUTER gets only the first request on the socket's own connection.
+        # Without ids, only a ROUTER's first request uses the socket's own connection. Each later one gets a new
+        # connection.
         self._connections = RequestConnections(socket, self._on_reply)
         self._is_router = False
-        self._number = b""  # of the last request on the socket's own connection
+        self._number = b""  # the id of the last request on the socket's own connection
         socket.connections.on_disconnect.append(self._on_disconnect)
         if options.binds and self._envelope != "id":
             socket.warn("a ROUTER that connects can answer a wrong caller without envelope=id; use that, or a --tunnel")
@@ -127,6 +133,7 @@ class _Repliers:
             socket.drop("this reply is late or surplus, or lacks its envelope; several replies need a --tunnel")
 
     async def _register(self) -> ClientService:
+        """Offer the name as a service, or as a worker for the task of that name."""
         options = self._options
         if options.use == "serve":
             return await self._client.serve(options.name, self._ask, concurrency=self._concurrency)
@@ -144,7 +151,7 @@ class _Repliers:
         return await self._client.work(run)
 
     def _admit(self) -> None:
-        """Refuse a call at a stop, or if it would outlive its deadline."""
+        """Refuse a call while the bridge stops, or if the program could not reply before the call's deadline."""
         socket = self._socket
         if socket.is_stopping:
             raise Unreachable(STOPPING, hint="call again")
@@ -154,6 +161,7 @@ class _Repliers:
             raise Overloaded(f"the program at {socket} cannot answer in time", hint="raise timeout=, or add programs")
 
     async def _ask(self, payload: Any = None) -> Any:
+        """Send one request to a program, and return its reply. This is the handler of the service or task."""
         socket = self._socket
         socket.received += 1
         try:
@@ -190,7 +198,8 @@ class _Repliers:
         for number, request in self._open.items():
             if request.sent_at >= opened_at or not self._socket.connections:
                 self._socket.loop.call_later(_GRACE_S, self._fail, number, "has disconnected before the reply")
-                if self._envelope != "id" and not self._is_router:  # a late reply would answer the next request
+                # a late reply would be matched with the next request
+                if self._envelope != "id" and not self._is_router:
                     self._socket.loop.call_soon(self._socket.connections.hang_up)
 
     def _check_timeouts(self) -> None:
@@ -205,6 +214,7 @@ class _Repliers:
                 self._on_timeout(number)
 
     def _on_timeout(self, number: bytes) -> None:
+        """Fail an overdue request after a grace period. Disconnect the programs if none has replied since its send."""
         reason = f"has not replied within timeout={self._timeout_s:g}s"
         if self._replied_at <= self._open[number].sent_at:
             _log.warning("%s: the program %s, and is disconnected", self._socket, reason)

@@ -1,7 +1,7 @@
-"""One connection for each request to a ROUTER that returns no request id.
+"""One connection for each request to a ROUTER program that returns no request id.
 
 A ROUTER addresses its replies by connection. A surplus reply therefore returns on the connection of its own request,
-and cannot answer a later caller. The connections open in batches on one socket, which halves their cost.
+and cannot reach a later caller. The connections open in batches on one socket, which halves their cost.
 """
 
 import collections
@@ -20,14 +20,15 @@ from fdn.bridge.sockets import BridgeSocket
 
 __all__ = ("RequestConnections",)
 
-_BATCH: Final = 16  # connections
-_BATCHES_MAX: Final = 2  # the former batch stays open, so that its surplus replies are counted
-_RESET: Final = struct.pack("ii", 1, 0)  # as SO_LINGER; closed connections would use up the ports in TIME_WAIT
+_BATCH: Final = 16  # connections in one batch
+_BATCHES_MAX: Final = 2  # the previous batch stays open, so that its surplus replies are counted
+# the SO_LINGER value that resets a connection; a normal close would use up the ports in TIME_WAIT
+_RESET: Final = struct.pack("ii", 1, 0)
 _READABLE: Final = int(zmq.POLLIN)
 
 
 class RequestConnections:
-    """The connections of one bridge socket. `on_reply` gets a request's number and each reply on its connection."""
+    """The per-request connections of one bridge socket. `on_reply` gets a request's number and each reply."""
 
     def __init__(self, owner: BridgeSocket, on_reply: Callable[[bytes, MessageParts], None]) -> None:
         self._owner = owner
@@ -50,7 +51,7 @@ class RequestConnections:
             self._batches.pop().close()
 
     def discard_unused(self) -> None:
-        """Give up the connections for the next requests, whose program may have left."""
+        """Discard the connections that are reserved for the next requests, because their program may have left."""
         if self._batches:
             self._batches[-1].unused.clear()
 
@@ -63,7 +64,7 @@ class _ConnectionBatch:
     ) -> None:
         self._owner = owner
         self._on_reply = on_reply
-        self._numbers: dict[bytes, bytes] = {}  # of the requests, by routing id
+        self._numbers: dict[bytes, bytes] = {}  # the request's number, by routing id
         self._socket = owner.new_socket((zmq.ROUTER, {}))
         self.unused: collections.deque[bytes] = collections.deque()
         for place, address in enumerate(addresses):

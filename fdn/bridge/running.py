@@ -1,4 +1,4 @@
-"""Starts and stops the sockets of a bridge."""
+"""The life cycle of a bridge: connects its clients, opens its sockets, runs them, and stops them gracefully."""
 
 import asyncio
 import contextlib
@@ -38,7 +38,7 @@ async def run_bridge(
     stopped: "asyncio.Future[None]",
     grace_s: float,
 ) -> list[BridgeEnd]:
-    """Link the sockets until `stopped` is done. Finish the accepted work within `grace_s`, and return the sockets.
+    """Run the sockets until `stopped` is done. Finish the accepted work within `grace_s`, and return the sockets.
 
     Raises:
         Error: An address or key cannot be used, or no node admits the bridge.
@@ -60,7 +60,7 @@ async def run_bridge(
             on_ready(sockets)
             ended, _ = await asyncio.wait([stopped, *roles], return_when=asyncio.FIRST_COMPLETED)
             for each in ended:
-                each.result()  # only a bug ends a role, and must not leave a silent socket behind
+                each.result()  # only a bug ends a socket's task; raise it, so that no dead socket stays open
         finally:
             await asyncio.gather(*(_stop(socket, own, grace_s) for socket, own in zip(sockets, stacks, strict=True)))
     return sockets

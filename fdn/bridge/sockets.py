@@ -1,10 +1,13 @@
-"""One typed socket of the bridge on the event loop.
+"""The ZeroMQ socket with which the bridge talks to programs, on the event loop.
 
-ZeroMQ's descriptor is edge-triggered, and each send or receive may consume the edge. So `_refresh` follows each batch.
-The bridge reads only while it has room, and ZeroMQ's high-water marks bound the rest.
-`large_messages` bounds their bytes.
+ZeroMQ's descriptor is edge-triggered, and each send or receive may consume the edge. So `_refresh` reads the socket's
+state after each batch.
 
-A queued message counts as sent only when no connection is congested, because a queue ends with its connection.
+The bridge reads only while it has capacity, and ZeroMQ's high-water marks bound the number of other messages.
+`fdn.bridge.large_messages` bounds their bytes.
+
+ZeroMQ discards a connection's queue when the connection ends. So a queued message counts as sent only once no
+connection is *congested*, which means that its kernel buffer is full.
 """
 
 import asyncio
@@ -33,20 +36,22 @@ from fdn.transports.zmq.zap import ZapHandler, guard
 __all__ = ("BridgeSocket",)
 
 _BATCH_MAX: Final = 256  # messages before other sockets get a turn
-_SETTLE_S: Final = 0.05  # in which ZeroMQ's thread writes its queue to a connection that has room
-_ENVELOPE_BYTES_MAX: Final = 1024  # of each frame that an oversized message keeps
-_COPIED_BYTES_MAX: Final = 4096  # of a message, before its size is known
+_SETTLE_S: Final = 0.05  # the time in which ZeroMQ's thread writes its queue to an uncongested connection
+_ENVELOPE_BYTES_MAX: Final = 1024  # the bytes that an oversized message keeps of each frame
+_COPIED_BYTES_MAX: Final = 4096  # the bytes of a message that are copied before its size is known
 _DURABLE_HWM: Final = 64  # so that one stalled PULL holds only a part of the unacknowledged events
-_LAST_BUFFER_BYTES: Final = 1024 * 1024  # of a durable PULL's connections at a stop; Linux grants about 400 KB
-_QUEUE_BYTES: Final = 64 * 1024 * 1024  # of large messages in one queue, for each 1,000 of `limit`
+# the send buffer of a durable PULL's connections at a stop; Linux grants about 400 KB
+_LAST_BUFFER_BYTES: Final = 1024 * 1024
+_QUEUE_BYTES: Final = 64 * 1024 * 1024  # the bytes of large messages in one queue, for each 1,000 of `limit`
 _SHARED_FACTOR: Final = 4  # for a queue that several programs share
-# A lower mark costs more for each small message. A PUSH and a durable PUB may wait long, so they get the lowest.
+# A lower high-water mark costs more for each small message. A PUSH and a durable PUB may wait long, so they get the
+# lowest.
 _RECEIVING_HWMS: Final = {"push": 32, "pub": 256, "dealer": 128}
-_AHEAD_S: Final = 0.02  # between two looks at whether the bridge is busy, and should read ahead
-_REFILL_S: Final = 0.001  # in which ZeroMQ's thread fills its queue again
+_AHEAD_S: Final = 0.02  # the interval of the check whether the bridge is busy, and should read ahead
+_REFILL_S: Final = 0.001  # the time in which ZeroMQ's thread refills its queue
 _CALLERS: Final = ("req", "dealer")
 _SENDERS: Final = (*_CALLERS, "pub", "push")
-_ALL_PROGRAMS: Final = b""  # in place of a routing id
+_ALL_PROGRAMS: Final = b""  # stands in for a routing id
 # Plain numbers, because operations on pyzmq's enums cost more than a send.
 _NOW: Final = int(zmq.DONTWAIT)
 _MORE: Final = int(zmq.DONTWAIT | zmq.SNDMORE)
@@ -80,16 +85,16 @@ _COUNTERPARTS: Final[dict[str, _Counterpart]] = {
 
 
 class BridgeSocket(BridgeEnd):
-    """The counterpart of a program's socket. `stack` closes it.
+    """The bridge's counterpart of a program's socket, such as a ROUTER for a REQ. `stack` closes it.
 
     Attributes:
         connections: The connections of the programs.
-        is_writable: For a REP, ROUTER or PULL: whether an admitted program has room for a message.
+        is_writable: For a REP, ROUTER or PULL: whether a program that has passed its handshake can accept a message.
         queued: The messages in ZeroMQ's queue that will count as sent. The caller of `send` adds its message.
         last_bytes: The size of the last received message.
         receiving_hwm: The number of messages that ZeroMQ holds for each connection.
-        overfull: The routing ids whose large messages in ZeroMQ's queue exceed `queue_bytes_max`. For a SUB or PULL,
-            it holds one id for all programs, and `send` then refuses large messages.
+        overfull: The routing ids whose large messages in ZeroMQ's queue exceed `queue_bytes_max`. For a SUB or PULL, it
+            holds one id for all programs, and `send` then refuses large messages.
         on_room: Runs when an id has left `overfull`.
 
     Raises:
@@ -101,16 +106,18 @@ class BridgeSocket(BridgeEnd):
         self.body = BODIES[options.body]
         self.queued = self.last_bytes = 0
         self.is_writable = self._is_readable = self._is_stale = self._is_lossy = False
-        # libzmq discards the unread bytes of a closed ipc connection, so a low mark would lose the last messages.
+        # libzmq discards the unread bytes of a closed ipc connection, so a low high-water mark would lose the last
+        # messages.
         has_ipc = any(it.scheme == "ipc" for it in options.endpoints)
         waits_like = "push" if options.kind == "pub" and options.durable else options.kind
         wanted_hwm = options.limit if has_ipc else _RECEIVING_HWMS.get(waits_like, options.limit)
         self.receiving_hwm = min(wanted_hwm, options.limit)
-        self._is_busy = False  # whether the reader of `messages` has a message
+        self._is_busy = False  # whether the consumer of `messages` is working on a message
         self._looking: asyncio.TimerHandle | None = None
         self.overfull: set[bytes] = set()
         self.on_room: Callable[[], None] = lambda: None
-        self._unsent_bytes = collections.Counter[bytes]()  # of large messages, by routing id
+        # the bytes of large messages in ZeroMQ's queue, by routing id
+        self._unsent_bytes = collections.Counter[bytes]()
         self._releases = FrameReleases(self.loop, self._refresh)
         self._stack = stack
         self._last_frame = zmq.Frame()
@@ -118,14 +125,16 @@ class BridgeSocket(BridgeEnd):
         self._aged = 0  # the part of `queued` that is older than `_SETTLE_S` at the next check
         self._settling: asyncio.TimerHandle | None = None
 
-        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()  # a context has one list of keys
+        # one context for each socket, because a context has one ZAP handler, and so one list of keys
+        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         stack.callback(self._context.term)
         reactor = Reactor(self.loop, Limits())
         programs = options.keys or options.server
         self._keys = ProgramKeys(options.secret, programs) if options.secret and programs else None
         if self._keys:
             self.public_key = z85.encode(self._keys.public).decode()
-        if self._keys and options.keys:  # it outlasts the socket, because libzmq admits every key without the handler
+        # the handler must outlive the socket, because libzmq admits every key without it
+        if self._keys and options.keys:
             stack.callback(ZapHandler(self._context, reactor, self._keys).close)
         self._socket = stack.enter_context(self.new_socket())
         # Bound once, because pyzmq looks up attributes slowly. Its `send` in Python only adds unused options.
@@ -195,7 +204,7 @@ class BridgeSocket(BridgeEnd):
             self._refresh()
 
     def _read_ahead(self) -> None:
-        """Make room in ZeroMQ's queue while the reader of `messages` is busy."""
+        """Move messages from ZeroMQ's queue to the read-ahead buffer while the consumer of `messages` is busy."""
         self._looking = None
         if self._is_busy:
             count_max = (self.options.limit - self.receiving_hwm) * max(1, len(self.connections))
@@ -224,7 +233,10 @@ class BridgeSocket(BridgeEnd):
     def _receive_rest(
         self, recv: Callable[[int, bool], Any], parts: MessageParts, frame: zmq.Frame, size: int
     ) -> MessageParts:
-        """Sum the further frames of a message before copying them. `size` includes `parts` and `frame`."""
+        """Receive the rest of a large message, and copy it only if it is within the size limit.
+
+        `size` includes `parts` and `frame`.
+        """
         frames = [frame]
         while frame.more:
             frame = recv(_NOW, False)
@@ -257,7 +269,10 @@ class BridgeSocket(BridgeEnd):
         return 0
 
     def send_lent(self, frames: MessageParts, on_released: Callable[[], None]) -> int:
-        """Queue a message as `send` does, without a copy. Report when ZeroMQ has written or discarded the message."""
+        """Queue a message as `send` does, but without a copy.
+
+        `on_released` runs when ZeroMQ has written or discarded the message.
+        """
         last = memoryview(frames[-1])
         lent = [zmq.Frame(it, copy=False) if len(it) > LARGE_BYTES else it for it in frames[:-1]]
         if not (failure := self._queue([*lent, zmq.Frame(last, copy=False)])):
@@ -265,6 +280,7 @@ class BridgeSocket(BridgeEnd):
         return failure
 
     def _send_large(self, frames: MessageParts, size: int) -> int:
+        """Queue a large message, and count its bytes until ZeroMQ releases it. Return the same values as `send`."""
         kind = self.options.kind
         if kind == "sub" and self.overfull and len(self.connections.congested()) < len(self.connections):
             # Only a disconnection could free the bytes of one SUB, and a refusal would hit the other SUBs too.
@@ -288,14 +304,14 @@ class BridgeSocket(BridgeEnd):
             self.on_room()
 
     def send_lossily(self, frames: MessageParts) -> None:
-        """Send to each SUB that has room. ZeroMQ then skips each full SUB until that SUB catches up."""
+        """Send to each SUB that is not full. ZeroMQ then skips each full SUB until that SUB catches up."""
         self._socket.set(zmq.XPUB_NODROP, 0)
         self.send(frames)
         self._socket.set(zmq.XPUB_NODROP, 1)
         self._is_lossy = True
 
     def source(self) -> int | None:
-        """Return the descriptor of the last message's connection, or None if ZeroMQ does not tell it."""
+        """Return the descriptor of the last message's connection, or None if ZeroMQ does not report it."""
         self.connections.catch_up()  # an earlier connection may have had this descriptor
         try:
             return self._last_frame.get(zmq.SRCFD)
@@ -303,7 +319,7 @@ class BridgeSocket(BridgeEnd):
             return next(iter(self.connections)) if len(self.connections) == 1 else None
 
     def source_type(self) -> str:
-        """Return the socket type of the last message's sender, such as `ROUTER`. Empty if ZeroMQ does not tell it."""
+        """Return the socket type of the last message's sender, such as `ROUTER`, or "" if ZeroMQ does not report it."""
         try:
             return str(self._last_frame.get("Socket-Type"))
         except zmq.ZMQError:
@@ -336,6 +352,7 @@ class BridgeSocket(BridgeEnd):
         return self._socket.get_string(zmq.LAST_ENDPOINT)
 
     def _refresh(self) -> None:
+        """Read the socket's readiness, and wake the waiters if it has changed."""
         self._is_stale = False
         if not self._socket.closed:
             events = cast(int, self._socket.get(_EVENTS))
@@ -367,6 +384,7 @@ class BridgeSocket(BridgeEnd):
             self._doubt_queue("a program has left while ZeroMQ's queue held messages")
 
     def _doubt_queue(self, reason: str) -> None:
+        """Count all messages in ZeroMQ's queue as possibly lost."""
         self.doubt(reason, self.queued)
         self.queued = self._aged = 0
         self._is_lossy = False

@@ -1,9 +1,9 @@
-"""The requests of a REQ or DEALER that begin with `fdn.`: keys, locks, barriers, registers, tasks and stored events.
+"""The bridge's `fdn.*` requests for REQ and DEALER programs: keys, locks, barriers, registers, tasks, events.
 
-A request is words in one frame, or one frame for each word. Its reply has the same shape, and begins with `ok`.
+A request is words in one frame, or one frame for each word. Its reply has the same framing, and begins with `ok`.
 
-A lock belongs to the program's connection. A stopping bridge releases no lock, because the program may still work under
-it. The lock then expires, as after the bridge's death.
+A lock belongs to the program's connection, and is released when that connection ends. A stopping bridge releases no
+lock, because the program may still work under it. The lock then expires, as after the bridge's death.
 """
 
 import asyncio
@@ -45,7 +45,7 @@ _NUMBERS: Final = ("REVISION", "TOKEN", "PARTIES")
 
 
 class ProgramConnection(NamedTuple):
-    """The connection of a request. `descriptor` is None if ZeroMQ does not tell it."""
+    """The connection on which a request has arrived. `descriptor` is None if ZeroMQ does not report it."""
 
     routing_id: bytes
     descriptor: int | None
@@ -53,13 +53,15 @@ class ProgramConnection(NamedTuple):
 
 @dataclasses.dataclass(slots=True)
 class _ProgramLock:
+    """A lock that a program holds. With `lease=`, the timer `lease` releases it when the program falls silent."""
+
     requester: ProgramConnection
     hold: Hold
     lease: asyncio.TimerHandle | None = None
 
 
 class StateRequests:
-    """Answers these requests for one socket, and owns the locks of its programs."""
+    """Handles the `fdn.*` requests of one socket, and owns the locks of its programs."""
 
     def __init__(self, socket: BridgeSocket, client: Client) -> None:
         self._socket = socket
@@ -75,9 +77,10 @@ class StateRequests:
         return [b" ".join(words)] if len(request) == 1 else words
 
     def on_gone(self, connection: bytes | int) -> None:
-        """End the waits and the locks of a routing id or descriptor.
+        """Cancel the waits and release the locks of a connection, given as a routing id or a descriptor.
 
-        A dead program's descriptor may be reused before its last request is read. The failed reply reveals that case.
+        A dead program's descriptor may be reused before its last request is read. The failed send of the reply then
+        reveals the death, by routing id.
         """
         for task in [task for task, requester in self._waits.items() if connection in requester]:
             del self._waits[task]
@@ -157,7 +160,11 @@ class StateRequests:
             self._waits.pop(task, None)
 
     def _renewed(self, requester: ProgramConnection, name: str, token: int) -> Hold:
-        """Return a program's own lock, and restart the timer of `lease`."""
+        """Return the hold of a lock that the requester owns, and restart its `lease` timer.
+
+        Raises:
+            Conflict: The requester does not hold this lock with this token.
+        """
         lock = self._locks.get((name, token))
         if lock is None or lock.requester.routing_id != requester.routing_id:
             raise Conflict(f"this connection does not hold lock {name!r} with token {token}", hint="acquire it again")

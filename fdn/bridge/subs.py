@@ -1,7 +1,8 @@
-"""SUB programs receive events. The bridge keeps one subscription for each pattern that their prefixes need.
+"""Feeds SUB programs with events. The bridge keeps one subscription for each pattern that their prefixes need.
 
-Of overlapping subscriptions only the oldest sends, so no event is doubled. Each subscription has its own position in
-the events. The oldest one therefore stays, also without a SUB of its own, while a younger one depends on it.
+If several subscriptions match an event, only the oldest forwards it, so that no event is duplicated. Each subscription
+has its own position in the events. So the oldest one stays open, even without a SUB of its own, while a younger one
+depends on it.
 """
 
 import asyncio
@@ -21,8 +22,10 @@ __all__ = ("SLOW", "feed_subs", "take_event")
 
 SLOW: Final = "events arrive faster than the bridge or the program takes them"
 _log = logging.getLogger("fdn.bridge.one_way")
-_PAUSES_S: Final = (0.001, 0.003, 0.01, 0.03, 0.05)  # a full SUB may delay the other SUBs by their sum
-_BACKLOG_MAX: Final = 2048  # events that may wait for a full SUB; more would overflow for the other SUBs too
+# the backoffs for a full SUB, which may delay the other SUBs by their sum
+_PAUSES_S: Final = (0.001, 0.003, 0.01, 0.03, 0.05)
+# events that may wait for a full SUB; a longer backlog would overflow, and lose events of the other SUBs too
+_BACKLOG_MAX: Final = 2048
 _SUBSCRIBE: Final = b"\1"
 _UNSUBSCRIBE: Final = b"\0"
 
@@ -33,7 +36,7 @@ async def feed_subs(socket: BridgeSocket, client: Client) -> None:
 
 
 def take_event(socket: BridgeSocket, event: Any, shape: str) -> MessageParts | None:
-    """Count an event and the missed events before it. Return its message, unless it is dropped."""
+    """Count an event, and the missed events before it. Return its frames, or None if it cannot be converted."""
     socket.received += 1
     missed = 0 if socket.options.durable else event.missed
     if missed > 0:
@@ -49,12 +52,15 @@ def take_event(socket: BridgeSocket, event: Any, shape: str) -> MessageParts | N
 
 
 class _Subs:
+    """The cluster subscriptions of one XPUB socket, which follow the prefixes that its SUBs subscribe to."""
+
     def __init__(self, socket: BridgeSocket, client: Client) -> None:
         self._socket = socket
         self._client = client
         self._prefixes: dict[str, set[bytes]] = {}  # by pattern
         self._feeds: dict[str, asyncio.Task[None]] = {}  # by pattern
-        self._ages: dict[str, int] = {}  # of the open subscriptions; the oldest has the lowest number
+        # a serial number for each open subscription's pattern; the oldest has the lowest
+        self._ages: dict[str, int] = {}
         self._open = Patterns[tuple[int, str]]()  # the items of `_ages`, age first
         self._numbers = itertools.count()
 
@@ -91,6 +97,7 @@ class _Subs:
                     self._feeds.pop(unwanted).cancel()
 
     def _sends_for_others(self, pattern: str) -> bool:
+        """Return whether a younger subscription that is still wanted relies on this one for common subjects."""
         own = self._ages.get(pattern)
         return own is not None and any(
             age > own and it in self._prefixes for age, it in self._open.overlapping(pattern)
@@ -124,9 +131,10 @@ class _Subs:
                     socket.drop(STOPPING, events.pending)
 
     async def _send_to_full(self, frames: MessageParts, events: Any) -> None:
+        """Retry an event for a full SUB briefly. Then send it only to the SUBs that are not full."""
         socket = self._socket
         try:
-            for pause_s in _PAUSES_S:  # an XPUB has no signal for room
+            for pause_s in _PAUSES_S:  # an XPUB has no signal for free space
                 if events.pending >= _BACKLOG_MAX:
                     break
                 await asyncio.sleep(pause_s)

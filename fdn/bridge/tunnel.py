@@ -1,8 +1,10 @@
-"""A tunnel passes the bytes of each connection unread, through one streaming call to a named service.
+"""A tunnel forwards the bytes of each TCP or ipc connection unparsed, through one streaming call to a service.
 
-The serving end first sends an empty item, which says that it has reached its program. The calling end reads its
-connection only then, so it can try another instance without loss. A later empty item is the program's end of file.
-Each call has its own window, so a slow connection holds back only its own sender.
+The *calling end* listens for connections. The *serving end* offers the service, and dials its program for each call.
+
+The serving end first sends an empty item, which confirms that it has reached its program. The calling end reads its
+connection only then, so it can try another instance without loss. A later empty item is the program's end of file. Each
+call has its own window, so a slow connection holds back only its own sender.
 """
 
 import asyncio
@@ -31,11 +33,11 @@ _log = logging.getLogger(__name__)
 _MARK: Final = b""
 _CHUNK_BYTES: Final = 256 * 1024
 _IN_FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024  # more than the windows of all hops
-_DIAL_S: Final = 1.0  # for one address of the program
-_OPEN_S: Final = 5.0  # for one instance of the service, with its addresses
+_DIAL_S: Final = 1.0  # the timeout for one address of the program
+_OPEN_S: Final = 5.0  # the timeout for one instance of the service, with all its addresses
 _PAUSE_S: Final = 0.1
 _BACKOFF: Final = Backoff(0.02, 0.5)
-_RESET: Final = struct.pack("ii", 1, 0)  # as SO_LINGER, it lets `close` reset the connection
+_RESET: Final = struct.pack("ii", 1, 0)  # the SO_LINGER value that makes `close` reset the connection
 _TCP_OPTIONS: Final = {socket.TCP_NODELAY: 1, socket.TCP_KEEPIDLE: 5, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPCNT: 3}
 
 
@@ -67,7 +69,7 @@ class Tunnel(BridgeEnd):
             await self.persist(lambda: self._offer(client))
 
     async def _end_connections(self) -> None:
-        """Wait for a pause in the traffic, and send each program an end of file. Its answer ends the connection."""
+        """Wait for a pause in the traffic, send each program an end of file, and wait until the programs close."""
         received = None
         while self._open and received != self.received:
             received = self.received
@@ -109,12 +111,13 @@ class Tunnel(BridgeEnd):
                 await asyncio.sleep(_PAUSE_S)
                 continue
             self.spawn(self._call(connection, client))
-            await asyncio.sleep(0)  # the task counts its connection
+            await asyncio.sleep(0)  # lets the new task register its connection in `_open`
             if len(self._open) >= self.options.limit:
                 self.warn("further connections wait, because limit=%d are open", self.options.limit)
                 await self.until(lambda: len(self._open) < self.options.limit)
 
     async def _call(self, connection: socket.socket, client: Client) -> None:
+        """Carry one accepted connection through a streaming call. Retry until a serving end has confirmed it."""
         name = self.options.name
         begun_at = self.loop.time()
         is_open = False
@@ -175,6 +178,7 @@ class Tunnel(BridgeEnd):
         _log.info("%s has withdrawn %s", self, self.options.name)
 
     async def _serve(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        """Handle one streaming call: dial the program, and carry bytes in both directions."""
         if self.is_stopping:
             raise Unreachable("the serving bridge stops", hint="connect again")
         try:
@@ -228,7 +232,10 @@ class Tunnel(BridgeEnd):
 
     @contextlib.contextmanager
     def _carrying(self, connection: socket.socket) -> Iterator[None]:
-        """Own a connection. A break resets it, so that the program does not take a break for an end."""
+        """Own a connection, and close it after the block.
+
+        After an error, reset the connection, so that the program does not mistake the failure for an end of file.
+        """
         self._open[connection] = 0
         try:
             if connection.family != socket.AF_UNIX:
@@ -243,7 +250,7 @@ class Tunnel(BridgeEnd):
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
             raise
         finally:
-            # A cancelled wait of the loop would otherwise forget the descriptor later, when it may be another's.
+            # Otherwise a cancelled wait would unregister the descriptor later, when another socket may have reused it.
             self.loop.remove_reader(connection)
             self.loop.remove_writer(connection)
             connection.close()
@@ -263,7 +270,10 @@ class Tunnel(BridgeEnd):
         yield _MARK
 
     async def _write(self, connection: socket.socket, chunks: AsyncIterator[bytes]) -> None:
-        """Write the other program's bytes. After this program has left, discard them until the other program leaves."""
+        """Write the remote program's bytes to the local program.
+
+        If the local program has left, discard the bytes until the remote program leaves.
+        """
         async for chunk in chunks:
             if not isinstance(chunk, bytes):
                 raise BadRequest(f"a tunnel carries bytes, and got {type(chunk).__name__}", hint="stream bytes")

@@ -1,8 +1,14 @@
-"""The thin client: for scripts and services that join nothing, bind nothing, and need pyzmq and msgpack only.
+"""The thin client: it uses a cluster through one node, without joining it or binding a port.
 
-`Core` is the protocol without sockets, clocks or threads; `verbs` are what users do with it, as generators that say
-what they wait for. Two drivers run them: `fdn.Client` on asyncio, `fdn.sync.Client` with a thread. Wire format:
-`docs/spec/0001-wire.md`.
+It needs only pyzmq and msgpack, and imports heavier modules on first use, so that scripts start quickly.
+
+The design is sans-I/O, in three layers:
+
+- `Core` is the protocol state machine. It has no sockets, clocks or threads.
+- `Verbs` holds the operations, such as a call or a subscribe. Each is a generator that yields a `Wait`.
+- A driver runs the operations and owns the sockets: `fdn.Client` on asyncio, `fdn.sync.Client` with threads.
+
+Wire format: `docs/spec/0001-wire.md`.
 """
 
 __all__ = ()

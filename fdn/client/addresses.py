@@ -1,5 +1,6 @@
-"""The addresses that a client dials: the seeds, then the members that its node reports, with back-off
-between rounds.
+"""The addresses that a client dials: its seeds, and the members that its node has reported.
+
+A *round* is one connection attempt at each known address. The client backs off between failed rounds.
 """
 
 from collections.abc import Callable, Sequence
@@ -14,11 +15,11 @@ _BACKOFF: Final = Backoff(0.05, 2.0, jitter=1.0)
 
 
 class SeedAddresses:
-    """Coordination endpoints.
+    """The known coordination endpoints of a client, and the order in which it dials them.
 
     Args:
-        seeds: Those that the user gave.
-        chance: A random number from 0 to 1; it spreads the clients of a dead node over the other nodes.
+        seeds: The endpoints that the user has configured.
+        chance: Returns a random number from 0 to 1. Shuffling spreads the clients of a dead node over the other nodes.
 
     Attributes:
         avoided_tag: The client remembers no member with this tag.
@@ -34,7 +35,7 @@ class SeedAddresses:
 
     @property
     def remembered(self) -> tuple[str, ...]:
-        """Members that the last node told of."""
+        """The endpoints of the usable members that a node has last reported."""
         return self._remembered
 
     @property
@@ -47,7 +48,7 @@ class SeedAddresses:
         return endpoint in self._seeds
 
     def beside(self, endpoint: str) -> bool:
-        """Whether there is another than this one."""
+        """Return whether any endpoint other than `endpoint` is known."""
         return any(each != endpoint for each in (*self._remembered, *self._seeds))
 
     def seeds_and(self, members: Sequence[str], beside: str) -> list[str]:
@@ -59,23 +60,25 @@ class SeedAddresses:
         self._preferred = endpoint
 
     def on_members(self, rows: Any) -> None:
-        """The answer to `fdn.node.members`: remember those that can be talked to."""
+        """Remember a random sample of the usable members in a reply to `fdn.node.members`."""
         found = [usable_endpoint(row) for row in rows if not self._avoids(row)] if isinstance(rows, list) else []
         usable = sorted((endpoint for endpoint in found if endpoint), key=lambda _: self._chance())
         if usable:
             self._remembered = tuple(usable[:_REMEMBERED_MAX])
 
     def on_lost(self, endpoint: str) -> None:
-        """The node there was lost: it comes last."""
+        """Note that the connection to `endpoint` was lost, so that later rounds try it last."""
         self._lost = endpoint
 
     def on_connected(self) -> None:
-        """A round has succeeded."""
+        """Reset the backoff and the preferred endpoint after a successful round."""
         self._failed_rounds, self._preferred = 0, ""
 
     def round(self) -> list[str]:
-        """Return the addresses to try, in order: the seeds as given or, after a lost connection, the other members
-        first.
+        """Return the endpoints of the next round, in order.
+
+        Until a connection is lost, these are the seeds as configured. Afterwards the members come first, then the
+        seeds, and then the lost endpoint.
         """
         if not self._lost:
             return list(self._seeds)
@@ -83,7 +86,7 @@ class SeedAddresses:
         return [*self.seeds_and(members, self._lost), self._lost]
 
     def pause_s(self) -> float:
-        """Seconds to wait after a round without an answer; doubles with each, with full jitter."""
+        """Count a failed round, and return the backoff before the next one: exponential, with full jitter."""
         self._failed_rounds += 1
         return _BACKOFF.pause_s(self._failed_rounds, self._chance())
 
@@ -102,7 +105,7 @@ def host_name(endpoint: str) -> str:
 
 
 def usable_endpoint(row: Any) -> str:
-    """The coordination endpoint of a member that can be used, or nothing."""
+    """Return the coordination endpoint of a member that is reachable and not draining, or else an empty string."""
     match row:
         case {"endpoints": {"coordination": str(endpoint)}, "reachable": True, "state": state} if state != "draining":
             return endpoint

@@ -1,6 +1,9 @@
-"""The verbs that both clients share. Each client writes `call`, `cast` and `publish` itself, for speed."""
+"""The public methods that `fdn.Client` and `fdn.sync.Client` share: locks, streams, subscriptions and more.
 
-from __future__ import annotations  # evaluating them would slow the start of a script
+Each client implements `call`, `cast` and `publish` itself, for speed.
+"""
+
+from __future__ import annotations  # evaluating annotations would slow the start of a script
 
 import functools
 from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Iterable, Mapping
@@ -44,7 +47,10 @@ _T = TypeVar("_T")
 
 
 class AgreeingDriver(Driver, Generic[_Claim]):
-    """The base of both clients' coordination verbs. On `fdn.sync.Client`, its coroutines never suspend."""
+    """The base of both clients: their locks and claims, and the port through which handles send requests.
+
+    On `fdn.sync.Client`, the coroutines of this class never suspend.
+    """
 
     _BLOCKS = True
 
@@ -57,7 +63,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
             """Call a service. Each client implements this method."""
 
     def _held(self, use: Acquisition, timeout: Duration | None) -> _Claim:
-        """Return this client's form of a claim."""
+        """Wrap an acquisition in this client's claim class, which is asynchronous or blocking."""
         raise NotImplementedError
 
     def lock(
@@ -115,10 +121,12 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         return make_proxy(self, protocol, name, retry, to_seconds("timeout", timeout), None, match, self._BLOCKS)  # type: ignore[arg-type]
 
     async def _ask_node(self, request: str, payload: dict[str, Any], timeout: float | None) -> Any:
+        """Send a system request to the connected node. Only a request whose name ends in `.read` is retried."""
         payload["timeout_s"] = node_timeout_s(self.timeout if timeout is None else timeout)
         return await self._port.ask_plain(request, payload, "read" if request.endswith(".read") else "never", timeout)
 
     async def _members(self, only: str = "") -> Any:
+        """Fetch the members from the connected node. `only` names a boolean field that each must have set."""
         from fdn.client.typed import members_of
 
         rows = await self._port.ask_plain("fdn.node.members", None, "read")
@@ -132,14 +140,14 @@ class AgreeingDriver(Driver, Generic[_Claim]):
 
     @functools.cached_property
     def _store(self) -> Any:
-        """The store with coroutines on both clients, as counters and latches expect it."""
+        """The key-value store with coroutine methods, also on the blocking client. Counters and latches use it."""
         from fdn.client.kv import ClientKv
 
         return ClientKv(self._port)
 
 
 class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
-    """The verbs of `fdn.Client` from which `fdn.sync.Client` derives its own."""
+    """The shared methods of `fdn.Client`. `fdn.sync.Client` generates its blocking forms from this class."""
 
     if TYPE_CHECKING:
         _STREAM: Callable[..., ClientStream[Any]]
@@ -192,7 +200,7 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         Raises:
             Error: As `cast` raises it. The payloads before the failed one were sent.
         """
-        # Any other iterable runs the program's code, which may block, or use this client.
+        # Any other iterable runs user code, which may block or use this client. So its payloads go one at a time.
         for batch in [payloads] if type(payloads) in (list, tuple) else zip(payloads):
             await self._finish(self._verbs.cast_each(target, batch, meta_of(self, target, None, None, 0)))
 
@@ -287,7 +295,7 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         return self._SUBSCRIPTION(self, inbox, handler, retries, convert, **order)
 
     async def ping(self, channel: str = "data", timeout: Duration | None = None) -> float:
-        """Round trip to the node on one channel, in seconds."""
+        """Return the round-trip time to the connected node on one channel, in seconds."""
         return float(await resolved(self._do(self._verbs.ping(channel, timeout))))
 
     @functools.cached_property

@@ -1,4 +1,8 @@
-"""The time limits of an asyncio client's waits. They share one timer of the loop, and few of them ever ring."""
+"""The timeouts of an asyncio client's waits, in a heap behind a single event-loop timer.
+
+Every wait has a timeout, and few of them ever expire. So a discarded timeout stays in the heap until it reaches the top
+or the heap is rebuilt.
+"""
 
 from __future__ import annotations
 
@@ -14,23 +18,26 @@ if TYPE_CHECKING:
 __all__ = ("Alarms", "delay_s")
 
 _Wake = Callable[[], object]
-_DISCARDED_MAX = 64  # that stay in the heap, beyond one for each live alarm
+_DISCARDED_MAX = 64  # discarded entries that the heap tolerates, beyond one for each live entry
 
 
 class Alarms:
-    """Calls functions at given times of `clock`."""
+    """Calls each registered callback at its deadline, measured by `clock`."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, clock: Callable[[], float]) -> None:
         self._loop = loop
         self._clock = clock
         self._live: dict[_Wake, tuple[float, int, _Wake]] = {}
-        self._heap: list[tuple[float, int, _Wake]] = []  # it also holds discarded alarms
-        self._numbers = itertools.count()  # alarms of one time ring in the order of their making
+        self._heap: list[tuple[float, int, _Wake]] = []  # also holds discarded entries
+        self._numbers = itertools.count()  # breaks ties: entries with equal deadlines fire in insertion order
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
 
     def add(self, wake: _Wake, at: float) -> None:
-        """Call `wake` at `at`, unless it is discarded before. `wake` must neither raise nor change the alarms."""
+        """Call `wake` at the time `at`, unless it is discarded first.
+
+        `wake` must not raise, and must not add or discard a timeout.
+        """
         if at == math.inf:
             return
         if len(self._heap) > 2 * len(self._live) + _DISCARDED_MAX:
@@ -41,11 +48,11 @@ class Alarms:
             self._arm(at)
 
     def discard(self, wake: _Wake) -> None:
-        """Forget an alarm, whether it has rung or not."""
+        """Cancel the timeout of `wake`. Do nothing if it has already fired."""
         self._live.pop(wake, None)
 
     def stop(self) -> None:
-        """Cancel the shared timer if no alarm needs it."""
+        """Cancel the shared timer if no timeout is pending."""
         if self._timer is not None and not self._live:
             self._timer.cancel()
             self._timer, self._timer_at = None, math.inf
@@ -56,6 +63,7 @@ class Alarms:
         self._timer, self._timer_at = self._loop.call_later(delay_s(at, self._clock()), self._ring), at
 
     def _ring(self) -> None:
+        """Call the callbacks that are due, and arm the timer for the next live deadline."""
         now, heap = max(self._clock(), self._timer_at), self._heap
         self._timer, self._timer_at = None, math.inf
         while heap:

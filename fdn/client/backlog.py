@@ -1,4 +1,11 @@
-"""A client's reports to its node on the queue of one subscription or service. Wire format: section 6.3."""
+"""A client's reports to its node about the local queue of one subscription or service.
+
+There are two kinds (`docs/spec/0001-wire.md`, section 6.3):
+
+- A *mark* is a byte count that the node sends between messages. The client returns it when all earlier messages have
+  left the queue. The node limits the bytes beyond the last returned mark, which gives back-pressure.
+- A *holdup* is a handler's run for which other messages wait. The node polls for it, to detect a stuck handler.
+"""
 
 import collections
 from collections.abc import Callable
@@ -10,11 +17,11 @@ __all__ = ("BacklogReports", "locator")
 
 
 class BacklogReports(collections.deque[tuple[int, int]]):
-    """The node's marks that wait behind queued messages, each as its position and its value. False without marks.
+    """The marks that wait behind queued messages, each as (position, value). It is falsy while no mark waits.
 
     Attributes:
-        return_mark: Sends a mark back to the node.
-        on_returned: Lets the driver send at once, because the next handler may keep the event loop.
+        return_mark: Queues a mark for sending back to the node.
+        on_returned: Makes the driver send at once, because the next handler may block the event loop.
         find_holdup: Returns the run that blocks the receiver, given the number of messages that wait at the node.
     """
 
@@ -23,18 +30,18 @@ class BacklogReports(collections.deque[tuple[int, int]]):
         self.return_mark: Callable[[int], object] = lambda mark: None
         self.on_returned: Callable[[], object] = lambda: None
         self.find_holdup: Callable[[int], Holdup | None] = lambda waiting_at_node: None
-        self._taken = 0  # counts only while marks wait, because positions are relative to it
+        self._taken = 0  # dequeued messages; counted only while marks wait, because their positions are relative
         self._clock = HoldupClock()
 
     def add_mark(self, mark: int, queued: int) -> None:
-        """Return a mark as soon as the `queued` messages before it have left the queue."""
+        """Send `mark` back to the node as soon as the `queued` messages before it have left the queue."""
         if queued:
             self.append((self._taken + queued, mark))
         else:
             self.return_mark(mark)
 
     def on_taken(self) -> None:
-        """Note that the oldest message has left the queue."""
+        """Note that the oldest message has left the queue, and send back the newest mark that is due."""
         self._taken += 1
         mark = None
         while self and self[0][0] <= self._taken:
@@ -44,7 +51,12 @@ class BacklogReports(collections.deque[tuple[int, int]]):
             self.on_returned()
 
     def answer(self, receiver: str, at_node: int, now: float, warn: Callable[[str], object]) -> tuple[int, float, str]:
-        """Answer the node's question for a holdup. Log a holdup that lasts."""
+        """Build the reply to the node's holdup request, and log a holdup that lasts.
+
+        Returns:
+            The number of waiting messages, the holdup's duration in seconds, and the source line at which the handler
+            waits. The source line is empty until the holdup has lasted `LASTING_S`.
+        """
         holdup = self.find_holdup(at_node)
         held_s = self._clock.measure(holdup, now)
         if holdup is None:
@@ -56,10 +68,10 @@ class BacklogReports(collections.deque[tuple[int, int]]):
 
 
 def locator(runner: Any) -> Callable[[], str]:
-    """Return a function that finds the line at which a task or a thread waits."""
+    """Return a function that finds the source line at which `runner`, a task or a thread, is waiting."""
 
     def locate() -> str:
-        from fdn.runner.waiting_line import waiting_line  # here, because it imports asyncio
+        from fdn.runner.waiting_line import waiting_line  # imported late, because it imports asyncio
 
         return waiting_line(runner)
 

@@ -1,24 +1,27 @@
-"""Lets the rest of a burst of calls wait in the client, once the node has begun to refuse it. Pure.
+"""Client-side throttling of a burst of calls, once the node has refused one with `Overloaded`. No I/O.
 
-A refusal costs both sides more than an answer. So after the first one, further calls leave only as earlier ones end.
-A burst that causes no refusal is never slowed. The brake also holds the messages behind the calls, so it lets go of a
-service that answers slowly: that service's callers get their quick refusals, and other services are not held up.
+A refusal costs both sides more than a reply. So after the first refusal, further calls are sent only as earlier calls
+finish. A burst that causes no refusal is never slowed.
+
+The throttle also delays every message that is queued behind the calls. So it switches off when calls finish too slowly.
+The slow service's callers then get quick refusals, and other services are not delayed.
 """
 
 from typing import Final
 
 __all__ = ("BurstBrake",)
 
-_OPEN_MAX: Final = 768  # with a full send queue behind them, the calls still fit into the smallest default mailbox
+_OPEN_MAX: Final = 768  # calls in flight; together with a full send queue, they fit into the smallest default mailbox
 _HOLD_S_MAX: Final = 1.0
-_REST_S: Final = 10.0  # without a brake, after a hold that has run out of time
+_REST_S: Final = 10.0  # the throttle stays off this long after a stall has exceeded `_HOLD_S_MAX`
 
 
 class BurstBrake:
-    """The brake of one client's `data` channel.
+    """The throttle of one client's `data` channel.
 
     Attributes:
-        ends_at: The time at which the brake lets go, unless enough calls have ended by then; 0 while it is off.
+        ends_at: The time at which the throttle switches off, unless enough calls have finished by then; 0 while it is
+            off.
     """
 
     def __init__(self) -> None:
@@ -26,12 +29,19 @@ class BurstBrake:
         self._rests_until = 0.0
 
     def on_refused(self, now: float) -> None:
-        """Note that a call has failed with `Overloaded`."""
+        """Switch the throttle on after a call has failed with `Overloaded`, except during the cooldown."""
         if not self.ends_at and now >= self._rests_until:
             self.ends_at = now + _HOLD_S_MAX
 
     def holds(self, open_calls: int, waiting: int, now: float) -> bool:
-        """Return whether to send nothing now, while the brake is on. It ends when no sender is `waiting` for room."""
+        """Update the active throttle, and return whether the client must send nothing now.
+
+        Args:
+            open_calls: The number of calls in flight.
+            waiting: The number of senders that wait for space in the send queue. At 0 the burst is over, and the
+                throttle switches off.
+            now: The current time.
+        """
         if not waiting:
             self.ends_at = 0.0
         elif open_calls <= _OPEN_MAX:

@@ -1,6 +1,7 @@
-"""A client's messages that exceed one frame, in chunks. Wire format: `docs/spec/0001-wire.md`, section 4.12.
+"""Chunking and reassembly of a client's messages that exceed one frame.
 
-A client sends one transfer at a time, whose only part is the encoded body. A node sends a whole transfer in one batch.
+The chunks of one message are a *transfer*. A client sends one transfer at a time, whose only part is the encoded body.
+A node sends a whole transfer in one batch. Wire format: `docs/spec/0001-wire.md`, section 4.12.
 """
 
 from collections.abc import Mapping, Sequence
@@ -14,22 +15,22 @@ from fdn.errors import BadRequest
 __all__ = ("BULK", "FEATURE", "ChunkWriter", "Frames", "SizeLimits", "reassembled")
 
 FEATURE: Final = "chunks"
-BULK: Final = "bulk"  # the `to` of a CREDIT about transfers
-_FRAME_BYTES_ASSUMED: Final = 16 * 1024 * 1024  # of a node that states no limit
+BULK: Final = "bulk"  # the `to` field of a CREDIT that concerns transfers
+_FRAME_BYTES_ASSUMED: Final = 16 * 1024 * 1024  # the frame limit of a node that states none
 _CHUNK_BYTES: Final = 1024 * 1024
 _FIRST_ATTACHMENT: Final = {Meta.ATTACHMENTS: [0]}
 _BODY_IS_ATTACHED: Final = b"\xd5\x03\x00\x00"
 _NIL: Final = b"\xc0"
 
-Frames = tuple[bytes, memoryview]  # a batch, and its attachment
+Frames = tuple[bytes, memoryview]  # a batch and its attachment
 
 
 class SizeLimits:
-    """The sizes of body that a node takes on one connection, as its WELCOME states them.
+    """The body sizes that a node accepts on one connection, as its WELCOME states them.
 
     Attributes:
-        whole_bytes: The largest body in one frame.
-        body_bytes: The largest body, in chunks if necessary.
+        whole_bytes: The largest body that fits into one frame.
+        body_bytes: The largest body at all, in chunks if necessary.
     """
 
     def __init__(self, welcome: Mapping[str, Any]) -> None:
@@ -45,27 +46,27 @@ class SizeLimits:
 
 
 class ChunkWriter:
-    """Cuts the large bodies of one connection into chunks, within the node's window for transfers.
+    """Splits the large bodies of one connection into chunks, within the node's credit for transfers.
 
     Attributes:
         number: The number of the newest transfer.
-        offset: The bytes of the open transfer that have left; 0 if none is open.
+        offset: The bytes of the open transfer that have been sent; 0 if no transfer is open.
     """
 
     def __init__(self, welcome: Mapping[str, Any]) -> None:
         self.number = 0
         self.offset = 0
         self._chunk_bytes = min(_CHUNK_BYTES, SizeLimits(welcome).whole_bytes)
-        self._granted = _count(welcome.get("bulk"))  # 0 is no limit
+        self._granted = _count(welcome.get("bulk"))  # the total bytes of the transfers that may begin; 0 is no limit
         self._begun = 0
 
     @property
     def may_write(self) -> bool:
-        """Whether a transfer is open, or the window lets one begin."""
+        """Whether a transfer is open, or the credit allows a new one."""
         return bool(self.offset) or not self._granted or self._begun < self._granted
 
     def grant(self, total: int) -> None:
-        """Raise the total bytes of the transfers that may begin."""
+        """Raise the credit to `total`, the cumulative bytes of the transfers that may begin."""
         self._granted = self._granted and max(self._granted, total)
 
     def piece(self, body: bytes) -> Frames:
@@ -79,12 +80,12 @@ class ChunkWriter:
         return batch([envelope(Kind.CHUNK, "", self.number, 0, _FIRST_ATTACHMENT, head)]), view
 
     def end(self, kind: int, to: str, number: int, deadline_ms: int, meta: Mapping[int, Any] | None) -> bytes:
-        """Return the frame that completes the transfer with the fields of its envelope."""
+        """Return the frame that completes the transfer. It carries the message's envelope without the body."""
         message = envelope(kind, to, number, deadline_ms, {**(meta or {}), **_FIRST_ATTACHMENT}, _BODY_IS_ATTACHED)
         return self._close(msgpack.packb(message))
 
     def abort(self) -> bytes:
-        """Return the frame that gives the transfer up."""
+        """Return the frame that aborts the transfer."""
         return self._close(_NIL)
 
     def _close(self, body: bytes) -> bytes:

@@ -1,6 +1,10 @@
-"""A client's way to consensus for its claims, so that it returns the same classes as a node.
+"""The client's implementation of `ClaimService`, which sends `fdn.line.*` system requests to its node.
 
-A lock that is acquired and released loads no msgspec. Only a look at a line needs the classes of consensus.
+A *claim* is a place in the wait queue of a lock, semaphore, election, barrier or job queue. With this service, a client
+returns the same lock classes as a node.
+
+Acquiring and releasing a lock must not import msgspec, which would slow a script's start. So the methods that need the
+classes of consensus import them late.
 """
 
 import zlib
@@ -22,22 +26,22 @@ if TYPE_CHECKING:
 
 __all__ = ("ClientClaimService",)
 
-_POLL_S: Final = 0.25  # between two looks through a node before 0.4.0, which cannot wait for a line
-_PUSH_TTL_S: Final = 60.0  # short, because many scripts put one item and exit
+_POLL_S: Final = 0.25  # the polling interval through a node older than 0.4.0, which has no long poll on a wait queue
+_PUSH_TTL_S: Final = 60.0  # the TTL of the session for pushes; short, because many scripts put one item and exit
 _LIMIT_S_MIN: Final = 0.1
 
 
 class ClientClaimService(ClaimService):
-    """The claims of one client."""
+    """The claims of one client. Each claim gets a session of its own."""
 
     WAIT_S = 5.0
-    outlives_close = False  # if true, a renewal reopens a closed client
+    outlives_close = False  # whether lease renewals go on after `close`, and so reopen the client
     port: ClientPort
-    changed: Signal | None = None  # if set, it fires for each of the leases
-    _old_connection = -1  # the number of the last connection to a node that cannot wait for a line
+    changed: Signal | None = None  # if set, it fires when any of this service's leases changes
+    _old_connection = -1  # the number of the last connection whose node had no long poll on a wait queue
 
     async def ask(self, verb: str, repetition: "Repetition", timeout: float | None = None, **fields: Any) -> Any:
-        """Send `fdn.line.VERB`."""
+        """Send the system request `fdn.line.<verb>`, and return its reply."""
         return await ask_consensus(self.port, f"fdn.line.{verb}", repetition, timeout, **fields)
 
     async def _open(self, wanted: ClaimWanted, ttl: float | None, delay: float, ends_at: float) -> ClientTicket:
@@ -65,6 +69,7 @@ class ClientClaimService(ClaimService):
         return tuple(map(_line_of, await self.ask("look", "read", timeout, kind=kind, name=name)))
 
     async def poll_line(self, wanted: ClaimWanted, until: str, number: int, wait_s: float) -> "LineIs":
+        """Long-poll a wait queue until the condition `until` is met. With an older node, poll once and sleep."""
         from msgspec.structs import replace
 
         from fdn.coordination.requests.messages import LineIs
@@ -77,7 +82,7 @@ class ClientClaimService(ClaimService):
             except BadRequest:
                 self._old_connection = self.port.client.connections
         lines = await self.look(wanted.kind, wanted.name)
-        if until == "changed":  # a checksum stands in for the revision
+        if until == "changed":  # an older node reports no revision, so a checksum stands in for it
             lines = tuple(replace(line, changed=zlib.crc32(repr(line).encode())) for line in lines)
             is_met = number != (lines[0].changed if lines else 0)
         else:
@@ -88,7 +93,10 @@ class ClientClaimService(ClaimService):
 
 
 def _line_of(shown: dict[str, Any]) -> "LineShown":
-    """Convert an answer to `fdn.line.look`. It holds no session numbers, so claim numbers stand in for them."""
+    """Convert one wait queue in a reply to `fdn.line.look`.
+
+    The reply holds no session numbers, so claim numbers stand in for them.
+    """
     from fdn.consensus.claims import Claim, ClaimKind
     from fdn.coordination.requests.messages import LineShown
 

@@ -1,7 +1,13 @@
-"""The steps of a client's claim, as system requests. `fdn.coordination.locks.claims` holds the waits and holds.
+"""The client's implementation of `ClaimTicket`: one claim on a lock or queue, driven by system requests.
 
-Each claim has a session of its own, so closing that session ends the claim, whatever became of its requests.
-The requests that enter and leave the line have numbers in that session, so the port may repeat them at another node.
+`fdn.coordination.locks.claims` holds the logic that nodes and clients share: waiting for the claim, and holding it.
+
+Invariants:
+
+- Each claim has a session of its own. So closing that session ends the claim, even if the outcome of a request is
+  unknown.
+- The requests that enter and leave the wait queue have fixed sequence numbers in that session. Consensus deduplicates
+  them, so the port may retry them at another node.
 """
 
 import contextlib
@@ -22,25 +28,25 @@ if TYPE_CHECKING:
 
 __all__ = ("ClientTicket",)
 
-_ENTER: Final = 1  # the numbers of a session's requests
+_ENTER: Final = 1  # the sequence numbers of a session's requests
 _LEAVE: Final = 2
 _WITHDRAW: Final = 3
 
 
 class ClientTicket(ClaimTicket):
-    """A claim on a client's session.
+    """One claim of a client, with the lease of its session.
 
     Args:
-        limit_s: The time limit for entering the line.
-        has_delay: Whether the lease has a lock delay, in which the claim outlives its session.
+        limit_s: The time limit for entering the wait queue.
+        has_delay: Whether the lease has a lock delay, during which the claim outlives its session.
     """
 
     lease: ClientLease
     _was_held: bool | None = None
-    _may_exist = False  # the line may have this claim
-    _done: bool | None = None  # the argument of the first release
+    _may_exist = False  # whether the cluster may have this claim in its wait queue
+    _done: bool | None = None  # the `done` argument of the first release; None before it
     _left_as_holder = False
-    _is_abandoned = False  # the client was closed while the claim waited
+    _is_abandoned = False  # whether the client was closed while the claim waited
 
     def __init__(
         self, service: "ClientClaimService", wanted: ClaimWanted, lease: ClientLease, limit_s: float, has_delay: bool
@@ -56,7 +62,7 @@ class ClientTicket(ClaimTicket):
     async def join(self, ends_at: float) -> bool:
         wanted = self.wanted
         limit_s = await LeftoverClaim.outwait(self._service.port, wanted, self._limit_s)
-        if wanted.kind == "queue":  # no item may go to the claim of a closed client
+        if wanted.kind == "queue":  # `close` must withdraw the claim, so that no item goes to a closed client
             self._client._verbs.farewells[self] = self._abandoning
             if not wanted.party and not wanted.value:
                 wanted = wanted._replace(party=CONFIRMS_ITEMS)
@@ -82,11 +88,11 @@ class ClientTicket(ClaimTicket):
     async def withdraw(self) -> None:
         self._client._verbs.farewells.pop(self, None)
         if self._is_abandoned or (self.wanted.kind == "queue" and self._service.is_ending()):
-            self.lease.change(Lease.ended)  # a request would reopen the client
+            self.lease.change(Lease.ended)  # only locally, because a request would reopen the client
             if self._may_exist:
                 self._leftover().note()
             raise Unreachable(f"this client was closed while it waited for {self.wanted}", closed=True)
-        if self.is_released:  # by another task or thread, through a `ClientClaim`
+        if self.is_released:  # another task or thread has released it through a `ClientClaim`
             raise lost(self.wanted)
         timeout_s = min(self._limit_s, self._client.timeout)
         if self._may_exist:
@@ -102,7 +108,8 @@ class ClientTicket(ClaimTicket):
             try:
                 was_held = await repeat(
                     lambda: self._leave_line(done, timeout),
-                    when=lambda error: isinstance(error, Overloaded),  # a release takes load away, so it must pass
+                    # a release lowers the load, so it must get through
+                    when=lambda error: isinstance(error, Overloaded),
                     limit_s=timeout or self._client.timeout,
                     clock=self._service.port,
                 )
@@ -120,9 +127,10 @@ class ClientTicket(ClaimTicket):
             self._clean_up_later()
 
     def watched(self) -> contextlib.AbstractContextManager[Pause]:
-        return contextlib.nullcontext(self.lease.sleep)  # `_pause` watches all the time
+        return contextlib.nullcontext(self.lease.sleep)  # `_pause` already watches for the claim's end all the time
 
     def _take(self, claim: dict[str, Any] | None) -> bool:
+        """Copy the claim's state from a reply. Return whether the claim exists."""
         if claim is not None:
             self.number = claim["claim"]
             self.value = claim["value"]
@@ -131,18 +139,23 @@ class ClientTicket(ClaimTicket):
         return claim is not None
 
     async def _numbered(self, verb: str, sequence: int, timeout: float | None, **fields: Any) -> Any:
-        """Send a request of the claim's session. Return None if the session has ended, and the claim with it."""
+        """Send a deduplicated request in the claim's session.
+
+        Return None if the session has ended, and the claim with it.
+        """
         try:
             return await self._ask(
                 verb, "deduplicated", timeout, session=self.lease.session, sequence=sequence, **fields
             )
         except Conflict as conflict:
-            if "reason" in conflict.facts:  # the line has refused the request
+            # the wait queue has refused the request; any other conflict means that the session has ended
+            if "reason" in conflict.facts:
                 raise
         self.lease.change(Lease.ended)
         return None
 
     async def _leave_line(self, done: bool, timeout: float | None) -> bool:
+        """Leave the wait queue, and return whether the claim was still held."""
         was_held = await self._numbered("leave", _LEAVE, timeout, claim=self.number, done=done)
         if was_held is None:
             await self._client._finish(self._ending_delay(timeout or self._client.timeout))
@@ -157,25 +170,33 @@ class ClientTicket(ClaimTicket):
         return LeftoverClaim(self._service.port, self.wanted, self._ending)
 
     def _clean_up_later(self) -> None:
+        """Hand the claim to the background cleanup, which retries until the cluster confirms the claim's end."""
         leftover = self._leftover()
         leftover.note()
         leftover.repeat()
 
     def _ending(self, timeout_s: float) -> Steps[None]:
-        """End the claim and its session. The requests have numbers, so they cannot hit a claim of a later cluster."""
+        """End the claim and its session.
+
+        The requests carry the session's sequence numbers, so they cannot affect a claim in a cluster that was
+        bootstrapped anew.
+        """
         ask = functools.partial(self._ask_to_end, timeout_s)
         if self._done is not None:
             self._left_as_holder |= bool((yield from ask("leave", sequence=_LEAVE, done=self._done)))
         elif self.wanted.kind == "queue":
-            yield from ask("withdraw", sequence=_WITHDRAW)  # this costs the item no try
+            yield from ask("withdraw", sequence=_WITHDRAW)  # this does not count as a delivery attempt of the item
         yield from self.lease.ending("fdn.session.close", timeout_s)
         yield from self._ending_delay(timeout_s)
         self._may_exist = False
 
     def _ending_delay(self, timeout_s: float) -> Steps[None]:
-        """End the lock delay of a claim whose session has ended, because its owner does not work under it."""
+        """End the lock delay of a claim whose session has ended.
+
+        The delay protects an owner that may still be working under the lock, and this owner is not.
+        """
         ask = functools.partial(self._ask_to_end, timeout_s)
-        # A living claim with this number belongs to another owner, in a cluster that has begun anew.
+        # A live claim with this number would belong to another owner, in a cluster that was bootstrapped anew.
         if self._has_delay and self.number and (yield from ask("wait", wait_s=0.0)) is None:
             yield from ask("leave")
 
@@ -184,15 +205,20 @@ class ClientTicket(ClaimTicket):
         return self.lease.ending(f"fdn.line.{verb}", timeout_s, **line, **fields)
 
     def _abandoning(self) -> Steps[None]:
+        """Return the steps that end a claim that still waits when its client is closed."""
         self._is_abandoned = True
         return self._ending(min(self._limit_s, self._client.timeout))
 
     def _is_wanted(self) -> bool:
+        """Return whether the lease should still be renewed."""
         is_closed = self._service.is_ending() and not self._service.outlives_close
         return self.state is not LeaseState.EXPIRED and not is_closed
 
     async def _pause(self, seconds: float) -> bool:
-        """Pass the time between two renewals. A holder meanwhile watches for its revocation."""
+        """Wait between two renewals, and return whether the claim still exists.
+
+        A holder uses that time to long-poll for its revocation.
+        """
         if self.token:
             return await self.poll("gone", seconds)
         await self.lease.sleep(seconds, lambda: self.token)

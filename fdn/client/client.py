@@ -1,10 +1,13 @@
-"""The asyncio driver of the thin client.
+"""`fdn.Client`, the asyncio driver of the thin client.
 
-It watches the sockets' descriptors with the running loop; `asyncio` itself is imported when a client is used, so that
-importing this costs a script nothing.
+It registers the sockets' descriptors with the running loop, and runs the generators of `Verbs` as coroutines. It
+imports `asyncio` only when a client is used, so that importing this module does not slow a script.
+
+Sends are batched by loop iteration. The first message after an idle period is sent at once, for latency. Further
+messages of the same iteration share frames, for throughput.
 """
 
-from __future__ import annotations  # evaluating them would slow the start of a script
+from __future__ import annotations  # evaluating annotations would slow the start of a script
 
 import atexit
 import contextlib
@@ -54,11 +57,13 @@ if TYPE_CHECKING:
 __all__ = ("Client", "ClientService")
 
 T = TypeVar("T")
-_BURST_MESSAGES: Final = 8  # that arrive together
-_REQUESTS_SHARE: Final = 128  # a smaller frame costs both ends more than its head start gains
+_BURST_MESSAGES: Final = 8  # this many messages in one read are a burst, and the sends that they cause are batched
+_REQUESTS_SHARE: Final = 128  # messages per early frame; a smaller frame costs both ends more than its head start gains
 _ONE_WAY_SHARE: Final = 320
-_EARLY_MAX: Final = 1024  # messages of one pass; further ones fill the queue, which gives the loop its turn
-_EXIT_S: Final = 1.0  # for which an exit waits for a client's loop on another thread
+# messages of one loop iteration that are sent early; further ones fill the send queue, so that their sender waits and
+# the loop runs
+_EARLY_MAX: Final = 1024
+_EXIT_S: Final = 1.0  # how long the program's exit waits for a client whose loop runs on another thread
 _open: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
@@ -107,12 +112,12 @@ class Client(ClientVerbs):
     def _set_up(self) -> None:
         self._direct = self._direct_calls(Client)
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._alarms: Alarms  # of the loop
+        self._alarms: Alarms  # created when the client is bound to a loop
         self._jobs: JobTasks | None = None
         self._background: set[asyncio.Task[None]] = set()
         self._is_pumping = False
-        self._checked_on = 0  # the thread that has passed `_bind` in this pass of the loop
-        self._queued = 0  # messages behind the first in this pass of the loop
+        self._checked_on = 0  # the thread that has passed `_bind` in this loop iteration, or 0
+        self._queued = 0  # the messages queued after the first one in this loop iteration
         self._reads_on = False  # whether `_read_on` is scheduled
         self._closing = False
         self._timer: asyncio.TimerHandle | None = None
@@ -153,7 +158,7 @@ class Client(ClientVerbs):
             while self._durables:
                 await self._durables.pop()._abort()
             await self._do(self._verbs.drain())
-        finally:  # also when it is cancelled
+        finally:  # also when `close` is cancelled
             try:
                 await self._end()
             finally:
@@ -165,11 +170,11 @@ class Client(ClientVerbs):
         await self.close()
 
     async def _end(self) -> None:
-        """Give everything up, and say goodbye."""
+        """Fail all pending work, send BYE, cancel the handlers, and release the sockets."""
         tasks = self._jobs.tasks() if self._jobs else []
         self._verbs.closed = True
         self._core.close()
-        self._closing = True  # what goes out now is waited for below
+        self._closing = True  # keeps `_pump` from releasing the context; the loop below waits for the last sends
         self._pump_all()
         self._closing = False
         for task in tasks:
@@ -177,7 +182,7 @@ class Client(ClientVerbs):
         import asyncio
 
         await asyncio.gather(*tasks, return_exceptions=True)
-        while (context := self._wires.release()) is not None:  # a call under way may have dialled again
+        while (context := self._wires.release()) is not None:  # a call in flight may have dialled again
             await _terminate(self._loop or asyncio.get_running_loop(), context)
         _open.discard(self)
         self._alarms.stop()
@@ -185,7 +190,7 @@ class Client(ClientVerbs):
         self._reads_on = False
         self._loop = None
 
-    # -- verbs
+    # -- public methods
 
     async def call(
         self,
@@ -394,7 +399,10 @@ class Client(ClientVerbs):
         task.add_done_callback(self._background.discard)
 
     async def _do(self, steps: Steps[T]) -> T:
-        """Run a verb to its end. At each wait, send what is queued, and go on when the signal fires or time is up."""
+        """Run an operation to its end.
+
+        At each `Wait`, send the queued messages, and resume when the signal fires or the time is up.
+        """
         loop, alarms = self._bind(), self._alarms
         try:
             while True:
@@ -402,7 +410,7 @@ class Client(ClientVerbs):
                 woken = loop.create_future()
                 wake = functools.partial(_wake, woken)
                 alarms.add(wake, until)
-                signal.add(wake)  # before sending, which may make it fire
+                signal.add(wake)  # before sending, because a send may fire the signal
                 try:
                     self._pump_soon()
                     await woken
@@ -419,7 +427,11 @@ class Client(ClientVerbs):
     _finish = _do
 
     async def _succeeds(self, pending: Pending) -> bool:
-        """Wait for a queued request. Return False after an error or its deadline: a verb must then finish it."""
+        """Wait for a queued request, and return whether it has succeeded. This is the fast path without a generator.
+
+        After an error or the deadline, return False. The caller must then finish the request with an operation of
+        `Verbs`.
+        """
         woken, alarms = load_asyncio().Future(loop=self._loop), self._alarms
         wake = functools.partial(_wake, woken)
         alarms.add(wake, pending.deadline_at)
@@ -434,18 +446,21 @@ class Client(ClientVerbs):
             alarms.discard(wake)
         if not pending.over or pending.error is not None:
             return False
-        pending.outgoing = None  # see `Core.forget`
+        pending.outgoing = None  # breaks a reference cycle, as in `Core.forget`
         return True
 
     def _now(self, act: Callable[..., T], *arguments: Any) -> T:
-        """Run an operation that needs no waiting."""
+        """Call a function of the core that needs no waiting, and then send the messages that it has queued."""
         try:
             return act(*arguments)
         finally:
             self._pump_soon()
 
     def _bind(self) -> asyncio.AbstractEventLoop:
-        """Check the process and the loop. That takes system calls, so `_checked_on` keeps the result for this pass."""
+        """Bind the client to the running loop, and raise after a fork or on another loop.
+
+        The checks take system calls, so `_checked_on` caches their result for this loop iteration.
+        """
         self._check_process()
         loop: asyncio.AbstractEventLoop = load_asyncio().get_running_loop()
         if loop is not self._loop:
@@ -458,7 +473,7 @@ class Client(ClientVerbs):
         return loop
 
     def _pump_soon(self) -> None:
-        """The first of an idle period goes out at once; what follows within the same pass of the loop, as one batch."""
+        """Send the first message after an idle period at once, and later ones in one batch after this iteration."""
         if self._soon is not None:
             self._queued = self._queued or 1
         elif self._loop is not None and not self._loop.is_closed():
@@ -466,7 +481,10 @@ class Client(ClientVerbs):
             self._push()
 
     def _send_soon(self, share: int) -> None:
-        """Like `_pump_soon`, but send each full share of a burst at once, so that the node works beside the sender."""
+        """Act as `_pump_soon`, but also send after every `share` messages of a burst.
+
+        The node can then work on the first messages while the sender produces further ones.
+        """
         if self._soon is None:
             self._pump_soon()
             return
@@ -475,6 +493,7 @@ class Client(ClientVerbs):
             self._push()
 
     def _push_again(self) -> None:
+        """Send the messages that the previous loop iteration has batched."""
         self._soon = None
         self._checked_on = 0
         if self._queued:
@@ -488,10 +507,15 @@ class Client(ClientVerbs):
         self._pump(self._wires.pump)
 
     def _read_on(self) -> None:
+        """Go on reading the sockets that an earlier pump has left unread."""
         self._reads_on = False
         self._pump(self._wires.pump, ())
 
     def _pump(self, pump: Callable[..., bool], *arguments: object) -> None:
+        """Do one round of socket I/O with `pump`, and arm the timer for the core's next deadline.
+
+        A nested call does nothing.
+        """
         if self._is_pumping or self._loop is None:
             return
         self._is_pumping = True
@@ -501,13 +525,14 @@ class Client(ClientVerbs):
         finally:
             self._is_pumping = False
         if self._soon is None and self._core.connection.received - received >= _BURST_MESSAGES:
-            self._soon = self._loop.call_soon(self._push_again)  # behind the woken tasks, which then send one batch
+            # runs after the woken tasks, so their messages share one batch
+            self._soon = self._loop.call_soon(self._push_again)
         if more and not self._reads_on:
             self._reads_on = True
             self._loop.call_soon(self._read_on)
         if self._wires.is_idle and not self._closing:
             context = self._wires.release()
-            if context is not None:  # no node was reached, or the node is gone for good: keep nothing
+            if context is not None:  # no node was reached, or the node is gone for good: release the context
                 _terminate(self._loop, context)
         deadline = self._core.next_deadline()
         if deadline != self._timer_at:
@@ -537,6 +562,7 @@ class Client(ClientVerbs):
     # -- handlers
 
     def _run(self, effect: StartJob) -> None:
+        """Start a job. A plain `def` runs inline, and any other handler runs in a task."""
         assert self._loop is not None
         job = effect.job
         handler: Handler = job.service.handler
@@ -567,7 +593,10 @@ class Client(ClientVerbs):
             self._jobs.stop(effect.job)
 
     def _failure(self, error: BaseException) -> BaseException:
-        """Return what a handler raised, as its caller should see it. Raise what is meant for the task or process."""
+        """Return a handler's exception as its caller should see it.
+
+        Raise the exception again if it is meant to end the task or the process.
+        """
         from fdn.exits import ends_task
 
         if ends_task(error):
@@ -575,6 +604,7 @@ class Client(ClientVerbs):
         return raised_by_handler(error)
 
     async def _requests(self, job: ClientJob) -> AsyncIterator[Any]:
+        """Yield the items of a job's request stream."""
         while (item := await self._do(self._verbs.next_request(job))) is not END:
             yield item
 
@@ -591,13 +621,14 @@ def _wake(woken: asyncio.Future[None]) -> None:
 
 
 def _terminate(loop: asyncio.AbstractEventLoop, context: Any) -> asyncio.Future[None]:
-    """End a ZeroMQ context on a thread, because that waits for unsent messages."""
+    """Terminate a ZeroMQ context on a thread, because `term` blocks until unsent messages have left."""
     from fdn.transports.offload import EXECUTOR
 
     return loop.run_in_executor(EXECUTOR, context.term)
 
 
 def _check_again() -> None:
+    """Make each client check its process again, in a forked child."""
     for client in _open:
         client._checked_on = 0
 
@@ -607,12 +638,13 @@ os.register_at_fork(after_in_child=_check_again)
 
 @atexit.register
 def _forsake() -> None:
-    """A program ended without closing its clients: nothing may hang its exit."""
+    """Close the clients that are still open when the program exits, without letting the exit hang."""
     for client in list(_open):
         if client._pid != os.getpid():
             continue
         loop, done = client._loop, threading.Event()
-        if loop is not None and loop.is_running():  # on a daemon thread, and ZeroMQ's sockets are not thread-safe
+        # the loop runs on a daemon thread, and ZeroMQ's sockets are not thread-safe
+        if loop is not None and loop.is_running():
             with contextlib.suppress(RuntimeError):  # the loop has just closed
                 loop.call_soon_threadsafe(_hang_up, client, done)
             if done.wait(_EXIT_S) or loop.is_running():
@@ -622,6 +654,7 @@ def _forsake() -> None:
 
 
 def _hang_up(client: Client, done: threading.Event) -> None:
+    """Send the queued messages and BYE, close the sockets, and set `done`."""
     client._wires.push()
     client._core.close()
     client._wires.push()

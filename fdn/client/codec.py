@@ -1,6 +1,9 @@
-"""Batches and envelopes. Wire format: `docs/spec/0001-wire.md`, section 4.
+"""The client's encoding and decoding of frames. Wire format: `docs/spec/0001-wire.md`, section 4.
 
-msgpack packs plain values, which have only one encoding. Every other value goes through the node's encoder.
+A frame holds a *batch* of *envelopes*. An envelope is one message: `[kind, to, id, deadline_ms, meta, body]`.
+
+msgpack packs plain values, which have only one encoding. Every other value goes through the node's encoder, which
+imports msgspec.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -37,16 +40,17 @@ _TARGET_LENGTH_MAX: Final = 1024
 # A node drops a whole frame that is nested past Python's recursion limit. msgpack stops at 1024 levels.
 _DEPTH_MAX: Final = 768
 _DEPTH_PADDING: Final = b"\x91" * (1024 - _DEPTH_MAX)
-_SHORT_BYTES_MAX: Final = 256  # of MessagePack's bin 8
+_SHORT_BYTES_MAX: Final = 256  # the size limit of MessagePack's bin 8
 _SHORT_HEADS: Final = [b"\xc4%c" % size for size in range(_SHORT_BYTES_MAX)]
 _new_tuple: Final = tuple.__new__  # a third of the cost of a named tuple's own constructor
 _ENVELOPE_OF_SIX: Final = b"\x96"
 
 
 class Kind:
-    """Numbers of section 4.1. Plain integers: they are compared for every message."""
+    """The envelope kinds of section 4.1. They are plain integers, because an enum is slow to compare."""
 
-    UNDECODABLE: Final = -1  # local: stands for an envelope whose body failed to decode; the body is (kind, reason)
+    # never on the wire: replaces an envelope whose body failed to decode; its body is (kind, reason)
+    UNDECODABLE: Final = -1
     HELLO: Final = 1
     WELCOME: Final = 2
     REFUSED: Final = 3
@@ -70,7 +74,7 @@ class Kind:
 
 
 class Meta:
-    """Keys of section 4.2."""
+    """The keys of an envelope's `meta` map, from section 4.2."""
 
     TRACE: Final = 1
     PARTITION_KEY: Final = 2
@@ -94,10 +98,10 @@ class Meta:
 
 
 class ReceivedEnvelope(NamedTuple):
-    """One envelope that came in.
+    """One decoded envelope.
 
     Attributes:
-        size: Octets of the body, for an ITEM; else 0.
+        size: The encoded size of the body in bytes, for the window of an ITEM's stream; otherwise 0.
     """
 
     kind: int
@@ -110,12 +114,12 @@ class ReceivedEnvelope(NamedTuple):
 
 
 def encode(value: Any) -> bytes:
-    """A body.
+    """Encode a value as the body of an envelope.
 
     Raises:
-        BadRequest: MessagePack cannot hold it.
+        BadRequest: MessagePack cannot represent the value.
     """
-    if type(value) is bytes and len(value) < _SHORT_BYTES_MAX:  # a packer would cost more than the rest
+    if type(value) is bytes and len(value) < _SHORT_BYTES_MAX:  # creating a packer would cost more than the encoding
         return _SHORT_HEADS[len(value)] + value
     try:
         try:
@@ -148,13 +152,13 @@ def envelope(
     body: bytes,
     pack: Callable[[Any], bytes] = msgpack.packb,
 ) -> bytes:
-    """One envelope, whose body is encoded already. The envelopes of a batch can share a packer's `pack`."""
+    """Encode one envelope around an encoded body. The envelopes of a batch can share a packer's `pack`."""
     head = pack((kind, to, number, deadline_ms, meta))
     return _ENVELOPE_OF_SIX + head[1:] + body
 
 
 def batch(envelopes: Sequence[bytes]) -> bytes:
-    """One frame of 1 to 65535 envelopes."""
+    """Join 1 to 65535 encoded envelopes into one frame."""
     return array(envelopes, _VERSION_OCTET)
 
 
@@ -199,7 +203,7 @@ def meta_of(headers: Mapping[str, str] | None, wishes: Mapping[int, Any] | None)
 
 
 def pair_of(value: Any) -> tuple[int, int] | None:
-    """Two counts, as a window or a grant has them; None if it is anything else."""
+    """Parse the (messages, bytes) pair of a window or a grant. Return None if it is malformed."""
     match value:
         case [int(first), int(second)] if first >= 0 and second >= 0:
             return first, second
@@ -207,10 +211,10 @@ def pair_of(value: Any) -> tuple[int, int] | None:
 
 
 def wishes_of(key: str | bytes | None, priority: int) -> dict[int, Any]:
-    """What a sender may say of a message beside its payload, as meta.
+    """Validate a message's partition key and priority, and return them as meta.
 
     Raises:
-        BadRequest: One of them is not possible.
+        BadRequest: The key or the priority is invalid.
     """
     if key is None and priority == 0 and type(priority) is int:
         return {}
@@ -238,10 +242,10 @@ def conflated(wishes: Mapping[int, Any], latest: object) -> dict[int, Any]:
 
 
 def headers_of(headers: Mapping[str, str] | None) -> Mapping[str, str]:
-    """The headers as they may be sent.
+    """Validate the user's headers, and return them.
 
     Raises:
-        BadRequest: They are no map from str to str.
+        BadRequest: A name or a value is not UTF-8 text.
     """
     if not headers:
         return {}
@@ -263,6 +267,7 @@ def _is_utf8(text: str) -> bool:
 
 
 def _check_depth(packed: bytes) -> None:
+    """Raise `ValueError` if an encoded value is nested more than `_DEPTH_MAX` levels deep."""
     unpacker = msgpack.Unpacker(None, max_buffer_size=len(_DEPTH_PADDING) + len(packed))
     unpacker.feed(_DEPTH_PADDING)
     unpacker.feed(packed)
@@ -273,6 +278,7 @@ def _check_depth(packed: bytes) -> None:
 
 
 def _decode_singly(packed: memoryview) -> list[ReceivedEnvelope]:
+    """Decode a batch one envelope at a time. This is the slow path for a frame with an undecodable value."""
     try:
         return [one for each in elements(packed) for part in _split_run(each) if (one := _decode_envelope(part))]
     except UNDECODABLE:
@@ -280,7 +286,10 @@ def _decode_singly(packed: memoryview) -> list[ReceivedEnvelope]:
 
 
 def _split_run(packed: memoryview) -> list[memoryview]:
-    """Return the EVENTs of a RUN, so that an undecodable one costs no other. Any other envelope stays whole."""
+    """Split a RUN into its EVENTs, so that an undecodable event does not lose the others.
+
+    Any other envelope is returned unchanged.
+    """
     if packed[:2] != _ENVELOPE_OF_SIX + bytes((Kind.RUN,)):
         return [packed]
     _, *shared, bodies = elements(packed)
@@ -306,6 +315,7 @@ def _undecodable(received: ReceivedEnvelope, error: BaseException) -> ReceivedEn
 
 
 def _received(fields: Any, size: int) -> ReceivedEnvelope | None:
+    """Build an envelope from its decoded fields, or return None if they are malformed."""
     if not isinstance(fields, list):
         return None
     kind, to, number, deadline_ms, meta, body = fields if len(fields) == 6 else (fields + [None] * 6)[:6]
@@ -328,7 +338,10 @@ def _whole(received: ReceivedEnvelope, attachments: Sequence[bytes]) -> Received
 
 
 def _body_sizes(frame: bytes) -> list[int]:
-    """Octets of each envelope's body. A window counts them as they were sent, so packing again would not do."""
+    """Return the encoded size of each envelope's body.
+
+    A stream's window counts the bytes as they were sent, and encoding a body again could give another size.
+    """
     unpacker = msgpack.Unpacker(None, max_buffer_size=len(frame))
     unpacker.feed(memoryview(frame)[1:])
     sizes = []
@@ -346,7 +359,7 @@ def _body_sizes(frame: bytes) -> list[int]:
 
 
 class _NotPlain(Exception):
-    """Ends the packing of a value that needs the node's encoder."""
+    """Aborts msgpack's packing of a value that needs the node's encoder."""
 
 
 def _packed(value: Any) -> bytes:

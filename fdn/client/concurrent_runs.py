@@ -1,10 +1,11 @@
 """Runs a subscription's handler for several events at once, in tasks or on threads.
 
-One reader takes the events in order, and starts a run for each. An event whose key is being handled is held back, and
-that key's run takes it next. The reader waits while all runs are busy or too many events are held back. Further events
-then stay in the subscription's own bounded queue.
+One reader takes the events in order, and starts a *run*, a task or thread, for each. With `ordered_by`, an event whose
+key is being handled is held back, and that key's run takes it next. The reader waits while all runs are busy or too
+many events are held back. Further events then stay in the subscription's own bounded queue.
 
-The lock guards the count and the keys. No user code but a key's hash runs under it, and nothing waits under it.
+The lock guards the number of runs and the keys. No user code but a key's hash runs under it, and nothing waits under
+it.
 """
 
 import functools
@@ -27,9 +28,9 @@ if TYPE_CHECKING:
 
 __all__ = ("ConcurrentRuns",)
 
-_HELD_MAX: Final = 8192  # as many as a client's queue holds
+_HELD_MAX: Final = 8192  # events held back; as many as a client's queue holds
 _HELD_BYTES_MAX: Final = 64 * 1024 * 1024
-_OBJECTS_MAX: Final = 1000  # of a payload that are measured
+_OBJECTS_MAX: Final = 1000  # the objects of one payload that `_size_of` measures
 _Taken: TypeAlias = tuple[Any, Callable[[], None]]  # an event, and the function that reports it as handled
 
 
@@ -54,11 +55,14 @@ class ConcurrentRuns:
         self._changed = reader._new_flag()
 
     async def begin(self, event: Any) -> None:
-        """Start the event that was read last, or hold it back. Return when there is room for another event."""
+        """Start a run for the event that was read last, or hold the event back.
+
+        Return when the reader may take another event.
+        """
         report = self._reader._defer_report()
         try:
             hash(key := self._key_of(event))
-        except (Exception, SystemExit) as error:  # as on a node, an event without a key has failed
+        except (Exception, SystemExit) as error:  # as on a node, an event fails if its key cannot be computed
             self._reader._log_failure(error)
             report()
             return
@@ -80,7 +84,10 @@ class ConcurrentRuns:
             )
 
     def holdup(self, waiting: int) -> Holdup | None:
-        """Return the oldest run for which events of its key wait. Without one, the youngest run if all are taken."""
+        """Return the run that blocks other events, or None.
+
+        That is the oldest run for which events of its key wait, or else the youngest run if all slots are taken.
+        """
         with self._lock:
             for key, (run, runner) in self._runners.items():
                 if self.order.held_by(key):
@@ -91,13 +98,14 @@ class ConcurrentRuns:
         return Holdup(run, waiting, locator(runner))
 
     def _key_of(self, event: Any) -> Hashable:
-        if self._ordered_by is None or not hasattr(event, "payload"):  # a gap has none
+        if self._ordered_by is None or not hasattr(event, "payload"):  # a `Gap` has no payload
             return object()
         if isinstance(self._ordered_by, str):
             return field_of(self._ordered_by, self._reader.pattern, self._warn, event.payload)
         return self._ordered_by(event)
 
     async def _run(self, key: Hashable, taken: _Taken | None) -> None:
+        """Handle an event, and then each event that was held back for its key."""
         own_subscription_var.set(self._reader)
         runner = self._reader._current_runner()
         try:
@@ -119,7 +127,7 @@ class ConcurrentRuns:
     async def _wait(self, is_reached: Callable[[], bool]) -> None:
         while not is_reached():
             await resolved(self._changed.wait())
-            self._changed.clear()  # before the next look, so that no change is missed
+            self._changed.clear()  # before the next check, so that no change is missed
 
 
 def _size_of(payload: object) -> int:

@@ -1,18 +1,25 @@
-"""A client's connection to one node on three channels, with failover to another node. Wire format: sections 3 and 5.
+"""The state machine of a client's connection to one node, with failover to another node. No I/O.
 
-    IDLE ──want──> DIALLING ──WELCOME──> READY ──lost, or BYE──> LEAVING ──> DIALLING, at once, or when this one did
-      ^               │                                                      not last, after a pause (WAITING)
-      └──nobody, and ─┴─ nobody ──> WAITING ──> DIALLING
-         it fails fast
+    IDLE ──want──> DIALLING ──WELCOME──> READY ──loss or BYE──> LEAVING
 
-A *round* tries every address that is known, one after the other. The channels `data` and `events` are dialled when they
-are first wanted, and one that fails ends the connection as a whole: its node is not one to stay with. It *fails fast*,
-reporting the first round without an answer, until it was connected once, and always when it was told not to reconnect;
-later it goes on, with pauses.
+    DIALLING ──> IDLE        the round has failed, and the connection fails fast
+    DIALLING ──> WAITING     the round has failed otherwise
+    LEAVING  ──> DIALLING    the connection had lasted `_LASTING_S`
+    LEAVING  ──> WAITING     the connection was shorter
+    LEAVING  ──> IDLE        the client does not reconnect
+    WAITING  ──> DIALLING    the backoff has passed
 
-Three connections end in no particular order, and a node that stops answers first and says goodbye then. So what has
-come on the others is taken in before a loss counts (`Sweep`), and after a BYE on one of them the answers that are still
-awaited get a moment.
+A *round* dials each known address in turn, on the `coordination` channel. The `data` and `events` channels are dialled
+on first use. A failure of any channel ends the whole connection, because the client should not stay with such a node.
+
+A connection *fails fast* until it has connected once, and always with `reconnect=False`: the first failed round is then
+reported to the callers. Otherwise it retries with backoff.
+
+The three TCP connections end in no particular order, and a stopping node sends its replies before its BYE. So the
+client reads all sockets (`Sweep`) before it acts on a loss. After a BYE on another channel, the outstanding replies on
+`data` get a short grace period.
+
+Wire format: `docs/spec/0001-wire.md`, sections 3 and 5.
 """
 
 import enum
@@ -45,24 +52,25 @@ __all__ = (
 )
 
 CHANNELS: Final = ("coordination", "data", "events")
-SCOUT: Final = "scout"  # the name of the socket of `ClientConnection.make_scout`
+SCOUT: Final = "scout"  # the socket name of the connection that `ClientConnection.make_scout` returns
 _HEADER_RUNS: Final = "header_runs"
-_RUNS: Final = {"data": "runs", "events": "event_runs"}  # the feature that allows runs, by channel
+# by channel, the feature that allows RUN envelopes, which pack several messages
+_RUNS: Final = {"data": "runs", "events": "event_runs"}
 _VERSIONS: Final = (1, 1)
 _ATTEMPT_S_LEAST: Final = 0.5
-ATTEMPT_S_MAX: Final = 30.0  # even without a time limit, a silent address yields to the next one
+ATTEMPT_S_MAX: Final = 30.0  # per address, so that a silent address yields to the next one even without a timeout
 _ADDRESS_S_LEAST: Final = 0.25
 _FAREWELL: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed"}))])
 _MOVED: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed", "code": "moved"}))])
-_FLOWS: Final = "flows"  # the feature of allowances
+_FLOWS: Final = "flows"  # the feature of flow control for each receiver; see `Allowances`
 _ALLOWANCES: Final = "fdn.flows"
-_GOODBYE_S: Final = 0.25  # between a BYE and the end of what is under way
+_GOODBYE_S: Final = 0.25  # after a BYE, the time in which outstanding replies may still arrive
 _STALL_HINT: Final = (
     "a slow `def` or a blocking client may be blocking the node's event loop, or its process is stopped; "
     "`fdn debug stacks` shows what it runs"
 )
 _SILENCE_HINT: Final = "is the node running, and the address right?"
-_LASTING_S: Final = 1.0  # a connection lost sooner than that is followed by a pause
+_LASTING_S: Final = 1.0  # a connection that is lost sooner is followed by a backoff
 
 
 class Phase(enum.Enum):
@@ -79,9 +87,10 @@ _WAITING, _LEAVING = Phase.WAITING, Phase.LEAVING  # members of an enum are slow
 
 
 class OpenSocket(NamedTuple):
-    """Connect a fresh socket, or look up the host name and call `ClientConnection.on_resolved` or `.on_unresolved`.
+    """Effect: connect a new socket, or resolve the endpoint's host name.
 
-    An invalid address is reported with `ClientConnection.on_undialled`.
+    The driver reports a lookup's result with `ClientConnection.on_resolved` or `ClientConnection.on_unresolved`. It
+    reports an invalid address with `ClientConnection.on_undialled`.
     """
 
     channel: str
@@ -89,41 +98,41 @@ class OpenSocket(NamedTuple):
 
 
 class Hang(NamedTuple):
-    """Close the socket, after sending `farewell` if there is one."""
+    """Effect: send the frame `farewell`, if there is one, and close the channel's socket."""
 
     channel: str
     farewell: bytes | None
 
 
 class Sweep(NamedTuple):
-    """Take in what has come on every socket, then call `ClientConnection.on_swept`."""
+    """Effect: read all received messages from every socket, then call `ClientConnection.on_swept`."""
 
 
 class LogNotice(NamedTuple):
-    """For the log: the node was lost (a warning), or found again."""
+    """Effect: write a line to the client's log, as a warning or as information."""
 
     text: str
     is_warning: bool
 
 
 class ClientLink:
-    """One channel. Its outbox outlives connections.
+    """The state of one channel to the node. Its send queue outlives connections.
 
     Attributes:
         allowances: The limits that the node has set for full receivers.
-        has_flows: Whether the node queues each flow by itself.
-        epoch: Of this connection.
+        has_flows: Whether the node keeps a separate queue for each flow.
+        epoch: The number that the HELLO has given to this channel's current connection.
         former: The node id and the epoch of the lost connection, whose messages may still wait at that node; or None.
-        dialled: Whether it has a socket.
-        ready: Whether the node has said WELCOME.
+        dialled: Whether the channel has a socket.
+        ready: Whether the node has sent WELCOME.
         matches: Whether the node applies `match` on this channel.
-        ends_subscriptions: Whether the node answers the drain of a subscription with END.
+        ends_subscriptions: Whether the node replies to the drain of a subscription with END.
         has_streams: Whether the node may store some subjects in durable streams.
         resolving: Whether the driver is looking up the endpoint's host name.
         accepted: Whether the endpoint has accepted the TCP connection.
-        host: The address of that name that was dialled last.
-        untried: The remaining addresses of that name.
-        refusal: The error from a node at an earlier address of that name.
+        host: The IP address of the host name that was dialled last.
+        untried: The remaining IP addresses of the host name.
+        refusal: The error from a node at an earlier IP address of the host name.
     """
 
     def __init__(self, name: str) -> None:
@@ -147,23 +156,23 @@ class ClientLink:
         self._held: bytes | Frames | None = None
 
     def next_frame(self, now: float) -> bytes | Frames | None:
-        """What to send now, if anything."""
+        """Return the next frame to send, or None."""
         if self._held is not None:
             frame, self._held = self._held, None
             return frame
         return self.outbox.next_batch(self.credit, now) if self.ready else None
 
     def hold(self, frame: bytes | Frames) -> None:
-        """The socket did not take it: it is the next one again."""
+        """Put back a frame that the socket has not accepted, so that `next_frame` returns it again."""
         self._held = frame
 
     @property
     def has_frame(self) -> bool:
-        """Whether `next_frame` has something."""
+        """Whether a frame can be sent now."""
         return self._held is not None or (self.ready and self.outbox.ready(self.credit))
 
     def begin(self, endpoint: str, epoch: int, hello: bytes, gives_up_at: float) -> None:
-        """A fresh socket is dialled."""
+        """Reset the link for a new socket, whose first frame is `hello`."""
         self.endpoint, self.epoch, self._held, self.gives_up_at = endpoint, epoch, hello, gives_up_at
         self.dialled, self.ready, self.accepted = True, False, False
         self._hello, self._dial_ends_at = hello, gives_up_at
@@ -176,13 +185,13 @@ class ClientLink:
         return f"tcp://{self.host}:{self.endpoint.rpartition(':')[2]}"
 
     def on_welcome(self, granted: tuple[int, int]) -> None:
-        """The node lets us in."""
+        """Mark the link as ready, with the initial credit of the node's WELCOME."""
         self.ready = True
         self.former = None
         self.credit = Credit(granted, self.epoch)
 
     def end(self) -> None:
-        """The socket is gone."""
+        """Reset the link after its socket has closed."""
         self.dialled = self.ready = False
         self._held = None
         self.allowances.clear()
@@ -192,38 +201,38 @@ class Owner:
     """The receiver of connection events, such as `fdn.client.core.Core`."""
 
     def on_ready(self, channel: str, now: float) -> None:
-        """A channel may be used."""
+        """Handle a channel that has completed its handshake."""
 
     def awaits_answers(self) -> bool:
-        """Whether something that was sent is not answered yet."""
+        """Return whether a sent request still waits for its reply."""
         return False
 
     def on_lost(self, error: Error, now: float) -> None:
-        """The connection is gone, and with it whatever had been sent."""
+        """Handle the loss of the connection, and of every message in flight on it."""
 
     def on_envelope(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
-        """Something came in, after WELCOME."""
+        """Handle an envelope that has arrived after the handshake."""
 
 
 class ClientConnection:
-    """The state machine that dials, greets and redials nodes.
+    """The state machine that dials nodes, performs the handshake, and reconnects.
 
     Args:
         addresses: The addresses to dial.
         cluster: The cluster's name.
-        identity: Ours.
-        timeout_s: For a handshake; one round shares it among its addresses.
-        reconnect: Whether to go on when the node is lost.
-        epoch: Where link epochs begin.
+        identity: The client's id and name, for the HELLO.
+        timeout_s: The handshake timeout. A round divides it among its addresses.
+        reconnect: Whether to dial again after losing the node.
+        epoch: The start of the counter that numbers the links' connections.
         owner: Receives the connection's events.
-        emit: Takes the effects.
+        emit: Receives the effects for the driver.
 
     Attributes:
-        node: The node's identity, as it told it; empty before the first WELCOME.
-        endpoint: Where it is.
-        connected: How often a node has been connected to.
-        received: The number of envelopes that have come in.
-        failed_rounds: The number of rounds without an answer.
+        node: The node's identity from its WELCOME; empty before the first WELCOME.
+        endpoint: The coordination endpoint that is connected, or was dialled last.
+        connected: The number of successful connections.
+        received: The number of received envelopes.
+        failed_rounds: The number of failed rounds.
         other_cluster: The name to try if the first nodes refuse the cluster's name, or empty.
         changed: Fires when a channel becomes ready or is lost, and when a round has failed.
     """
@@ -252,7 +261,7 @@ class ClientConnection:
         self.changed = Signal()
         self.other_cluster = ""
         self._cluster = self._named = cluster
-        self._refusals: list[Error] = []  # of the round before `other_cluster` was tried
+        self._refusals: list[Error] = []  # the failures of the round before `other_cluster` was tried
         self._identity = identity
         self._reconnect = reconnect
         self._epoch = epoch
@@ -261,8 +270,9 @@ class ClientConnection:
         self._untried: list[str] = []
         self._attempt_s = timeout_s
         self._failures: list[Error] = []
-        self._denial: Error | None = None  # of the previous round; it explains a round that has no outcome yet
-        self._channel_failure: Error | None = None  # outlives a reconnect to the same node
+        self._denial: Error | None = None  # the previous round's `Denied`; it explains a round that has no outcome yet
+        # why `data` or `events` has failed; it outlives a reconnect to the same node
+        self._channel_failure: Error | None = None
         self._resumes_at = 0.0
         self._ready_at = 0.0
         self._welcomed_at = ""  # endpoint of the last node that accepted this client
@@ -270,15 +280,15 @@ class ClientConnection:
         self._why = ""
         self._sweeps = False
 
-    # -- what users want
+    # -- commands
 
     @property
     def fails_fast(self) -> bool:
-        """Return whether a round without an answer is reported."""
+        """Whether a failed round is reported to the waiting callers, and not retried."""
         return not self._reconnect or not self.connected
 
     def want(self, channel: str, now: float) -> ClientLink:
-        """Begin to make this channel ready, if nothing has begun yet."""
+        """Start connecting a channel, unless it is ready or being dialled. Return its link."""
         link = self.links[channel]
         if self.phase is Phase.IDLE:
             self._begin_round(now)
@@ -287,32 +297,38 @@ class ClientConnection:
         return link
 
     def failure(self) -> Error:
-        """Why the last round failed; a new instance each time, for it is raised in many places."""
+        """Return the error that explains the last failed round.
+
+        Each call returns a new instance, because many callers raise it.
+        """
         if len(self._failures) <= 1:
             only = self._failures[0] if self._failures else self._denial or self._channel_failure or self._unanswered()
             return type(only)(only.message, hint=only.hint)
         kinds = {type(each) for each in self._failures}
-        reasons = "; ".join(each.message for each in self._failures)  # each names its address
+        reasons = "; ".join(each.message for each in self._failures)  # each message names its address
         causes = filter(None, (self._channel_failure, *self._failures))
         return (kinds.pop() if len(kinds) == 1 else Unreachable)(
             f"{len(self._failures)} nodes were tried: {reasons}", hint=_joined_hints(causes)
         )
 
     def hang_up(self) -> None:
-        """Say goodbye and forget the node; `want` begins anew."""
+        """Send BYE, close all sockets, and become idle. A later `want` connects again."""
         self._sweeps = False
         self._hang_all(_FAREWELL)
         self.phase = Phase.IDLE
         self.changed.fire()
 
     def move_on(self, why: str, now: float, is_warning: bool = False) -> None:
-        """Say goodbye to the node, and find another. Requests in flight fail."""
+        """Send BYE to the node, and connect to another one. Requests in flight fail."""
         self._sweeps = False
         self._hang_all(_MOVED)
         self._lose(why, now, is_warning)
 
     def make_scout(self, owner: Owner) -> "ClientConnection":
-        """Return a second connection for `visit`. It has one socket, named `SCOUT`, and logs nothing."""
+        """Return a second connection, with which the partition failover probes other members through `visit`.
+
+        It has one socket, named `SCOUT`, and logs nothing.
+        """
 
         def emit(effect: OpenSocket | Hang | Sweep | LogNotice) -> None:
             if isinstance(effect, OpenSocket | Hang):
@@ -330,15 +346,15 @@ class ClientConnection:
         )
 
     def visit(self, endpoint: str, home: "ClientConnection", timeout_s: float, now: float) -> None:
-        """Hang up, and dial one node of the cluster that `home` is connected to."""
+        """Close this connection, and dial `endpoint` with the cluster name of the main connection `home`."""
         self.hang_up()
         self.addresses, self._cluster, self.timeout_s = SeedAddresses([endpoint], float), home._cluster, timeout_s
         self._begin_round(now)
 
-    # -- what the sockets tell
+    # -- socket events
 
     def on_frame(self, channel: str, frame: bytes, now: float, attachments: Sequence[bytes] = ()) -> None:
-        """A message came in."""
+        """Decode a received frame, handle its connection-level envelopes, and pass the others to the listener."""
         link = self.links[channel]
         envelopes = decode(frame, attachments)
         if attachments and envelopes and envelopes[0].kind == Kind.CHUNK:
@@ -346,7 +362,7 @@ class ClientConnection:
         self.received += len(envelopes)
         for received in envelopes:
             if not link.dialled:
-                return  # an earlier envelope has ended it
+                return  # an earlier envelope of this frame has closed the link
             if not link.ready:
                 self._on_greeting(link, received, now)
             elif received.kind == Kind.BYE:
@@ -361,7 +377,10 @@ class ClientConnection:
                 self._owner.on_envelope(channel, received, now)
 
     def on_lost(self, channel: str, now: float, error: Error | None = None) -> None:
-        """The socket's connection was refused, or has ended; `error` knows better why it never was one."""
+        """Handle a TCP connection that was refused or has ended.
+
+        `error` gives a more specific reason for a failed handshake, such as a rejected key.
+        """
         link = self.links[channel]
         if link.ready:
             self._leave(f"the connection to {self.endpoint} was lost", now)
@@ -372,20 +391,24 @@ class ClientConnection:
                 self._attempt_failed(link, _silence(link.endpoint, ": the connection was refused"), now)
 
     def on_swept(self, now: float) -> None:
-        """All that had come is in: now the connection is lost."""
+        """Act on the loss of the connection, now that the driver has read all received messages."""
         if self._sweeps:
             self._sweeps = False
             self._lose(self._why, now)
 
     def on_resolved(self, channel: str, hosts: Sequence[str], now: float) -> None:
-        """Dial the addresses of a host name in turn. A further channel begins where coordination is connected."""
+        """Dial the IP addresses of a host name in turn.
+
+        `data` and `events` begin with the address to which `coordination` is connected. `coordination` tries its
+        previous address last.
+        """
         link, last = self.links[channel], self.links["coordination"].host
         link.resolving = False
         link.untried = sorted(hosts, key=lambda host: (host == last) == (channel == "coordination"))
         self._emit(OpenSocket(channel, link.next_address(now)))
 
     def on_unresolved(self, channel: str, reason: str, now: float) -> None:
-        """The host name has no address."""
+        """Handle a host name that does not resolve."""
         link = self.links[channel]
         self._attempt_failed(link, _unresolved(link.endpoint, reason), now)
 
@@ -398,7 +421,7 @@ class ClientConnection:
     # -- time
 
     def tick(self, now: float) -> None:
-        """Give up on an address that does not answer, and end pauses."""
+        """Handle the expired timers: the backoff, the grace period after a BYE, and handshake timeouts."""
         if self.phase is _WAITING and now >= self._resumes_at:
             self._begin_round(now)
         if self.phase is _LEAVING and now >= self._leaves_at and not self._sweeps:
@@ -409,7 +432,7 @@ class ClientConnection:
                 self._attempt_failed(link, _timed_out(link), now)
 
     def next_deadline(self) -> float | None:
-        """When `tick` has something to do."""
+        """Return the time of the next timer for `tick`, or None."""
         if self.phase is _WAITING:
             return self._resumes_at
         if self.phase is _LEAVING:
@@ -424,7 +447,7 @@ class ClientConnection:
         self.phase = Phase.DIALLING
         self._untried = self.addresses.round()
         self._failures = []
-        # One that is silent must leave time for those behind it.
+        # A silent address must leave time for the addresses after it.
         least_s = min(self.timeout_s, _ATTEMPT_S_LEAST)
         self._attempt_s = max(self.timeout_s / max(1, len(self._untried)), least_s)
         if len(self._untried) > 1:
@@ -432,6 +455,7 @@ class ClientConnection:
         self._try_next(now)
 
     def _try_next(self, now: float) -> None:
+        """Dial the round's next address. After the last one, try `other_cluster` if it applies, or fail the round."""
         if self._untried:
             self.endpoint = self._untried.pop(0)
             self._dial(self.links["coordination"], self.endpoint, now, self._attempt_s)
@@ -481,6 +505,10 @@ class ClientConnection:
         self._attempt_failed(link, error, now)
 
     def _attempt_failed(self, link: ClientLink, error: Error, now: float) -> None:
+        """Go on after a failed dial: with the host's next IP address, or the round's next endpoint.
+
+        A failure of `data` or `events` ends the whole connection.
+        """
         if link.untried:
             self._emit(Hang(link.name, None))
             self._emit(OpenSocket(link.name, link.next_address(now)))
@@ -497,11 +525,12 @@ class ClientConnection:
             self._round_failed(now)
 
     def _unanswered(self) -> Error:
-        """Describe the dial that is still under way."""
+        """Return the error for a dial that has no outcome yet."""
         link = next((link for link in self.links.values() if link.dialled and not link.ready), None)
         return _silence(self.endpoint) if link is None else self._explained(link, _timed_out(link))
 
     def _explained(self, link: ClientLink, error: Error) -> Error:
+        """If an unreachable address came from a node and not from the user, add that fact to the error."""
         if not isinstance(error, Unreachable) or error.hint == _STALL_HINT or self.addresses.is_seed(link.endpoint):
             return error
         return _advertised(
@@ -511,6 +540,7 @@ class ClientConnection:
     # -- the handshake
 
     def _on_greeting(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
+        """Handle the node's reply to a HELLO: a WELCOME, or a refusal."""
         where, body = link.endpoint, received.body if isinstance(received.body, dict) else {}
         if received.kind == Kind.REFUSED:
             self._refused(link, _refusal(where, body), now)
@@ -567,7 +597,11 @@ class ClientConnection:
                 self._fail_unsent(link, link.outbox.on_bulk_credit(received.id, said), now)
 
     def _fail_unsent(self, link: ClientLink, refused: Iterable[tuple[QueuedEnvelope, Error]], now: float) -> None:
-        """Tell both ends of each large message that the node does not take, as if the other end had said so."""
+        """Fail each large message that the node does not accept, at both ends of its call.
+
+        The local end gets a synthetic ERROR or CANCEL. If the remote end waits for the message, it gets an ERROR or
+        CANCEL too.
+        """
         for message, error in refused:
             is_answer = message.kind == Kind.REPLY or (message.kind == Kind.ITEM and not message.to)
             body = to_wire(may_have_run(error) if is_answer or message.kind == Kind.ITEM else error)
@@ -578,7 +612,7 @@ class ClientConnection:
             kind = Kind.CANCEL if is_answer else Kind.ERROR
             self._owner.on_envelope(link.name, ReceivedEnvelope(kind, "", message.number, 0, {}, body, 0), now)
 
-    # -- the loss
+    # -- loss of the connection
 
     def _on_bye(self, link: ClientLink, body: Any, now: float) -> None:
         reason = str(body.get("reason", ""))[:300] if isinstance(body, dict) else ""
@@ -589,12 +623,14 @@ class ClientConnection:
         self._leave(f"the node at {self.endpoint} {what}", now + _GOODBYE_S if waits else now)
 
     def _leave(self, why: str, at: float) -> None:
+        """Enter LEAVING, and schedule the loss for the time `at` at the latest."""
         if self.phase is Phase.LEAVING:
             self._leaves_at = min(self._leaves_at, at)
         else:
             self.phase, self._leaves_at, self._why = Phase.LEAVING, at, why
 
     def _lose(self, why: str, now: float, is_warning: bool = True) -> None:
+        """End the connection, and become idle, back off, or begin a new round."""
         error = Unreachable(why, hint="requests in flight may or may not have run")
         self._failures = [error]
         self._give_up(error, now)
@@ -609,7 +645,7 @@ class ClientConnection:
         self.changed.fire()
 
     def _give_up(self, error: Error, now: float) -> None:
-        """Leave this node."""
+        """Close all sockets without a BYE, and report the loss to the listener."""
         self.addresses.on_lost(self.endpoint)
         for link in self.links.values():
             if link.ready and link.has_flows and link.outbox.has_one_way:
@@ -631,7 +667,7 @@ def _joined_hints(failures: Iterable[Error]) -> str:
 
 
 def _advertised(error: Error, by: str, what: str) -> Unreachable:
-    """Add to a failed dial that the node at `by` gave the address, for `what`."""
+    """Extend a dial's error with the origin of the address: the node at `by` advertised it for `what`."""
     return Unreachable(
         f"{error.message}; the node at {by} gave that address for {what}",
         hint="if that node runs behind forwarded ports or a firewall, open its four ports and "
@@ -658,7 +694,7 @@ def _silence(endpoint: str, why: str = "") -> Unreachable:
 
 
 def _identity(welcome: Mapping[str, Any]) -> dict[str, Any] | None:
-    """The node's identity, if it tells where its channels are."""
+    """Return the node's identity from a WELCOME, or None if it lacks the endpoints of the channels."""
     identity: Any = welcome.get("identity")
     match identity:
         case {"endpoints": {"coordination": str(), "data": str(), "events": str()}}:

@@ -1,15 +1,19 @@
-"""The client's protocol, without sockets, clocks or threads: what is under way, and where what comes in goes.
+"""The client's sans-I/O protocol core: it tracks calls, subscriptions and services, and routes messages to them.
 
-The driver's duties, in this order, whenever something happened:
+It has no sockets, clocks or threads. A *job* is one incoming call or cast for a handler of this client.
 
-1. Hand in what has happened: `on_frame`, and what a socket tells (`connection.on_lost`, `.on_undialled`).
+After each event, the driver does the following, in order:
+
+1. Pass in the input: `on_frame`, and socket events such as `connection.on_lost` and `connection.on_undialled`.
 2. Call `tick`.
-3. Carry out `take_effects()`, until there are none: `OpenSocket`, `Hang` and `Sweep` sockets, `LogNotice` the log,
-   `StartJob` a handler, `Stop` one.
-4. For each open socket, send `link.next_frame(now)` until there is none; what it does not take, `link.hold`.
-5. Be back at `next_deadline()`, or when a socket has something.
+3. Carry out `take_effects()` until none is left. `OpenSocket`, `Hang` and `Sweep` act on sockets, `LogNotice` on the
+   log, and `StartJob` and `Stop` on handlers.
+4. For each open socket, send `link.next_frame(now)` until it returns None. Give a frame that the socket does not accept
+   to `link.hold`.
+5. Sleep until `next_deadline()`, or until a socket is readable.
 
-Signals fire while it does so; a woken caller looks at the core afterwards. One thread at a time.
+Signals fire during these steps, and a woken operation inspects the core afterwards. Only one thread at a time may use
+the core.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -46,22 +50,24 @@ __all__ = ("Core", "Effect", "StartJob", "Stop", "closed_meanwhile")
 _MEMBERS: Final = "fdn.node.members"
 _PING: Final = "fdn.node.ping"
 _MEMBERS_EVERY_S: Final = 30.0
-_REFUSED_S: Final = 0.1  # before a refused service tries again; it doubles
+_REFUSED_S: Final = 0.1  # the first backoff before a refused service is offered again; it doubles
 _REFUSED_S_MAX: Final = 5.0
-_ALONE_EVERY_S: Final = 0.5  # the first pause between two questions to a node without other members
-_ALONE_GROWTH: Final = 1.1  # of that pause
+_ALONE_EVERY_S: Final = 0.5  # the first interval between two polls for the members, while the node has no peers
+_ALONE_GROWTH: Final = 1.1  # the factor by which that interval grows
 _MEMBERS_TIMEOUT_S: Final = 5.0
 _DRAINING: Final = "fdn.draining"
 _CUT_OFF: Final = "fdn.cut_off"
 _BRIEF: Final = ("fdn.kv.", "fdn.line.", "fdn.session.", "fdn.quorum.", "fdn.eventual.", "fdn.config.")
-_REST_S: Final = 1.0  # how long new work is kept back from a node that drains, while what is under way comes to its end
-_TO_CALLEE: Final = "request"  # `to` of what belongs to a request stream
+_REST_S: Final = 1.0  # how long new work is held back from a draining node, so that the work in flight can finish
+_TO_CALLEE: Final = "request"  # the `to` field of the envelopes of a request stream
 _TO_CALLER: Final = "reply"
 _CLOSED: Final = "the client was closed"
-# A node delivers faster than most handlers run. A burst that half fills a queue waits in the socket instead.
-_CROWDED_S: Final = 50e-6  # of pause for each message to such a queue
-_CROWDING_MAX: Final = 64  # messages that share one pause
-_WARNINGS_MAX: Final = 64  # told in all; a program that tries everything must not fill its log
+# A node delivers faster than most handlers run. While a queue is half full, the client pauses its reading, so that the
+# burst waits in the socket.
+_CROWDED_S: Final = 50e-6  # the read pause for each message to a half-full queue
+_CROWDING_MAX: Final = 64  # messages that share one read pause
+# distinct texts for `warn_once`, so that a program with many different errors cannot flood its log
+_WARNINGS_MAX: Final = 64
 
 
 Effect = OpenSocket | Hang | Sweep | LogNotice | StartJob | Stop
@@ -73,22 +79,22 @@ class Core(Owner):
     Args:
         seeds: Coordination endpoints of nodes.
         cluster: The cluster's name.
-        node: Our id.
-        name: Ours, for people.
-        timeout_s: For handshakes.
-        reconnect: Whether to go on at another node when ours is lost.
-        chance: A random number from 0 to 1.
-        number: Where ids begin; at random, so that a late answer to an earlier process matches no call.
+        node: The client's id.
+        name: The client's name for display.
+        timeout_s: The handshake timeout.
+        reconnect: Whether to connect to another node after losing the current one.
+        chance: Returns a random number from 0 to 1.
+        number: The start of the request ids. It is random, so that a late reply to an earlier process matches no call.
 
     Attributes:
-        node: Our id.
-        connection: To the node.
-        failover: Moves the client away from a node that is cut off.
+        node: The client's id.
+        connection: The connection to the node.
+        failover: Moves the client away from a node that a network partition has cut off.
         casts: The number of casts that were ever queued.
-        events_unconfirmed: Events, or runs of them, sent on this connection since the last flush.
-        lost_events: Whether events may have been lost since `flush` last looked.
-        node_drains: Whether a node has said that it will stop, since this client was made.
-        denied: Why the node has not taken the last event or cast that it refused since then, or None.
+        events_unconfirmed: Events, or RUNs of events, sent on this connection since the last flush.
+        lost_events: Whether events may have been lost since the last flush.
+        node_drains: Whether any node has announced its drain since this client was created.
+        denied: The node's last refusal of an event or cast since the last flush, or None.
         stream_changes: Rises whenever the subjects of durable streams may have changed; 0 without streams.
         members_asked: The last request for the members.
         reads_at: The time until which the driver reads nothing, so that handlers can catch up; 0 for no pause.
@@ -127,12 +133,13 @@ class Core(Owner):
         self._inboxes: dict[int, Inbox] = {}
         self._services: dict[str, ServedName] = {}
         self._jobs: dict[int, ClientJob] = {}
-        self._members_at = 0.0  # when to ask for the members again
+        self._members_at = 0.0  # the time of the next poll for the members
         self._alone_every_s = _ALONE_EVERY_S
         self.members_asked: Pending | None = None
-        self._rests_until = 0.0  # while our node drains, and may be left as soon as nothing is under way
-        self._flow_pings: dict[str, Pending] = {}  # by channel, while the client rests
-        self._serves_again_at = 0.0  # after a node has refused a service or a worker
+        # while the client quiesces before it switches nodes: the end of that attempt; otherwise 0
+        self._rests_until = 0.0
+        self._flow_pings: dict[str, Pending] = {}  # by channel, the pings of `_await_flows`
+        self._serves_again_at = 0.0  # the end of the backoff after a node has refused a service or a worker
         self.casts = 0
         self.events_unconfirmed = 0
         self.lost_events = False
@@ -142,14 +149,14 @@ class Core(Owner):
         self._brake = BurstBrake()
         self.stream_changes = 0
         self.denied: Error | None = None
-        self._warnings: set[str] = set()  # that are in the log
+        self._warnings: set[str] = set()  # the texts that `warn_once` has logged
         self._ticked_at = 0.0
         self._logs_drops_at = 0.0
         self._drops = DropLog(self.warn, self._log_drops_after)
 
     @property
     def reconnects(self) -> bool:
-        """Whether it goes on at another node when ours is lost."""
+        """Whether the client connects to another node after losing the current one."""
         return self._reconnect
 
     @property
@@ -158,7 +165,7 @@ class Core(Owner):
         return bool(self._services or self._jobs)
 
     def new_number(self) -> int:
-        """An id that nothing of ours has."""
+        """Return a new id for a call, subscription or service."""
         self._number += 1
         return self._number
 
@@ -166,21 +173,21 @@ class Core(Owner):
 
     @property
     def has_effects(self) -> bool:
-        """Whether there is something to carry out."""
+        """Whether effects wait for the driver."""
         return bool(self._effects)
 
     def take_effects(self) -> list[Effect]:
-        """What to carry out."""
+        """Remove and return the effects that the driver must carry out."""
         effects = self._effects[:]
         self._effects.clear()
         return effects
 
     def on_frame(self, channel: str, frame: bytes, now: float, attachments: Sequence[bytes] = ()) -> None:
-        """A message came in."""
+        """Handle a received frame."""
         self.connection.on_frame(channel, frame, now, attachments)
 
     def tick(self, now: float) -> None:
-        """Time has passed."""
+        """Handle all expired timers."""
         self.connection.tick(now)
         self._ticked_at = now
         if self.reads_at and now >= self.reads_at:
@@ -203,13 +210,13 @@ class Core(Owner):
             self.failover.tick(now)
 
     def next_deadline(self) -> float | None:
-        """When to `tick` at the latest."""
+        """Return the time at which `tick` is due, or None."""
         leaves_at = self._rests_until or self.failover.due_at
         times = self.connection.next_deadline(), self._members_at, self._serves_again_at, leaves_at, self._logs_drops_at
         return min(filter(None, (*times, self.reads_at, self._brake.ends_at)), default=None)
 
     def close(self) -> None:
-        """Give up everything, and say goodbye. It can be used again."""
+        """Fail all calls, end all subscriptions and services, and disconnect. The core can be used again."""
         error = closed_meanwhile()
         for pending in list(self._calls.values()):
             pending.fail(error)
@@ -241,15 +248,15 @@ class Core(Owner):
         deadline_at: float | None = None,
         wishes: Mapping[int, Any] | None = None,
     ) -> None:
-        """Send a CALL, and let its answer come to `pending`.
+        """Queue a CALL, and register `pending` to receive its reply.
 
         Args:
-            pending: Freshly made.
-            body: Encoded.
-            headers: The user's own.
-            streams: Whether items will follow.
-            deadline_at: For the callee; None takes the caller's.
-            wishes: Further meta.
+            pending: A new pending call.
+            body: The encoded payload.
+            headers: The user's headers.
+            streams: Whether a request stream follows.
+            deadline_at: The deadline that the callee gets. None uses the deadline of `pending`.
+            wishes: Further meta, such as the key, priority and trace.
         """
         meta = (meta_of(headers, wishes) if headers or wishes else None) or {}
         if isinstance(pending, ReplyStream):
@@ -264,29 +271,30 @@ class Core(Owner):
         self._calls[pending.number] = pending
 
     def forget(self, pending: Pending) -> None:
-        """Abandon a call, and cancel it at the other side unless it was answered. Idempotent."""
-        outgoing, pending.outgoing = pending.outgoing, None  # it refers back, which only the garbage collector frees
+        """Abandon a call. If it was sent and has no reply yet, send CANCEL. Idempotent."""
+        # breaks a reference cycle, which only the garbage collector would free
+        outgoing, pending.outgoing = pending.outgoing, None
         if self._calls.pop(pending.number, None) is None or pending.over:
             return
         if not pending.sent and outgoing is not None:
             outgoing.dropped = True
         elif self.connection.links[pending.channel].ready:
             self._put(pending.channel, QueuedEnvelope(Kind.CANCEL, "", pending.number))
-        pending.fail(Error("this call was given up"))  # for the code that still produces its items
+        pending.fail(Error("this call was given up"))  # stops the code that still produces the call's request stream
 
     def send_item(self, pending: Pending, body: bytes) -> None:
-        """One item of the caller."""
+        """Queue one item of a call's request stream."""
         pending.request.sent(len(body))
         self._put(pending.channel, QueuedEnvelope(Kind.ITEM, _TO_CALLEE, pending.number, body))
 
     def end_items(self, pending: Pending, error: BaseException | None = None) -> None:
-        """No more items of the caller; because of an error, if there is one."""
+        """End a call's request stream, normally or with `error`."""
         if not pending.over:
             body = encode(None if error is None else to_wire(error))
             self._put(pending.channel, QueuedEnvelope(Kind.END, _TO_CALLEE, pending.number, body))
 
     def take_item(self, stream: ReplyStream) -> Any:
-        """The oldest item; there must be one."""
+        """Take the oldest item of a reply stream, and send new credit if it is due. There must be an item."""
         item = stream.reply.take()
         granted = stream.reply.grant()
         if granted is not None and not stream.over:
@@ -300,7 +308,7 @@ class Core(Owner):
         headers: Mapping[str, str] | None = None,
         wishes: Mapping[int, Any] | None = None,
     ) -> None:
-        """Send a CAST."""
+        """Queue a CAST."""
         self.casts += 1
         if headers or wishes:
             self._put("data", QueuedEnvelope(Kind.CAST, target, 0, body, meta=meta_of(headers, wishes)))
@@ -314,7 +322,7 @@ class Core(Owner):
         headers: Mapping[str, str] | None = None,
         wishes: Mapping[int, Any] | None = None,
     ) -> None:
-        """Send an EVENT."""
+        """Queue an EVENT that gets no acknowledgement."""
         if not headers and not wishes:
             self._outboxes["events"].put_plain(Kind.EVENT, subject, body, self._on_event_sent)
             return
@@ -332,7 +340,10 @@ class Core(Owner):
         wishes: Mapping[int, Any] | None = None,
         redelivers: bool = True,
     ) -> None:
-        """Send an EVENT, and deliver the node's acknowledgement to `pending`."""
+        """Queue an EVENT, and register `pending` to receive the node's acknowledgement.
+
+        With `redelivers`, the node is asked for at-least-once delivery.
+        """
         meta = {**(wishes or {}), Meta.DELIVERY: [0]} if redelivers else wishes
         if headers:
             meta = meta_of(headers, meta)
@@ -345,19 +356,19 @@ class Core(Owner):
     # -- subscriptions and services
 
     def subscribe(self, inbox: Inbox) -> None:
-        """Want its events, now and on every later connection."""
+        """Register a subscription, and send its SUBSCRIBE on this connection and on every later one."""
         self._inboxes[inbox.number] = inbox
         if self.connection.links["events"].ready:
             self._say_subscribe(inbox)
 
     def unsubscribe(self, inbox: Inbox) -> None:
-        """Want no more. Idempotent."""
+        """End a subscription, and discard its unread events. Idempotent."""
         if self._inboxes.pop(inbox.number, None) is not None and self.connection.links["events"].ready:
             self._put("events", QueuedEnvelope(Kind.UNSUBSCRIBE, "", inbox.number))
         inbox.close()
 
     def take_event(self, inbox: Inbox) -> ClientEvent:
-        """The oldest event; there must be one."""
+        """Take the oldest event of a subscription. There must be one."""
         return inbox.take()
 
     def drain(self, inbox: Inbox) -> None:
@@ -372,16 +383,16 @@ class Core(Owner):
             inbox.on_drained()
 
     def report_handled(self, inbox: Inbox, token: object = None) -> None:
-        """Tell the node that the event of `token`, or else the event last taken from `inbox`, is handled."""
+        """Report to the node that the event of `token`, or else the event last taken from `inbox`, is handled."""
         number = inbox.finish(token)
         if number and not inbox.closed:
             self._put("events", QueuedEnvelope(Kind.HANDLED, "", inbox.number, encode(number)))
 
     def serve(self, service: ServedName) -> None:
-        """Serve it, now and on every later connection.
+        """Register a service, and offer it on this connection and on every later one.
 
         Raises:
-            Conflict: It is served already.
+            Conflict: The client already serves this name.
         """
         if service.name in self._services:
             raise Conflict(f"this client serves {service.name!r} already", hint="withdraw it first")
@@ -390,7 +401,7 @@ class Core(Owner):
             self._say_serve(service)
 
     def withdraw(self, service: ServedName) -> None:
-        """Serve it no more; jobs under way go on. Idempotent."""
+        """Stop offering a service. Its running jobs go on. Idempotent."""
         if self._services.get(service.name) is service:
             del self._services[service.name]
             if self.connection.links["data"].ready:
@@ -401,20 +412,20 @@ class Core(Owner):
     # -- jobs
 
     def begin_items(self, job: ClientJob) -> None:
-        """The handler is ready for the caller's items."""
+        """Send credit for a job's request stream, because its handler is ready to read."""
         self._grant_items(job)
 
     def take_request(self, job: ClientJob) -> Any:
-        """The oldest item of the caller; there must be one."""
+        """Take the oldest item of a job's request stream, and send new credit if it is due. There must be an item."""
         assert job.request is not None
         item = job.request.take()
         self._grant_items(job)
         return item
 
     def reply(self, job: ClientJob, value: Any, now: float) -> None:
-        """The handler has returned."""
+        """End a job with its handler's result. A result that cannot be sent fails the job."""
         try:
-            body = encode(value) if job.number else b""  # the result of a cast goes nowhere
+            body = encode(value) if job.number else b""  # the result of a cast is discarded
             self._outboxes["data"].check_size(body)
         except BadRequest as error:
             self.fail(job, blame_handler(error), now)
@@ -422,7 +433,7 @@ class Core(Owner):
         self._answer(job, Kind.REPLY, body, now)
 
     def fail(self, job: ClientJob, error: BaseException, now: float) -> None:
-        """The handler has raised."""
+        """End a job with its handler's exception. A failed cast is logged, because it has no waiting caller."""
         from fdn.failures import message_of, release_frames
 
         if not job.number and not job.done:
@@ -433,17 +444,17 @@ class Core(Owner):
         judge_fault(error)
         body = encode(to_wire(may_have_run(error) if job.streamed else error))
         release_frames(error)
-        # Behind items it must not be an ERROR, which needs no credit and would overtake them.
+        # After items, the error travels in an END. An ERROR needs no credit, and would overtake the items.
         self._answer(job, Kind.END if job.streamed else Kind.ERROR, body, now)
 
     def reply_item(self, job: ClientJob, body: bytes) -> None:
-        """The handler has yielded."""
+        """Queue one item of a job's reply stream."""
         job.streamed = True
         job.reply.sent(len(body))
         self._put("data", QueuedEnvelope(Kind.ITEM, "", job.number, body))
 
     def announce(self, job: ClientJob) -> None:
-        """Tell the node that a worker's function begins."""
+        """Notify the node that a task worker's function begins."""
         if not job.over:
             self._put("data", QueuedEnvelope(Kind.ACK, "begun", job.number))
 
@@ -453,13 +464,13 @@ class Core(Owner):
             self._put("data", QueuedEnvelope(Kind.ITEM, "progress", job.number, encode(progress)))
 
     def end_reply(self, job: ClientJob, now: float) -> None:
-        """The handler, a generator, has ended."""
+        """End a job's reply stream, because its generator has finished."""
         self._answer(job, Kind.END, encode(None), now)
 
-    # -- the connection tells
+    # -- connection events
 
     def on_ready(self, channel: str, now: float) -> None:
-        """Say again what is to outlive connections."""
+        """Restore the state that outlives connections: open the needed channels, offer services, and resubscribe."""
         match channel:
             case "coordination":
                 if self._reconnect:
@@ -479,11 +490,14 @@ class Core(Owner):
                         self._say_subscribe(inbox)
 
     def awaits_answers(self) -> bool:
-        """Whether something that was sent is not answered yet."""
+        """Return whether a sent call on the `data` channel still waits for its reply."""
         return any(pending.sent and pending.channel == "data" for pending in self._calls.values())
 
     def on_lost(self, error: Error, now: float) -> None:
-        """What has been sent is lost; what has not been, or wants to last, waits for the next connection."""
+        """Fail the calls in flight, and cancel the jobs that need a reply.
+
+        Unsent messages, subscriptions and services wait for the next connection. Without reconnection, they end too.
+        """
         self._members_at = self._rests_until = 0.0
         for pending in [each for each in self._calls.values() if each.sent or not self._reconnect]:
             del self._calls[pending.number]
@@ -511,7 +525,7 @@ class Core(Owner):
             self._end_for_good(error)
 
     def on_envelope(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
-        """One came in."""
+        """Route a received envelope to its call, job, subscription or service."""
         match received.kind:
             case Kind.REPLY if type(call := self._calls.get(received.id)) is Pending and call.channel == channel:
                 self._calls.pop(call.number).finish(received.body)
@@ -556,13 +570,13 @@ class Core(Owner):
             count, dropped = len(received.body), inbox.put_run(received)
         else:
             return
-        if dropped:  # without a pause, so that a stuck reader slows no other
+        if dropped:  # a full queue causes no read pause, so that a stuck reader does not slow the other readers
             self._drops.report("event", inbox.pattern, "the program reads too slowly", dropped)
         elif inbox.is_crowded:
             self._on_crowded(count, now)
 
     def _on_question(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
-        """Answer a mark, or a question for a holdup."""
+        """Reply to a mark or to a holdup request. `fdn.client.backlog` describes both."""
         number = received.id
         service = next((it for it in self._services.values() if it.number == number), None)
         receiver: Inbox | ServedName | None = self._inboxes.get(number, service)
@@ -575,12 +589,13 @@ class Core(Owner):
         if received.to == MARK:
             receiver.backlog.return_mark = answer
             receiver.backlog.add_mark(received.body, receiver.queued)
-            if receiver is service:  # handlers may run while the socket is read, so send before reading on
+            if receiver is service:  # handlers may run while the socket is read, so stop reading until the mark is sent
                 self.reads_at = max(self.reads_at, now)
         else:
             answer(receiver.backlog.answer(receiver.title, received.body, now, self.warn))
 
     def _on_crowded(self, messages: int, now: float) -> None:
+        """Count messages to a half-full queue, and pause reading after every `_CROWDING_MAX` of them."""
         self._crowding += messages
         if self._crowding >= _CROWDING_MAX:
             self.reads_at = max(self.reads_at, now) + self._crowding * _CROWDED_S
@@ -606,8 +621,9 @@ class Core(Owner):
                 self._services[received.to].dropped += 1
 
     def _on_denied(self, error: Error) -> None:
-        """Handle the node's refusal of a cast or event, which has no waiting caller. Only the first until a flush is
-        logged.
+        """Keep the node's refusal of a cast or event for the next flush, because no caller waits for it.
+
+        Only the first refusal since the last flush is logged.
         """
         if self.denied is None:
             self._effects.append(LogNotice(f"the node did not take a message: {error}", True))
@@ -623,14 +639,15 @@ class Core(Owner):
             self._warnings.add(text)
             self.warn(text)
 
-    # -- answers
+    # -- replies
 
     def _on_answer(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
+        """Pass a REPLY, ERROR, ITEM or END to the call, subscription or service that has its id."""
         pending = self._calls.get(received.id)
         if received.kind == Kind.ERROR:
             if isinstance(error := from_wire(received.body), Denied):
                 self.warn_once(f"denied by the node: {error.message}")
-            elif pending is not None and channel == "data":  # also for streams, which the client does not repeat
+            elif pending is not None and channel == "data":  # also for streams, which the client does not retry
                 self.failover.on_failed(error, pending.target, now)
                 if isinstance(error, Overloaded):
                     self._brake.on_refused(now)
@@ -657,6 +674,7 @@ class Core(Owner):
                     self._on_refused(service, from_wire(received.body), now)
 
     def _on_refused(self, service: ServedName, error: Error, now: float) -> None:
+        """Handle a node's refusal of a service: end the service, or schedule a retry with backoff."""
         if not service.tries_again(error, self.connection.addresses.seed_count):
             del self._services[service.name]
             service.end(error)
@@ -666,6 +684,7 @@ class Core(Owner):
         self._serves_again_at = now + Backoff(_REFUSED_S, _REFUSED_S_MAX).pause_s(service.refusals + 1)
 
     def _serve_again(self) -> None:
+        """Offer the refused services to the current node again."""
         for service in self._services.values():
             if service.refusals and not service.confirmed and self.connection.links["data"].ready:
                 self._say_serve(service)
@@ -673,6 +692,7 @@ class Core(Owner):
     # -- jobs
 
     def _on_call(self, received: ReceivedEnvelope, now: float) -> None:
+        """Start, queue or refuse an incoming CALL or CAST."""
         service = self._services.get(received.to)
         if service is None:
             if received.kind == Kind.CALL:
@@ -723,7 +743,7 @@ class Core(Owner):
             service.expired = 0
 
     def _answer(self, job: ClientJob, kind: int, body: bytes, now: float) -> None:
-        """End a job, whether or not its caller still waits. Idempotent."""
+        """End a job, send its last envelope if the caller still waits, and start the next job. Idempotent."""
         if job.done:
             return
         job.done = True
@@ -751,10 +771,13 @@ class Core(Owner):
         if granted is not None:
             self._put("data", QueuedEnvelope(Kind.CREDIT, _TO_CALLEE, job.number, encode(granted)))
 
-    # -- a node that drains
+    # -- leaving a node that drains or refuses a service
 
     def _rest(self, now: float) -> None:
-        """Our node will stop: begin nothing new there, and go to another once nothing is under way."""
+        """Hold back new messages, so that the client can switch nodes once nothing is in flight.
+
+        Do nothing if no other node is known.
+        """
         if not self.connection.addresses.beside(self.connection.endpoint):
             return
         if not self._rests_until:
@@ -765,19 +788,23 @@ class Core(Owner):
         self._rests_until = now + _REST_S
 
     def _await_flows(self, channel: str, now: float) -> None:
-        """Ask the node to answer when it has passed on this client's messages, which a move would overtake."""
+        """Send a ping that the node replies to after forwarding this client's earlier messages.
+
+        Without this barrier, messages through the next node could overtake them.
+        """
         if (earlier := self._flow_pings.pop(channel, None)) is not None:
             self.forget(earlier)
         self._flow_pings[channel] = ping = Pending(_PING, channel, self.new_number(), now + _REST_S)
         self.call(ping, encode(True))
 
     def _move_on(self, now: float) -> None:
+        """Switch nodes if nothing is in flight. After `_REST_S` without that, resume sending to the current node."""
         sent = (each for each in self._calls.values() if each.sent)
         under_way = any(each.channel != "coordination" or _is_brief(each.target) for each in sent)
         if not under_way and not self._jobs and all(ping.over for ping in self._flow_pings.values()):
             why = "drains" if self.node_drains else "refuses a service"
             self.connection.move_on(f"the node at {self.connection.endpoint} {why}", now)
-        elif now >= self._rests_until:  # something takes its time; the node waits for it, and for what is new too
+        elif now >= self._rests_until:  # some work is slow; the draining node waits for it, and for new work too
             self._rests_until = 0.0
             while self._flow_pings:
                 self.forget(self._flow_pings.popitem()[1])
@@ -785,7 +812,7 @@ class Core(Owner):
                 link.outbox.go_on()
             self._serve_again()
 
-    # -- what is said on a fresh connection
+    # -- requests that each new connection repeats
 
     def _say_subscribe(self, inbox: Inbox) -> None:
         body = encode({"queue": inbox.queue, "timeout_ms": inbox.timeout_ms})
@@ -795,6 +822,7 @@ class Core(Owner):
         self._put("data", QueuedEnvelope(Kind.SUBSCRIBE, service.name, service.number, encode(service.wish)))
 
     def _ask_members(self, now: float) -> None:
+        """Request the member list, which gives the addresses for a failover, and schedule the next poll."""
         if self.members_asked is not None:
             self.forget(self.members_asked)
         asked = Pending(_MEMBERS, "coordination", self.new_number(), now + _MEMBERS_TIMEOUT_S)
@@ -807,20 +835,20 @@ class Core(Owner):
         if asked.over and asked.error is None:
             rows = asked.result()
             self.connection.addresses.on_members(rows)
-            if len(self.connection.addresses.remembered) == 1:  # the cluster may be starting
+            if len(self.connection.addresses.remembered) == 1:  # the cluster may be starting, so poll again soon
                 self._members_at = min(self._members_at, now + self._alone_every_s)
                 self._alone_every_s = min(self._alone_every_s * _ALONE_GROWTH, _MEMBERS_EVERY_S)
             # A client that connects during a partition has missed the node's notice.
             if not self.failover.due_at and isinstance(rows, list) and any(map(_is_lost, rows)):
                 self.failover.on_notice(now)
 
-    # -- the rest
+    # -- helpers
 
     def _on_event_sent(self) -> None:
         self.events_unconfirmed += 1
 
     def _end_for_good(self, error: Error) -> None:
-        """The connection is lost, and there will be no other."""
+        """End all subscriptions, services and unsent messages, because the client will not reconnect."""
         for inbox in self._inboxes.values():
             inbox.end(Unreachable(f"{error.message} while events were waited for", hint="subscribe again, elsewhere"))
         self._inboxes.clear()
@@ -832,7 +860,7 @@ class Core(Owner):
     def _clear_outboxes(self, reason: str) -> None:
         for link in self.connection.links.values():
             for unsent in link.outbox.clear():
-                if not unsent.number:  # a message with a number has a waiting sender
+                if not unsent.number:  # a message with an id has a waiting sender, which gets the error
                     self._drops.report(
                         "cast" if unsent.kind == Kind.CAST else "event", unsent.to, reason, len(unsent.run)
                     )
@@ -854,7 +882,7 @@ def _is_lost(member: Any) -> bool:
 
 
 def _is_brief(request: str) -> bool:
-    """Return whether a system request is worth waiting for at a node that drains. A long poll is simply repeated."""
+    """Return whether a system request is worth waiting for at a draining node. A long poll is simply retried."""
     return request.startswith(_BRIEF) and not request.endswith((".wait", ".watch", ".config.get"))
 
 

@@ -4,7 +4,8 @@ from typing import TYPE_CHECKING, Any
 
 __all__ = ("UNTYPED", "Decoded")
 
-UNTYPED: Any = None  # a default for `TypeForm[T]`; with `TypeForm[T] | None`, mypy refuses a union such as `X | None`
+# a default for `TypeForm[T]`; with `TypeForm[T] | None`, mypy would reject a union such as `X | None`
+UNTYPED: Any = None
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar

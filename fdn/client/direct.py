@@ -1,14 +1,16 @@
-"""Direct calls: a client with `direct=True` calls the only member that serves a name, past its own node.
+"""Direct calls: a client with `direct=True` bypasses its own node, and calls the only member that serves a name.
 
-Each such member gets an ordinary second client, with the same key. So the member checks permissions, and routes the
-call as any client's: an outdated table costs a hop, and never a wrong answer.
+The client opens an ordinary second client, with the same key, to each such member. So the member checks permissions,
+and routes the call like any other. An outdated routing table costs a hop, and never gives a wrong reply.
 
-- A name with several instances stays with the client's node, which knows weights, zones and policies.
+- A name with several instances goes through the client's node, which knows weights, zones and policies.
 - No call waits for a lookup or a connection. Both run in the background, and calls use the client's node meanwhile.
-- Casts use the client's node. After a cast, calls follow it until one is answered, so that none overtakes the cast.
-- A direct call is repeated only if it has surely not run.
+- Casts use the client's node. After a cast, calls use that node too until one gets its reply, so that no call overtakes
+  the cast.
+- A direct call is retried through the client's node only if it has certainly not run.
 
-The coroutines serve both clients. The threads of a blocking client share the tables under a lock that no wait holds.
+The coroutines serve both clients. The threads of a blocking client share the tables under a lock, which is never held
+during a wait.
 """
 
 import collections
@@ -27,18 +29,19 @@ from fdn.values.durations import Duration
 
 __all__ = ("DirectCalls",)
 
-_MEMBERS_MAX: Final = 8  # with a connection
-_LOOKUP_S: Final = 10.0  # between two lookups, and between two dials of an unreachable member
-_QUIET_S: Final = 2.0  # without an answer, after which a member must answer a ping before it gets a call
-_IDLE_S: Final = 60.0  # without an answer, after which a member loses its connection at the next lookup
+_MEMBERS_MAX: Final = 8  # members with a direct connection
+_LOOKUP_S: Final = 10.0  # the interval between two lookups, and between two dials of an unreachable member
+_QUIET_S: Final = 2.0  # after this long without a reply, a member must reply to a ping before it gets a call
+_IDLE_S: Final = 60.0  # after this long without a reply, the next lookup closes the member's connection
 _NOT_RUN: Final = object()
 
 
 class _Shortcut:
-    """The connection to one member.
+    """The direct connection to one member.
 
     Attributes:
-        casts: The number of the client's casts that a direct call cannot overtake, by the call's target and priority.
+        casts: By target and priority, the client's cast count before the last call that its own node has replied to. A
+            direct call cannot overtake those casts.
         usable_until: The time until which the member counts as reachable.
         pings_at: The earliest time of the next ping.
     """
@@ -80,12 +83,13 @@ class _Shortcut:
             self.client._core.forget(pending)
 
     async def ping(self) -> None:
-        """Connect if necessary, and note whether the member answers."""
+        """Connect if necessary, and mark the member as usable if it replies to a ping."""
         with contextlib.suppress(Error):
             if not self.is_closed:
                 await self.client._finish(self.client._verbs.ping("data", None))
                 self.usable_until = self.pings_at = self.client._clock() + _QUIET_S
-        if self.is_closed and self.client._BLOCKS:  # another thread may have closed it just before the dial
+        # another thread may have closed this connection just before the dial
+        if self.is_closed and self.client._BLOCKS:
             await self.close()
 
     async def close(self) -> None:
@@ -94,7 +98,7 @@ class _Shortcut:
 
 
 class DirectCalls:
-    """The direct connections of the client `home`. `make` is the class of further clients."""
+    """The direct connections of the client `home`. `make` creates the client for each connection."""
 
     def __init__(self, home: Any, make: Callable[..., Any]) -> None:
         self._home = home
@@ -102,20 +106,22 @@ class DirectCalls:
             make, cluster=home.cluster, reconnect=False, key_file=home.key_file, strict=False
         )
         self._lock = threading.Lock()
-        self._servers: dict[str, tuple[str, str]] = {}  # the id and address of the only member, by target
+        # by target, the id and address of the only member that serves it
+        self._servers: dict[str, tuple[str, str]] = {}
         self._shortcuts: dict[tuple[str, str], _Shortcut] = {}
         self._looks_up_at = 0.0
 
     async def call(
         self, target: Any, payload: Any, timeout: Duration | None, headers: Any, wishes: Mapping[int, Any]
     ) -> Any:
-        """Make a call without retries on the shortest way that is open."""
+        """Make a call without retries: directly if possible, and otherwise through the client's node."""
         home = self._home
         home._check_process()
         now, casts = home._clock(), home._core.casts
         timeout_s = home._verbs._timeout(timeout)
         shortcut = self._shortcut_to(target, now) if isinstance(target, str) else None
-        order = target, wishes.get(Meta.PRIORITY, 0)  # an answer confirms only the casts that its call had to follow
+        # a reply confirms only the earlier casts with the same target and priority
+        order = target, wishes.get(Meta.PRIORITY, 0)
         if shortcut is not None and shortcut.casts.get(order, 0) == casts and now < shortcut.usable_until:
             result = await shortcut.call(target, payload, timeout_s, headers, "data", wishes)
             if result is not _NOT_RUN:
@@ -131,7 +137,7 @@ class DirectCalls:
         return result
 
     async def close(self) -> None:
-        """Close all direct connections. A later call begins anew."""
+        """Close all direct connections. A later call starts a new lookup."""
         self._servers = {}
         self._looks_up_at = 0.0
         await self._close_where(lambda _: True)
@@ -155,6 +161,7 @@ class DirectCalls:
             return shortcut
 
     async def _look_up(self) -> None:
+        """Refresh the routing table, and close the idle connections."""
         home = self._home
         with contextlib.suppress(Error):  # the calls report a lost node, and the core logs a denial
             services = await home._finish(home._verbs.ask_if_open("fdn.node.services", None, None))
@@ -170,7 +177,7 @@ class DirectCalls:
     async def _close_where(self, is_due: Callable[[_Shortcut], bool]) -> None:
         with self._lock:
             due = [self._shortcuts.pop(server) for server, it in list(self._shortcuts.items()) if is_due(it)]
-        async with contextlib.AsyncExitStack() as stack:  # closes the rest after a cancellation too
+        async with contextlib.AsyncExitStack() as stack:  # closes the remaining connections after a cancellation too
             for shortcut in due:
                 stack.push_async_callback(shortcut.close)
 

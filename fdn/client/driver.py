@@ -1,4 +1,8 @@
-"""The base of both clients: the protocol core, its verbs, and the facts about the connected node."""
+"""The base class of `fdn.Client` and `fdn.sync.Client`: configuration, the protocol core and its operations.
+
+A *driver* adds I/O and waiting to the sans-I/O `Core`. Code for both clients waits only through `Driver._finish`, which
+suspends on asyncio and blocks otherwise. `Driver._BLOCKS` is true for the blocking client.
+"""
 
 import functools
 import os
@@ -35,14 +39,14 @@ _T = TypeVar("_T")
 
 
 class Driver:
-    """A client that has yet to be told how to wait: on asyncio (`fdn.Client`), or in threads (`fdn.sync.Client`).
+    """The state that both clients share. A subclass adds the waiting, on asyncio or with threads.
 
-    Those two classes document the arguments.
+    `fdn.Client` and `fdn.sync.Client` document the arguments.
     """
 
     _BLOCKS = False
 
-    if TYPE_CHECKING:  # each client provides these
+    if TYPE_CHECKING:  # each subclass implements these methods
 
         def _do(self, steps: Steps[Any]) -> Any: ...
         def _now(self, act: Callable[..., _T], *arguments: Any) -> _T: ...
@@ -91,7 +95,8 @@ class Driver:
             chance=chance,
             number=random_bits(56),
         )
-        if may_be_default and cluster != DEFAULT_CLUSTER:  # a program's own `fdn.Node()` reads no variable
+        # a program's own `fdn.Node()` ignores `FDN_CLUSTER`, and so has the default name
+        if may_be_default and cluster != DEFAULT_CLUSTER:
             self._core.connection.other_cluster = str(DEFAULT_CLUSTER)
         self._verbs = Verbs(self._core, self._clock, chance, timeout, self._is_strict, self._warnings_off, self._sender)
         self._is_direct = direct
@@ -99,10 +104,10 @@ class Driver:
 
     @staticmethod
     def _sender() -> object:
-        """Return the present task or thread, as each client defines it."""
+        """Return an identity of the current task or thread. Each subclass implements this method."""
 
     def _set_up(self) -> None:
-        """Make the wires, and the state with which this client waits."""
+        """Create the sockets' manager and the subclass's own state. `__init__` calls this method last."""
 
     def _direct_calls(self, make: "type[Driver]") -> "DirectCalls | None":
         if not self._is_direct:
@@ -116,7 +121,7 @@ class Driver:
         return self._verbs.warnings
 
     async def _finish(self, steps: Steps[_T]) -> _T:
-        """Run a verb to its end, in a coroutine that serves both clients. Only the asyncio client suspends."""
+        """Run an operation to its end, from a coroutine that serves both clients. Only the asyncio client suspends."""
         result: _T = self._do(steps)
         return result
 
@@ -124,7 +129,7 @@ class Driver:
         self._now(self._core.forget, pending)
 
     def _failure(self, error: BaseException) -> BaseException:
-        """Return what a handler raised, as its caller should see it."""
+        """Return a handler's exception as its caller should see it."""
         return raised_by_handler(error)
 
     def _check_process(self) -> None:
@@ -150,7 +155,7 @@ class Driver:
         concurrency: int,
         handler_timeout: Duration | None,
     ) -> Steps[ServedName]:
-        """Check a handler, and return the steps that offer it."""
+        """Validate a handler, and return the steps that offer it as a service."""
         from fdn.client.handlers import Handler
 
         if handler_timeout is not None:
@@ -174,6 +179,7 @@ class Driver:
         )
 
     def _check_delivery(self, delivery: str | None, latest: str | None) -> None:
+        """Reject `latest=` with acknowledged delivery, and warn that `fdn.deadline` has no effect on such an event."""
         if delivery in (None, "at_most_once"):
             return
         if latest:
@@ -255,7 +261,7 @@ def _converter_maker() -> Callable[[Any], Callable[[Any], Any]]:
 
 
 def _keys_of(path: str) -> "ClientKeys":
-    from fdn.client.keys import ClientKeys  # here, because a client without keys must be quick to import
+    from fdn.client.keys import ClientKeys  # imported late, so that a client without keys starts quickly
 
     return ClientKeys(path, time.time)
 

@@ -1,4 +1,4 @@
-"""The `FDN_*` variables that a client reads for the arguments that its program leaves out."""
+"""The `FDN_*` environment variables that supply the arguments that a program omits from its client."""
 
 import re
 import sys
@@ -12,7 +12,7 @@ __all__ = ("DEFAULT_CLUSTER", "NO_KEY", "cluster_of", "key_file_of", "seeds_of",
 
 
 class _Default(str):
-    """The default of an argument. Unlike the same text from a caller, it yields to a variable."""
+    """The default value of an argument. A variable overrides it, but not an equal string that a caller passes."""
 
     __slots__ = ()
 
@@ -84,13 +84,14 @@ def warnings_off_of(given: Iterable[str] | None, env: Mapping[str, str]) -> tupl
     ids = _entries(env.get("FDN_WARNINGS_OFF", "")) if given is None else given
     if not ids:
         return ()
-    from fdn.warnings.kinds import checked_ids  # here, because most clients do not need it
+    from fdn.warnings.kinds import checked_ids  # imported late, because most clients do not need it
 
     return checked_ids(ids)
 
 
 def _entries(variable: str) -> list[str]:
+    """Split a variable's value at commas and whitespace, and remove quotes and enclosing brackets."""
     listed = unquote(variable)
-    if re.fullmatch(r"""\[\s*(["'].*)?\]""", listed, re.DOTALL):  # as in TOML or JSON
+    if re.fullmatch(r"""\[\s*(["'].*)?\]""", listed, re.DOTALL):  # a list as in TOML or JSON
         listed = listed[1:-1]
     return [*filter(None, map(unquote, re.split(r"[,\s]", listed)))]

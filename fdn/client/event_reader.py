@@ -1,4 +1,4 @@
-"""What the subscriptions of both clients and of the blocking node share: the loop that runs a handler.
+"""The loop that runs a subscription's handler, with retries. Both clients and the blocking node share it.
 
 The loop is a coroutine. An asyncio client runs it in a task. A blocking class runs it on a thread, where it never
 suspends. A failed handler ends neither the loop nor the subscription.
@@ -32,27 +32,28 @@ _Event = TypeVar("_Event")
 
 
 class EventReader(Generic[_Event]):
-    """The base of a subscription. One subclass provides the events, and one the way to wait."""
+    """The base of a subscription. One subclass supplies the events, and another the tasks or threads."""
 
     _BLOCKS = False
     _runs: "ConcurrentRuns | None" = None
-    _superseded = 0  # of the events that `ordered_by` has held back
+    _superseded = 0  # the events that `ordered_by` has held back, and that a newer event has replaced
     _begun = 0  # the number of events that the handler has begun
-    _runner: Any = None  # of the handler's loop
-    _ended: Any = None  # with a handler, a flag that is set at the end of its loop
-    _reported: object = None  # stands for the last event that a new loop has found unhandled
+    _runner: Any = None  # the task or thread of the handler's loop
+    _ended: Any = None  # with a handler, a flag that is set when its loop ends
+    _reported: object = None  # identifies the last event that a new `for` loop has found unreported
 
     if TYPE_CHECKING:
         pattern: str
 
-        # The source of the events provides these.
-        def _defer_report(self) -> Callable[[], None]: ...  # returns what reports the last event as handled
+        # The subclass that supplies the events implements these methods.
+        def _defer_report(self) -> Callable[[], None]: ...  # returns a function that reports the last event as handled
         def _is_closed(self) -> bool: ...
         def _meta_of(self, event: _Event) -> Mapping[int, Any]: ...
-        def _series_of(self, event: _Event) -> Series | None: ...  # of the event that was read last
+        # the conflation series of the event that was read last
+        def _series_of(self, event: _Event) -> Series | None: ...
         def _retried(self, event: _Event) -> _Event: ...
 
-        # Tasks or threads provide these.
+        # The subclass that supplies the tasks or threads implements these methods.
         async def _read(self) -> _Event | None: ...
         async def _pause(self, seconds: float) -> None: ...
         def _start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None: ...
@@ -67,11 +68,12 @@ class EventReader(Generic[_Event]):
 
     @property
     def _log(self) -> "Logger":
-        import logging  # here, because it would slow the start of a script
+        import logging  # imported late, because it would slow the start of a script
 
         return logging.getLogger(type(self).__module__)
 
     def _report_new_loop(self, warnings: "WarningLog", unhandled: object) -> None:
+        """Report that the program begins a new `for` loop while an event of an earlier loop is still unreported."""
         from fdn.messages.loop_check import report_new_loop
 
         is_repeated = self._reported == unhandled
@@ -86,6 +88,7 @@ class EventReader(Generic[_Event]):
         ordered_by: OrderedBy | None,
         warnings: "Callable[[], WarningLog]",
     ) -> None:
+        """Start the handler's loop, if the subscription has a handler."""
         if handler is None:
             return
         if concurrency > 1:
@@ -105,7 +108,7 @@ class EventReader(Generic[_Event]):
     async def _handle_all(self) -> None:
         own_subscription_var.set(self)
         self._runner = self._current_runner()
-        enter({})  # leaves the trace and the deadline of the code that has subscribed
+        enter({})  # drops the trace and the deadline of the code that has subscribed
         handle = self._handle if self._runs is None else self._runs.begin
         take = self._taker()
         try:
@@ -130,7 +133,7 @@ class EventReader(Generic[_Event]):
         return Holdup(self._begun, waiting, locator(self._runner))
 
     def _taker(self) -> Callable[[], _Event | None]:
-        """Return a function that takes a queued event for less than `_read` costs, or returns None."""
+        """Return a fast path for `_read`: a function that takes a queued event without waiting, or returns None."""
         return lambda: None
 
     def _on_loop_ended(self) -> None:

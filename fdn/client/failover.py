@@ -1,8 +1,18 @@
-"""Moves a client away from a node that a partition has cut off. Wire format: section 5, "Partitions".
+"""Moves a client away from a node that a network partition has cut off.
 
-The node says that it is cut off. Once a request fails or hangs, the client asks the lost members on a second connection
-how much of the cluster they reach. It moves only to a larger side that offers every target of the present side, and
-only when its callers repeat every request in flight. The side grows with each move, so a client cannot move in circles.
+A *side* is the set of members that one node can still reach. The node notifies the client that it is cut off. Once a
+request fails or hangs, the client starts a *search*: on a second connection, it requests the side of each lost member
+and seed.
+
+The client moves only under these conditions:
+
+- The other side is larger, in voters and then in members. So the side grows with each move, and a client cannot move in
+  circles.
+- The other side offers every target of the current side, so no service becomes unreachable.
+- The callers retry every request in flight, because a move fails those requests.
+- The client offers no service, because the current side may depend on it.
+
+Wire format: `docs/spec/0001-wire.md`, section 5, "Partitions".
 """
 
 from collections.abc import Callable
@@ -23,30 +33,32 @@ __all__ = ("PartitionFailover",)
 
 _MEMBERS: Final = "fdn.node.members"
 _QUESTION: Final = {"side": True}
-_CHECK_S: Final = 0.25  # a request that is in flight at two checks hangs
-_ANSWER_S: Final = 2.0  # for one member's handshake and answer
+_CHECK_S: Final = 0.25  # the interval of the checks; a request that is in flight at two checks counts as hanging
+_ANSWER_S: Final = 2.0  # the timeout for one member's handshake and reply
 _BACKOFF: Final = Backoff(0.5, 8.0)  # between two searches
-_CANDIDATES_MAX: Final = 8  # in one search
-_HOLD_S_MAX: Final = 3.0  # that a refused request waits for the result of a search
+_CANDIDATES_MAX: Final = 8  # the endpoints that one search probes
+_HOLD_S_MAX: Final = 3.0  # the longest time that a refused request waits for the result of a search
 _POLLS: Final = (".wait", ".watch", ".pull", ".renew")  # system requests that their callers send in a loop
 
 
 class _Side(NamedTuple):
+    """A node's view of its side of a network partition. `targets` holds the CRC-32 of each offered target."""
+
     is_cut_off: bool
     size: tuple[int, int]  # voters, members
-    lost: dict[str, str]  # coordination endpoints by node id
+    lost: dict[str, str]  # the coordination endpoints of the unreachable members, by node id
     targets: frozenset[int]
 
 
 class PartitionFailover(Owner):
-    """The state of one client's search for a larger side. It owns the second connection.
+    """The state of one client's search for a larger side. It owns the second connection, and receives its events.
 
     Attributes:
         due_at: The time of the next `tick`; 0 while the node is not cut off.
         found: The endpoint of a member of a larger side, or empty.
         moves: The number of moves to a larger side.
         changed: Fires when a search has ended, and when the client has left its node.
-        repeated: The targets and services whose callers repeat a request that is lost with its connection.
+        repeated: The targets and services whose callers retry a request that is lost with its connection.
     """
 
     def __init__(self, core: "Core", calls: dict[int, Pending], chance: Callable[[], float]) -> None:
@@ -58,7 +70,7 @@ class PartitionFailover(Owner):
         self.repeated: set[str] = set()
         self.due_at = 0.0
         self.moves = 0
-        self._asked: Pending | None = None  # the question to the client's own node
+        self._asked: Pending | None = None  # the pending request for the side of the client's own node
         self._own: _Side | None = None
         self._untried: list[str] = []
         self._answer_by = self._search_at = 0.0
@@ -73,19 +85,19 @@ class PartitionFailover(Owner):
         return 0 if self._own is None else len(self._own.lost)
 
     def on_notice(self, now: float) -> None:
-        """The node may be cut off, or its side has changed."""
+        """Request the node's side anew, because the node may be cut off, or its side has changed."""
         self._end_search()
         self.found, self._is_decided, self._pause_s = "", False, _BACKOFF.first_s
         self._ask_own(now)
 
     def reset(self) -> None:
-        """The node is not cut off, or the client has left it."""
+        """Stop the search and forget the side, because the node is not cut off, or the client has left it."""
         self._end_search()
         self._own, self.found, self._is_needed, self.due_at = None, "", False, 0.0
         self.changed.fire()
 
     def on_failed(self, error: Error, target: str, now: float) -> bool:
-        """Start a search if a cut explains the error. Return whether the request may be repeated after a move."""
+        """Start a search if a partition explains the error. Return whether the request may be retried after a move."""
         is_unoffered = isinstance(error, NotFound) and error.facts.get("unoffered") == target
         if not is_unoffered and not isinstance(error, UNANSWERED):
             return False
@@ -95,7 +107,7 @@ class PartitionFailover(Owner):
 
     def hold_until(self, since: float, deadline_at: float) -> float:
         """Return the time until which a request that was refused at `since` may wait for a move; 0 for no wait."""
-        # A call mostly ends long before its deadline, but a stream may keep the client at its node for good.
+        # A call mostly ends long before its deadline, but a stream may pin the client to its node for good.
         streams = (each for each in self._calls.values() if isinstance(each, ReplyStream) and self._binds(each))
         if self.found and all(each.deadline_at < deadline_at for each in streams):
             return deadline_at - 0.05 * (deadline_at - since)
@@ -104,7 +116,7 @@ class PartitionFailover(Owner):
         return 0.0
 
     def tick(self, now: float) -> None:
-        """Go on with the search, and move if a larger side is known."""
+        """Advance the search, and move if a larger side is known and nothing pins the client to its node."""
         if self._asked is not None:
             if self._asked.over or now >= self._answer_by:
                 self._on_own(self._asked, now)
@@ -122,7 +134,7 @@ class PartitionFailover(Owner):
             self._check(now)
 
     def on_ready(self, channel: str, now: float) -> None:
-        """Ask the member that the scout has reached."""
+        """Request the side of the member to which the probe has connected."""
         outbox = self.scout.links[channel].outbox
         outbox.clear()
         outbox.put(QueuedEnvelope(Kind.CALL, _MEMBERS, 1, encode(_QUESTION)))
@@ -141,6 +153,7 @@ class PartitionFailover(Owner):
             self._try_next(now)
 
     def _check(self, now: float) -> None:
+        """Detect hanging requests, and start a search if one is needed and the backoff has passed."""
         in_flight = {number for number, each in self._calls.items() if each.sent and not self._binds(each)}
         self._is_needed = self._is_needed or not in_flight.isdisjoint(self._in_flight)
         self._in_flight = in_flight
@@ -148,9 +161,12 @@ class PartitionFailover(Owner):
             self._ask_own(now)
 
     def _binds(self, pending: Pending) -> bool:
-        """Return whether a request in flight keeps the client at its node."""
+        """Return whether a request in flight pins the client to its node.
+
+        It does if its caller would not retry it, or if the current side can still reply to it.
+        """
         if not pending.sent or pending.outgoing is None or pending.outgoing.kind == Kind.EVENT:
-            return False  # an event that waits for its receipt goes to the next node
+            return False  # an unacknowledged event is sent again to the next node
         target = pending.target.partition("@")[0]
         if target in self.repeated or target.rpartition(".")[0] in self.repeated:
             return False
@@ -167,6 +183,7 @@ class PartitionFailover(Owner):
         self._core.call(self._asked, encode(_QUESTION))
 
     def _on_own(self, asked: Pending, now: float) -> None:
+        """Handle the own node's reply about its side, or the timeout. Begin probing if a search is needed."""
         is_answered = asked.over and asked.error is None
         self._end_search()
         if not is_answered:
@@ -191,6 +208,7 @@ class PartitionFailover(Owner):
             self._decide("", now)
 
     def _decide(self, found: str, now: float) -> None:
+        """End the search with the endpoint `found`, which is empty after a failure, and extend the backoff."""
         self._end_search()
         self.found, self._is_decided, self._is_needed = found, True, bool(found)
         self._search_at = now + self._pause_s
@@ -205,7 +223,7 @@ class PartitionFailover(Owner):
 
 
 def _side_of(answer: Any) -> _Side | None:
-    """Read a node's side. An older node answers with the list of members, which gives None."""
+    """Parse a node's side. Return None for an older node, which replies with the list of members."""
     match answer:
         case {"voters": int(voters), "members": int(members), "lost": dict(lost), "targets": list(targets)}:
             endpoints = {node: each for node, each in lost.items() if isinstance(each, str)}

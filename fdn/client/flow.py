@@ -1,7 +1,9 @@
-"""Both ends of a stream's window. Wire format: `docs/spec/0001-wire.md`, section 4.6.
+"""Credit-based flow control of one request stream or reply stream: its receiving and its sending window.
 
-Totals are absolute and count from the CALL, items and octets of their bodies. A sender may begin an item while both of
-its counts are below the totals granted, so it may overshoot by one item's bytes.
+Credit is cumulative since the CALL, and counts both items and the bytes of their bodies. A sender may begin an item
+while both of its counts are below the granted totals. So it may overshoot by the bytes of one item.
+
+Wire format: `docs/spec/0001-wire.md`, section 4.6.
 """
 
 import collections
@@ -14,16 +16,16 @@ __all__ = ("Inflow", "Outflow")
 
 
 class Inflow:
-    """The receiving end: what has come and is not read.
+    """The receiving end of a stream: its unread items, and the credit that the sender has.
 
     Args:
-        items: Window in items.
-        size: Window in octets.
-        granted: Whether the sender knows the first window already, from the CALL.
+        items: The window in items.
+        size: The window in bytes.
+        granted: Whether the CALL has already given the sender the first window.
 
     Attributes:
-        ended: Whether nothing more will come.
-        error: Why it ended, if it failed.
+        ended: Whether no further item will arrive.
+        error: The error with which the stream has ended, or None.
     """
 
     def __init__(self, items: int, size: int, *, granted: bool) -> None:
@@ -35,16 +37,16 @@ class Inflow:
         self.error: Error | None = None
 
     def __len__(self) -> int:
-        """Items to read."""
+        """Return the number of unread items."""
         return len(self._waiting)
 
     @property
     def window(self) -> list[int]:
-        """As the CALL tells it."""
+        """The window as `[items, bytes]`, for the meta of the CALL."""
         return list(self._window)
 
     def put(self, value: Any, size: int) -> bool:
-        """An item came in; False if it is beyond the window, and not taken."""
+        """Queue a received item. Return False, and drop the item, if the sender has exceeded its credit."""
         if self._got_items >= self._granted[0] or self._got_bytes >= self._granted[1]:
             return False
         self._got_items += 1
@@ -53,20 +55,20 @@ class Inflow:
         return True
 
     def take(self) -> Any:
-        """The oldest item; there must be one."""
+        """Take the oldest item. There must be one."""
         value, size = self._waiting.popleft()
         self._read_items += 1
         self._read_bytes += size
         return value
 
     def end(self, error: Error | None = None) -> None:
-        """Nothing more comes; what has come can still be read."""
+        """End the stream, normally or with `error`. The queued items can still be read."""
         if not self.ended:
             self.ended = True
             self.error = error
 
     def grant(self) -> list[int] | None:
-        """New totals to tell the sender, once half of the window has been read; else None."""
+        """Return new totals of credit for the sender once half of the window has been read, or else None."""
         items, size = self._read_items + self._window[0], self._read_bytes + self._window[1]
         gain = max((items - self._granted[0]) / self._window[0], (size - self._granted[1]) / self._window[1])
         if self.ended or gain < 0.5:
@@ -76,10 +78,10 @@ class Inflow:
 
 
 class Outflow:
-    """The sending end.
+    """The sending end of a stream: its credit, and how much of it is used.
 
     Args:
-        window: What may be sent at first; None sets no limit.
+        window: The initial credit as (items, bytes). None sets no limit.
     """
 
     def __init__(self, window: tuple[int, int] | None) -> None:
@@ -93,11 +95,11 @@ class Outflow:
         return granted is None or (self._sent[0] < granted[0] and self._sent[1] < granted[1])
 
     def sent(self, size: int) -> None:
-        """Count a sent item with a body of this many octets."""
+        """Count a sent item whose body has `size` bytes."""
         self._sent = (self._sent[0] + 1, self._sent[1] + size)
 
     def on_credit(self, body: Any) -> None:
-        """A CREDIT of this stream came in."""
+        """Raise the credit to the totals in a received CREDIT."""
         granted = pair_of(body)
         if granted is not None and self._granted is not None:
             self._granted = (max(self._granted[0], granted[0]), max(self._granted[1], granted[1]))

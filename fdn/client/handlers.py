@@ -1,4 +1,7 @@
-"""Passes arguments to a client's handler. It is imported on first use, because `inspect` and `typing` import slowly."""
+"""Binds the payload of a call to the parameters of a client's handler.
+
+The client imports this module on first use, because `inspect` and `typing` import slowly.
+"""
 
 import collections.abc
 import inspect
@@ -42,22 +45,29 @@ class ClientContext(NamedTuple):
 
 
 class Handler:
-    """A function that serves.
+    """A function that a client serves, with the result of inspecting its signature.
 
-    One parameter: the payload is its value. None: the payload is nil. Several: the payload is a map by name, or a list
-    by position. A parameter annotated `ClientContext` takes no part, nor does one annotated `Iterator[T]` or
-    `AsyncIterator[T]`: it is given the items that the caller streams. A parameter whose annotation is not plain, such
-    as a Struct, a pydantic model or a UUID, is decoded as on a node. A wrong plain value goes to `warnings`.
+    The payload binds by the number of parameters:
+
+    - Without a parameter, the payload must be nil.
+    - A single parameter receives the whole payload.
+    - Several parameters receive a map by name, or a list by position.
+
+    Two kinds of parameter do not count. One annotated `ClientContext` receives the context. One annotated `Iterator[T]`
+    or `AsyncIterator[T]` receives the caller's request stream.
+
+    A parameter whose annotation is not plain, such as a Struct, a pydantic model or a UUID, is decoded as on a node. A
+    plain value of the wrong type is reported to `warnings`.
 
     Attributes:
-        function: The function.
-        takes_items: Whether it wants the caller's items.
-        is_async: Whether it is an `async def`, with or without `yield`.
-        wraps_async: Whether it is a decorator's wrapper around an `async def`, and so may return a coroutine.
-        is_generator: Whether its answer is a stream.
+        function: The user's function.
+        takes_items: Whether the function takes a request stream.
+        is_async: Whether the function is an `async def`, with or without `yield`.
+        wraps_async: Whether the function is a decorator's wrapper around an `async def`, and so may return a coroutine.
+        is_generator: Whether the function's reply is a stream.
 
     Raises:
-        ConfigError: It takes `*args`, `**kwargs` or two streams, or an annotation cannot be resolved.
+        ConfigError: The function takes `*args`, `**kwargs` or two streams, or an annotation cannot be resolved.
     """
 
     def __init__(self, name: str, function: Callable[..., Any], warnings: WarningLog | None = None) -> None:
@@ -84,10 +94,11 @@ class Handler:
         self._stream = streams[0] if streams else None
         self._contexts = contexts
         self._names = [each.name for each in taken]
-        self._sole = self._names[0] if len(parameters) == len(taken) == 1 else ""  # the usual handler
+        # the fast path: a handler with exactly one parameter
+        self._sole = self._names[0] if len(parameters) == len(taken) == 1 else ""
         self._required = [each.name for each in taken if each.default is inspect.Parameter.empty]
         self._converters: dict[str, Callable[[Any], Any]] = {}
-        whole = annotations.hints_of(called)  # with their constraints
+        whole = annotations.hints_of(called)  # these hints keep their `Annotated` constraints
         kinds = {each: whole.get(each, Any) for each in self._names}
         kinds |= {each: next(iter(typing.get_args(hints[each])), Any) for each in streams}
         if typed := {each: kind for each, kind in kinds.items() if not is_plain(kind)}:
@@ -100,10 +111,12 @@ class Handler:
                 self._converters[each] = _checking(name, parameters[each], kind, warnings)
 
     def call(self, job: ClientJob, items: Any) -> Any:
-        """Call the function for a job: what it returns, be it a value, a coroutine or a generator.
+        """Call the function for a job, and return its result: a value, a coroutine or a generator.
+
+        The function's own exceptions propagate.
 
         Raises:
-            BadRequest: The payload does not fit. Whatever the function raises.
+            BadRequest: The payload does not match the parameters.
         """
         if self._sole and job.payload is not None:
             convert = self._converters.get(self._sole)
@@ -169,7 +182,7 @@ def _checking(name: str, parameter: inspect.Parameter, kind: Any, warnings: Warn
 
 
 def _annotated(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Where annotations stand: an object with `__call__` has them there."""
+    """Return the callable that carries the annotations: the function itself, or an object's `__call__`."""
     is_direct = inspect.isroutine(function) or inspect.isclass(function)
     return function if is_direct else getattr(function, "__call__", function)  # noqa: B004
 

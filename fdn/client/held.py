@@ -1,6 +1,8 @@
-"""`client.lock` and `client.claim`: the released form in which one object is both a lock and its hold.
+"""`client.lock` and `client.claim`: the API in which one object is both a lock and its hold.
 
-This adapter adds no rule of its own: `ClaimService` waits and holds, and `Queue` counts the tries of an item.
+A node's `fdn.Lock` returns a separate `Hold`. The clients' released API does not, so this module adapts the shared
+implementation. It adds no rule of its own: `ClaimService` waits for the claim and holds it, and `Queue` counts the
+delivery attempts of an item.
 """
 
 import functools
@@ -27,26 +29,29 @@ __all__ = ("Acquisition", "BaseClaim", "ClientClaim")
 
 
 class _Fence(NamedTuple):
+    """The fencing condition of a held lock, as a guarded write sends it."""
+
     kind: str
     name: str
     token: int
 
 
 class Acquisition(ClientClaimService):
-    """One use of a `ClientClaim`, which shows the latest ticket.
+    """One acquisition of a `ClientClaim`: a claim service that remembers its latest ticket.
 
     Args:
         fields: The fields of `fdn.line.enter`, `ttl` and `delay`. A queue also takes `tries` and `objection`.
     """
 
     ticket: ClientTicket | None = None
-    in_use = False  # from its reservation to its release
+    in_use = False  # true from `BaseClaim._reserve` until the release, or until the acquisition fails
 
     def __init__(self, port: ClientPort, **fields: Any) -> None:
         super().__init__(port)
         self.again = functools.partial(Acquisition, port, **fields)
         self.changed = Signal()
-        self.outlives_close = port.blocks  # a released difference between the two clients
+        # only the blocking client goes on renewing after `close`, as in earlier releases
+        self.outlives_close = port.blocks
         self._ttl = to_seconds("ttl", fields.pop("ttl"), longest=TTL_S_MAX)
         self._delay = to_seconds("delay", fields.pop("delay", 0.0), longest=TTL_S_MAX, required=True)
         self._queue = None
@@ -60,7 +65,7 @@ class Acquisition(ClientClaimService):
         self.wanted = ClaimWanted(**fields)
 
     async def acquire(self, timeout: float | None, waits: bool = True) -> bool:
-        """Wait for a turn. Return False if the claim must not wait."""
+        """Wait until the claim is granted. Return False if it is not granted at once and must not wait."""
         wanted = self.wanted if waits else self.wanted._replace(waits=False)
         take = functools.partial(self.enter, wanted, self._ttl, self._delay, timeout and max(timeout, 0.0))
         hold: Any = None
@@ -69,7 +74,8 @@ class Acquisition(ClientClaimService):
         finally:
             self.in_use = hold is not None
         if hold is not None:
-            self.ticket = hold._ticket  # a queue may go back to an item that it has skipped
+            # a queue may return to an item that it has skipped, so this need not be the latest ticket
+            self.ticket = hold._ticket
         return self.in_use
 
     async def release(self, done: bool, timeout: float | None) -> bool:
@@ -85,7 +91,7 @@ class Acquisition(ClientClaimService):
         return was_held
 
     def losing(self, timeout: Duration | None) -> Steps[bool]:
-        """Wait for the end of the claim. Return False after `timeout`."""
+        """Wait until the claim is lost or released, and return True. Return False after `timeout`."""
         ends_at = math.inf if timeout is None else self.port.steady() + to_seconds("timeout", timeout)
         while self.ticket is None or self.ticket.state is not LeaseState.EXPIRED:
             if (left_s := ends_at - self.port.steady()) <= 0:
@@ -100,12 +106,12 @@ class Acquisition(ClientClaimService):
 
 
 class BaseClaim:
-    """The state of a client's lock."""
+    """The state and logic that the locks of `fdn.Client` and `fdn.sync.Client` share."""
 
     def __init__(self, use: Acquisition, timeout: Duration | None) -> None:
         self._use = use
         self._timeout = to_seconds("timeout", timeout)
-        self._tried = False  # `try_acquire` holds the lock for the next block
+        self._tried = False  # whether `try_acquire` has already taken the lock for the next `with` block
         self._blocks = OpenBlocks[Acquisition]()
 
     def __repr__(self) -> str:
@@ -170,6 +176,7 @@ class BaseClaim:
         return claim if claim._tried else None
 
     async def _enter(self, place: BlockPlace) -> Self:
+        """Acquire the lock for a `with` block, and remember which acquisition belongs to that block."""
         claim = self
         if not (self._tried and self._use.in_use):
             claim = self._reserve()
@@ -179,9 +186,14 @@ class BaseClaim:
         return claim
 
     async def _exit(self, place: BlockPlace, error: BaseException | None) -> None:
-        """Release the block's hold. A failure or loss is raised, or becomes a note of the block's own error."""
+        """Release the hold of a `with` block.
+
+        Raise if the lock was lost or the release fails. If the block has raised `error`, add a note to that error
+        instead.
+        """
         use = self._blocks.pop(place) or self._use
-        was_lost = use.ticket is not None and use.ticket.state is LeaseState.EXPIRED  # known without a majority, too
+        # known locally, so also without a quorum
+        was_lost = use.ticket is not None and use.ticket.state is LeaseState.EXPIRED
         problem: Error = Conflict(
             "the lock was lost meanwhile", hint="another holder may have acquired it", reason="lost"
         )

@@ -1,4 +1,11 @@
-"""A client's queue of unread events for one subscription."""
+"""A client's bounded queue of unread events for one subscription, and the event class that users receive.
+
+A full queue drops its oldest event, and the next event's `missed` counts the drop. An event with `latest=` replaces the
+queued event of its *series*, which has the same origin, subject and conflation name.
+
+An at-least-once event has a sequence number. The client reports that number to the node as a cumulative acknowledgement
+(HANDLED) when the reader has finished the event.
+"""
 
 import collections
 import types
@@ -42,9 +49,9 @@ class ClientEvent(_EventFields[Decoded]):
         attempt: 1 for the first run; each retransmission, redelivery and retry adds 1.
     """
 
-    # Attributes beside the tuple, so that an event unpacks into six values.
+    # These attributes are outside the tuple, so that an event unpacks into six values.
     attempt = 1
-    _number = 0  # for HANDLED; 0 if the node expects no report
+    _number = 0  # the sequence number for HANDLED; 0 if the node expects no report
     _series: Series | None = None
     _traced: Mapping[int, Any] = types.MappingProxyType({})  # the envelope's meta, if it holds a trace or headers
 
@@ -59,6 +66,7 @@ class ClientEvent(_EventFields[Decoded]):
         return self.origin.rpartition("-")[0]
 
     def _changed(self, **fields: Any) -> "ClientEvent":
+        """Return a copy with other fields, which keeps the attributes outside the tuple."""
         event = self._replace(**fields)
         vars(event).update(vars(self))
         return event
@@ -70,7 +78,7 @@ class ClientEvent(_EventFields[Decoded]):
 
 
 def event_of(received: ReceivedEnvelope) -> ClientEvent:
-    """Read an EVENT. Malformed meta values are ignored."""
+    """Convert an EVENT envelope to a `ClientEvent`. Malformed meta values are ignored."""
     meta = received.meta
     origin, missed, headers = meta.get(Meta.ORIGIN), meta.get(Meta.MISSED), meta.get(Meta.HEADERS)
     before = meta.get(Meta.ATTEMPT)
@@ -94,23 +102,24 @@ def event_of(received: ReceivedEnvelope) -> ClientEvent:
 
 
 class Inbox:
-    """A subscription as the protocol sees it. It is made again on every connection.
+    """The protocol state and the event queue of one subscription. The core resubscribes on every connection.
 
     Args:
-        pattern: Subject or pattern.
-        queue: Queue group, or empty.
-        number: Its id.
-        timeout_ms: How long the node's answer may wait for members to confirm; None takes the node's setting.
+        pattern: The subject or pattern.
+        queue: The consumer group, or empty.
+        number: The subscription's id on the wire.
+        timeout_ms: How long the node may wait for the members' confirmations before it replies. None uses the node's
+            setting.
 
     Attributes:
-        confirmed: Whether the node has confirmed it on this connection.
-        unaware: Names of the members that had not confirmed by then.
-        error: Why it ended, once it has.
-        signal: Fires when any of these changes, and for each event.
-        dropped: The events that have made room for newer ones.
-        superseded: The events that a newer event of their series has replaced.
+        confirmed: Whether the node has confirmed the subscription on this connection.
+        unaware: The names of the members that had not confirmed when the node replied.
+        error: The error with which the subscription has ended, or None.
+        signal: Fires when the subscription is confirmed, drained or ended, and for each queued event.
+        dropped: The number of events that a full queue has dropped.
+        superseded: The number of events that a newer event of their series has replaced.
         has_handler: Whether a handler reads the events. A program that iterates decides itself when to stop.
-        unreported: Number of the at-least-once event that the reader has taken and not reported, or 0.
+        unreported: The number of the at-least-once event that the reader has taken and not reported, or 0.
         is_draining: Whether the program wants no further events.
         is_drained: Whether the last event of a drain has arrived.
     """
@@ -134,11 +143,12 @@ class Inbox:
         self._running: dict[object, int] = {}  # the numbers of the events in concurrent runs, in ascending order
         self._finished = 0  # the highest number of a handled event
         self._waiting: collections.deque[ClientEvent] = collections.deque()
-        self._newest: dict[Series, ClientEvent] = {}  # `_waiting` holds a placeholder for each of these
+        # the newest event of each series; `_waiting` holds a placeholder for it
+        self._newest: dict[Series, ClientEvent] = {}
         self._missed = 0
 
     def __len__(self) -> int:
-        """Events to read."""
+        """Return the number of unread events."""
         return len(self._waiting)
 
     @property
@@ -152,7 +162,7 @@ class Inbox:
         return not (self.closed or self.is_drained) and self.error is None
 
     def on_drained(self) -> None:
-        """The last event has arrived."""
+        """Note that the last event of a drain has arrived."""
         self.is_drained = True
         self.signal.fire()
 
@@ -179,21 +189,24 @@ class Inbox:
         return oldest - 1 if number < oldest else 0
 
     def count_unhandled(self) -> int:
-        """Count the events that wait for a handler. The node gives a numbered event back to its group."""
+        """Count the events that a handler would lose if the subscription closed now.
+
+        At-least-once events do not count, because the node gives them back to their group.
+        """
         return sum(not event._number for event in self._waiting) if self.has_handler else 0
 
     def on_confirmed(self, unaware: Any) -> None:
-        """The node has answered."""
+        """Handle the node's confirmation. `unaware` lists the members that have not confirmed."""
         self.confirmed = True
         self.unaware = tuple(name for name in unaware if isinstance(name, str)) if isinstance(unaware, list) else ()
         self.signal.fire()
 
     def on_ended(self, error: Any) -> None:
-        """The node has ended it, or refused it; `error` is the body of its ERROR."""
+        """Handle an ERROR with which the node refuses or ends the subscription. `error` is its body."""
         self.end(from_wire(error))
 
     def end(self, error: Error) -> None:
-        """No event will come any more; those that have come can still be read."""
+        """End the subscription with an error. The queued events can still be read."""
         self.error = self.error or error
         self.signal.fire()
 
@@ -220,7 +233,7 @@ class Inbox:
         self._missed = _sum(self._missed, 1, missed if isinstance(missed, int) else 0)
 
     def put(self, event: ClientEvent) -> bool:
-        """Queue an event. Return False if the oldest event had to make room."""
+        """Queue an event. Return False if the queue was full, and has dropped its oldest event."""
         if self._missed:
             event = event._changed(missed=_sum(self._missed, event.missed))
             self._missed = 0
@@ -241,7 +254,7 @@ class Inbox:
         return has_room
 
     def put_run(self, received: ReceivedEnvelope) -> int:
-        """Queue the events of a RUN. Return the number of older events that had to make room."""
+        """Queue the events of a RUN envelope. Return the number of older events that the full queue has dropped."""
         shared = event_of(received)
         subject, origin, headers, new = received.to, shared.origin, shared.headers, tuple.__new__
         events = [new(ClientEvent, (subject, payload, origin, 0, {**headers}, False)) for payload in received.body]
@@ -256,11 +269,11 @@ class Inbox:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether half of the queue is taken."""
+        """Whether the queue is at least half full."""
         return 2 * len(self._waiting) >= _WAITING_MAX
 
     def take_if_any(self) -> ClientEvent | None:
-        """Return the oldest event, unless there is none or the last one awaits its report."""
+        """Take the oldest event. Return None if there is none, or if the previous event is still unreported."""
         if not self._waiting or self.unreported:
             return None
         event = self._pop() if self._newest or self.backlog else self._waiting.popleft()
@@ -268,7 +281,7 @@ class Inbox:
         return event
 
     def take(self) -> ClientEvent:
-        """The oldest; there must be one."""
+        """Take the oldest event. There must be one."""
         event = self._pop()
         self.unreported = event._number
         return event
@@ -284,4 +297,5 @@ class Inbox:
 
 
 def _sum(*missed: int) -> int:
+    """Add counts of missed events. The sum is unknown if any count is unknown."""
     return _UNKNOWN if _UNKNOWN in missed else sum(missed)

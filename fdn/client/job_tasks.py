@@ -1,9 +1,11 @@
-"""The tasks in which an asyncio client runs its handlers.
+"""The asyncio tasks in which `fdn.Client` runs its handlers. A *job* is one incoming call or cast.
 
-A task costs more than a short handler. So the jobs that arrive together run as a *series*, one after the other in one
-task. The series ends with the first handler that suspends, sets a context variable or is cancelled. That handler keeps
-the task, and each remaining job gets its own. So jobs begin in their order, no job waits for a suspended one, and no
-handler sees another's context variables or cancellation.
+Creating a task costs more than a short handler. So the jobs that arrive together run as a *batch*, one after the other
+in one task. The batch ends with the first handler that suspends, sets a context variable or is cancelled. That handler
+keeps the task, and each remaining job gets its own.
+
+So jobs begin in their order of arrival, no job waits for a suspended job, and no handler sees another handler's context
+variables or cancellation.
 """
 
 import asyncio
@@ -23,8 +25,9 @@ if TYPE_CHECKING:
 
 __all__ = ("JobTasks",)
 
-_HOLD_S: Final = 0.002  # for which an answer waits for further ones, so that the node works beside the series
-_SLICE_S: Final = 0.005  # for which a series also takes the jobs that have waited for its first ones
+# how long a reply waits for further replies; after that it is sent, so that the node works during the batch
+_HOLD_S: Final = 0.002
+_SLICE_S: Final = 0.005  # how long a batch also takes on the jobs that waited for the slots of its first jobs
 
 
 class JobTasks:
@@ -37,11 +40,11 @@ class JobTasks:
     def __init__(self, client: "Client") -> None:
         self._client = client
         self._queued: collections.deque[ClientJob] = collections.deque()
-        self._series: asyncio.Task[None] | None = None  # until its first step has ended
+        self._series: asyncio.Task[None] | None = None  # the task of the current batch, until its first step has ended
         self.running: dict[ClientJob, asyncio.Task[None]] = {}
 
     def start(self, job: ClientJob) -> None:
-        """Begin a job in the next pass of the loop."""
+        """Queue a job, which begins in the next iteration of the loop."""
         self._queued.append(job)
         if self._series is None and (loop := self._client._loop) is not None:
             name = f"fdn-client-{job.service.name}"
@@ -58,11 +61,12 @@ class JobTasks:
             self._on_done(job)
 
     def tasks(self) -> "list[asyncio.Task[None]]":
-        """Return a task for each job."""
+        """Give each queued job its own task, and return the tasks of all jobs."""
         self._end_series()
         return list(self.running.values())
 
     async def _serve_series(self, context: contextvars.Context) -> None:
+        """Run the queued jobs one after the other, for as long as they can share this task."""
         client, queued, task = self._client, self._queued, asyncio.current_task()
         assert task is not None
         now = client._clock()
@@ -78,17 +82,18 @@ class JobTasks:
                 await serve_job(client, job)
             finally:
                 self._on_done(job)
-            try:  # `_differ`, without the call
+            try:  # `_differ`, inlined for speed
                 if before != contextvars.copy_context():
                     return
             except Exception:
                 return
             now = client._clock()
             if now < ends_at and (now >= sends_at if queued else client._core.has_effects):
-                client._push()  # which also starts the jobs that have waited
+                client._push()  # also starts the jobs that waited for a slot
                 sends_at = now + _HOLD_S
 
     def _end_series(self) -> None:
+        """End the current batch, and give each remaining job its own task."""
         self._series = None
         while self._queued:
             self._start_alone(self._queued.popleft())

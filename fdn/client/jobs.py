@@ -1,7 +1,7 @@
-"""Runs a client's handlers, and sends its request streams.
+"""Coroutines that run user code for a client: its handlers, and the iterators of its request streams.
 
 Both clients use these coroutines. They wait only through `Driver._finish`, so on the blocking client they never
-suspend. User code runs between two steps of a verb, and so never under that client's lock.
+suspend. User code runs between two operations, and so never under the blocking client's lock.
 """
 
 import contextlib
@@ -22,7 +22,7 @@ Items: TypeAlias = Iterable[Any] | AsyncIterable[Any]
 
 
 async def serve_job(client: Driver, job: ClientJob) -> None:
-    """Run the handler of a job, and answer with its result, its items or its error."""
+    """Run the handler of a job, and reply with its result, its items or its error."""
     handler, core = job.service.handler, client._core
     try:
         answer = handler.call(job, client._requests(job) if handler.takes_items else None)
@@ -37,17 +37,18 @@ async def serve_job(client: Driver, job: ClientJob) -> None:
                 answer = await answer
             client._now(core.reply, job, answer, client._clock())
             replied()
-    except BaseException as error:  # SystemExit, too: the caller needs an answer
+    except BaseException as error:  # SystemExit, too: the caller needs a reply
         client._now(core.fail, job, client._failure(error), client._clock())
 
 
 async def send_items(client: Driver, pending: Pending, items: Items) -> None:
-    """Send a request stream. If `items` raises, tell the handler, and raise that error."""
+    """Send a request stream. If `items` raises, end the stream with that error, and raise it again."""
     try:
         if await _put_all(client, items, functools.partial(client._verbs.put_item, pending)):
             client._now(client._core.end_items, pending)
     except BaseException as error:
-        if client._BLOCKS or isinstance(error, Exception):  # a task is cancelled only together with its call
+        # a cancelled task sends nothing, because its call is cancelled too
+        if client._BLOCKS or isinstance(error, Exception):
             client._now(client._core.end_items, pending, may_have_run(error))
         raise
 

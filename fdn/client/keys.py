@@ -1,4 +1,4 @@
-"""The keys of a client: its own, and those of the nodes that it may talk to."""
+"""A client's CURVE credentials: its own key pair, and the public keys of the nodes that it trusts."""
 
 from collections.abc import Callable, Collection
 
@@ -12,13 +12,13 @@ class ClientKeys:
     """A client's key pair, and the authorised keys of nodes.
 
     Args:
-        path: A key file, of a client or a node; the authorised set lies beside it.
-        wall: Seconds since 1970.
+        path: The key file of a client or a node. The file of the authorised keys is in the same folder.
+        wall: Returns the seconds since 1970.
 
     Attributes:
-        public: Our public key, 32 octets.
-        secret: Its secret.
-        name: Whose it is; our id has to begin with it.
+        public: The client's public key, 32 bytes.
+        secret: The client's secret key.
+        name: The name of the key's owner. The client's id must begin with it.
 
     Raises:
         ConfigError: A file cannot be used.
@@ -32,9 +32,9 @@ class ClientKeys:
         self._authorized = read_authorized(own.folder)
 
     def nodes(self, first: Collection[bytes] = ()) -> list[bytes]:
-        """The keys under which nodes may listen now, those in `first` before the others."""
+        """Reload the authorised keys, and return the node keys that are valid now. The keys in `first` come first."""
         try:
             self._authorized = read_authorized(self._folder)
         except ConfigError:
-            pass  # the file was valid at the start: later damage must not cut us off
+            pass  # the file was valid at the start, and later damage must not lock the client out
         return sorted(self._authorized.nodes(self._wall()), key=lambda key: key not in first)

@@ -1,4 +1,8 @@
-"""`client.kv`: the key-value store over system requests. `fdn.coordination.key_value.verbs` holds the verbs."""
+"""`client.kv`: the key-value store over system requests.
+
+`fdn.coordination.key_value.verbs` holds the public methods that nodes and clients share. This module implements their
+reads, transactions and long polls.
+"""
 
 import functools
 from collections.abc import Callable, Mapping
@@ -19,12 +23,12 @@ __all__ = ("ClientChange", "ClientKv", "ClientRow", "ClientTxnResult")
 
 _SESSION_TTL_S: Final = 60.0  # short, because many scripts write one key and exit
 _EPHEMERAL_TTL_S: Final = 15.0
-_ANSWER_SHARE: Final = 0.25  # of a poll's wait, for its answer to arrive
+_ANSWER_SHARE: Final = 0.25  # the fraction of a long poll's wait that its timeout adds, so that the reply can arrive
 _POLL_S_MIN: Final = 0.01
 
 
 class ClientRow(AttributeDict):
-    """A row as a client receives it: a dict with the fields of `fdn.KeyValue`, which are also attributes."""
+    """An entry as a client receives it: a dict with the fields of `fdn.KeyValue`, which are also attributes."""
 
     __slots__ = ()
     key: str  # the key
@@ -41,8 +45,8 @@ class ClientChange(AttributeDict):
     __slots__ = ()
     revision: int  # the revision of the change
     key: str  # the key
-    now: ClientRow | None  # the new row; None after a deletion
-    before: ClientRow | None  # the previous row; None for a new key
+    now: ClientRow | None  # the new entry; None after a deletion
+    before: ClientRow | None  # the previous entry; None for a new key
 
 
 class ClientTxnResult(AttributeDict):
@@ -50,7 +54,7 @@ class ClientTxnResult(AttributeDict):
 
     __slots__ = ()
     succeeded: bool  # whether all conditions held
-    rows: list[list[ClientRow]]  # the rows of each operation
+    rows: list[list[ClientRow]]  # the entries of each operation
     count: int  # the number of keys that the operations found
     revision: int  # the store's revision after the transaction
 
@@ -58,8 +62,8 @@ class ClientTxnResult(AttributeDict):
 class ClientKv(KvVerbs[ClientRow, RowList[ClientRow], ClientChange, ClientTxnResult]):
     """The key-value store of a client: `client.kv`. Await each method on `fdn.Client`; `fdn.sync.Client` blocks.
 
-    Rows, changes and transaction results are dicts that also allow attribute access: `row.value` is `row["value"]`.
-    They have the fields of `fdn.KeyValue`, `fdn.KeyChange` and `fdn.TxnResult`.
+    Entries, changes and transaction results are dicts that also allow attribute access: `entry.value` is
+    `entry["value"]`. They have the fields of `fdn.KeyValue`, `fdn.KeyChange` and `fdn.TxnResult`.
     """
 
     _WAIT_S = 5.0
@@ -117,6 +121,7 @@ def _plain_function(verb: Callable[..., Any]) -> Callable[..., Any]:
     return functools.wraps(verb)(lambda *arguments, **options: verb(*arguments, **options))
 
 
-# The released methods return coroutines without being coroutine functions. `mock.create_autospec` tells the two apart.
+# In earlier releases, these methods return coroutines without being coroutine functions. They stay so, because
+# `mock.create_autospec` treats the two differently.
 for _name in ("age", "cas", "delete", "get", "list", "put", "txn", "update", "wait"):
     setattr(ClientKv, _name, _plain_function(getattr(KvVerbs, _name)))

@@ -1,6 +1,7 @@
-"""A client's session, which a task or thread renews through any node.
+"""The lease of a client's claim: a consensus session that a task or thread renews through any node.
 
-The blocking client uses a lease from several threads. So waits and wake-ups are steps, which run under its lock.
+The blocking client uses a lease from several threads. So each wait and each change is written as `Steps`, which run
+under that client's lock.
 """
 
 import contextlib
@@ -25,11 +26,11 @@ if TYPE_CHECKING:
 __all__ = ("TTL_S", "ClientLease", "ask_consensus")
 
 TTL_S: Final = 15.0
-_RENEWALS: Final = 3  # within a session's time
-_FRESH_SHARE: Final = 0.1  # of the pause between renewals, in which a lease needs none
-_PAUSE_S: Final = 0.1  # after a failed renewal; also the least time of a request
+_RENEWALS: Final = 3  # renewals within one TTL
+_FRESH_SHARE: Final = 0.1  # a lease younger than this fraction of the renewal interval is not renewed
+_PAUSE_S: Final = 0.1  # the backoff after a failed renewal; also the shortest timeout of a request
 _GOODBYE_TRIES: Final = 4
-_OPENINGS_MAX: Final = 256  # at once; about as many claims and releases follow them
+_OPENINGS_MAX: Final = 256  # concurrent requests to open a session; about as many claims and releases follow them
 
 
 async def ask_consensus(
@@ -42,7 +43,10 @@ async def ask_consensus(
 
 @contextlib.asynccontextmanager
 async def _turn_to_open(port: ClientPort, timeout: float | None) -> AsyncIterator[float | None]:
-    """Wait among the openings of a burst, and yield the remaining timeout. Its threads bound a blocking client."""
+    """Wait for a slot in which to open a session, and yield the remaining timeout.
+
+    A blocking client needs no slot, because its number of threads bounds its requests.
+    """
     if port.blocks:
         yield timeout
         return
@@ -56,7 +60,7 @@ async def _turn_to_open(port: ClientPort, timeout: float | None) -> AsyncIterato
 
 
 class ClientLease(HeldLease, Clock):
-    """One session of a client."""
+    """One session of a client, with its lease. It is also the `Clock` of its own renewal loop."""
 
     _port: ClientPort
     _changed: Signal
@@ -65,7 +69,7 @@ class ClientLease(HeldLease, Clock):
     async def open(
         cls, port: ClientPort, ttl_s: float, delay_s: float, timeout: float | None, changed: Signal | None = None
     ) -> Self:
-        """Open a session. A session whose handle is lost on the way stays empty, and expires."""
+        """Open a session. If the reply is lost, the session that it names stays empty, and expires."""
         clock = port.steady if port.client._in_memory else _since_boot
         fields = {"owner": f"{os.uname().nodename} pid {os.getpid()}", "ttl_s": ttl_s, "delay_s": delay_s}
         async with _turn_to_open(port, timeout) as left_s:
@@ -76,7 +80,12 @@ class ClientLease(HeldLease, Clock):
         return opened
 
     def keep(self, is_wanted: Callable[[], bool], pause: Callable[[float], Awaitable[bool]]) -> None:
-        """Renew the session in the background, until it is lost, or `is_wanted` or `pause` returns False."""
+        """Renew the session in the background, until it is lost or a callback returns False.
+
+        Args:
+            is_wanted: Returns whether the renewals should go on.
+            pause: Waits for the given seconds between two renewals, and returns whether they should go on.
+        """
         pause_s = self.lease.ttl_s / _RENEWALS
 
         async def renew() -> bool:
@@ -95,13 +104,14 @@ class ClientLease(HeldLease, Clock):
                     pass
             self.change(Lease.ended)
 
-        contextvars.Context().run(self._port.spawn, run)  # the renewals outlive their caller's deadline and trace
+        # in an empty context, because the renewals outlive their caller's deadline and trace
+        contextvars.Context().run(self._port.spawn, run)
 
     def change(self, function: Callable[[Lease], Lease] = lambda lease: lease) -> None:
-        """Change the lease, and wake its waiters."""
+        """Replace the lease with `function(lease)`, and wake its waiters. Without `function`, only wake them."""
         if self._port.blocks:
             self._port.client._do(self._changing(function))
-        else:  # the asyncio client needs no lock, and a step would bind it to this loop again after `close`
+        else:  # asyncio needs no lock, and `_do` would rebind a closed client to this loop
             next(self._changing(function), None)
 
     async def sleep(self, seconds: float, is_due: Callable[[], object] = bool) -> None:
@@ -114,11 +124,14 @@ class ClientLease(HeldLease, Clock):
         await self._port.client._finish(waiting())
 
     def steady(self) -> float:
-        """Return the lease's time. As a clock, a lease never closes: `is_wanted` ends its renewals."""
+        """Return the time of the lease's clock. This `Clock` never closes: only `is_wanted` ends the renewals."""
         return self._clock()
 
     def ending(self, request: str, timeout_s: float, **fields: Any) -> Steps[Any]:
-        """Send a request that ends the session or its claim. Return None after a refusal, and raise an outage."""
+        """End the lease locally, and send a request that ends the session or its claim.
+
+        Return the reply, or None after a refusal. Raise the error of an outage or of a closed client.
+        """
         yield from self._changing(Lease.ended)
         try:
             return (
@@ -136,5 +149,5 @@ class ClientLease(HeldLease, Clock):
 
 
 def _since_boot() -> float:
-    """Seconds of a clock that goes on while the machine sleeps, where there is one."""
+    """Return the seconds of a monotonic clock that also counts suspended time, where the system has one."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))

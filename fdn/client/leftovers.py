@@ -1,10 +1,16 @@
-"""The claims that a client has given up, until the cluster confirms their end.
+"""Background cleanup of the claims that a client has abandoned, until the cluster confirms their end.
+
+A claim is abandoned when its wait is cancelled or times out, or when its release fails. It may then still be in its
+wait queue.
 
 Invariants:
 
-- A clean-up is repeated until it is answered. No time limit can replace the answer: a new leader restarts each lease.
-- A new claim enters a line only after the client's leftovers have left it. So a retry never counts twice.
-- A claim becomes a leftover only after it has entered, so an outage adds no more leftovers than it found claims.
+- A cleanup is retried until it gets a reply. Waiting for the TTL cannot replace the reply, because a new leader
+  restarts each lease.
+- A new claim enters a wait queue only after the client's abandoned claims have left it. So an acquisition that the
+  program retries never counts twice.
+- Only a claim that has tried to enter needs a cleanup. So an outage adds no more cleanups than there were claims when
+  it began.
 """
 
 import contextlib
@@ -24,15 +30,15 @@ from fdn.values.backoff import Backoff
 __all__ = ("LeftoverClaim",)
 
 _BACKOFF: Final = Backoff(0.05, 0.25)
-_GOODBYE_S: Final = 1.0  # for the last attempt of a client that closes
+_GOODBYE_S: Final = 1.0  # the timeout of the last attempt, which `close` makes
 _Lines = dict[tuple[str, str], dict["LeftoverClaim", None]]
 
 
 class LeftoverClaim:
-    """The clean-up of one claim. The steps run under a blocking client's lock.
+    """The cleanup of one abandoned claim. Its steps run under a blocking client's lock.
 
     Args:
-        ending: Ends the claim within the given seconds, or raises the outage. It must be harmless to run twice.
+        ending: Ends the claim within the given seconds, or raises the outage's error. It must be idempotent.
     """
 
     def __init__(self, port: ClientPort, wanted: ClaimWanted, ending: Callable[[float], Steps[None]]) -> None:
@@ -43,15 +49,19 @@ class LeftoverClaim:
         self._ending = ending
         self._ended = Signal()
         self._is_over = False
-        self._is_tended = False  # a task or thread works on it
+        self._is_tended = False  # whether a task or thread is making attempts
 
     @staticmethod
     async def outwait(port: ClientPort, wanted: ClaimWanted, limit_s: float) -> float:
-        """Wait until the client's present leftovers have left a line. Return the rest of `limit_s`."""
+        """Wait for the client's pending cleanups in the wait queue of `wanted`. Return the rest of `limit_s`.
+
+        Raises:
+            DeadlineExceeded: A cleanup has not finished within `limit_s`.
+        """
         ends_at = port.steady() + limit_s
         leftovers = list(_lines_of(port).get((wanted.kind, wanted.name), ()))
         for leftover in leftovers:
-            leftover.repeat()  # closing the client has stopped the repetitions
+            leftover.repeat()  # restarts the retries, in case a `close` of the client has stopped them
         for leftover in reversed(leftovers):
             if not leftover._is_over and not await port.client._finish(leftover._waiting(ends_at)):
                 raise DeadlineExceeded(
@@ -61,14 +71,14 @@ class LeftoverClaim:
         return ends_at - port.steady() if leftovers else limit_s
 
     def note(self) -> None:
-        """Hold new claims on the line back, and let `close` make an attempt."""
+        """Register the cleanup, so that new claims on its wait queue wait for it, and `close` makes an attempt."""
         if self._port.blocks:
             self._port.client._now(self._add)
         else:  # the asyncio client needs no lock
             self._add()
 
     async def clean_up(self, timeout_s: float) -> None:
-        """Make the first attempt. After a failure or an interruption, go on in the background."""
+        """Make the first attempt. After a failure or an interruption, retry in the background."""
         self._is_tended = True
         self.note()
         try:
@@ -79,13 +89,14 @@ class LeftoverClaim:
             self.repeat()
 
     def repeat(self) -> None:
-        """Make attempts in the background, until one succeeds or the client is closed."""
+        """Retry in the background, until an attempt succeeds or the client is closed."""
         if not (self._is_over or self._is_tended or self._port.is_closed()):
             self._is_tended = True
-            contextvars.Context().run(self._port.spawn, self._insist)  # it outlives its caller's deadline and trace
+            # in an empty context, because the retries outlive their caller's deadline and trace
+            contextvars.Context().run(self._port.spawn, self._insist)
 
     def attempt(self, timeout_s: float) -> Steps[None]:
-        """End the claim, and let the waiting claims enter."""
+        """End the claim, unregister the cleanup, and wake the new claims that wait for it."""
         if self._is_over:
             return
         yield from self._ending(timeout_s)
@@ -125,4 +136,5 @@ class LeftoverClaim:
 
 
 def _lines_of(port: ClientPort) -> _Lines:
+    """Return the client's pending cleanups, by the kind and name of their wait queue."""
     return port.kept(LeftoverClaim, lambda _: {})

@@ -1,6 +1,7 @@
-"""A host name lookup that a client's driver waits for like a socket.
+"""A background DNS lookup with a file descriptor, so that a client's driver can poll it like a socket.
 
-libzmq would resolve the name in its I/O thread, take only the first address, and ignore IPv6.
+The client resolves names itself. libzmq would resolve them in its I/O thread, take only the first address, and ignore
+IPv6.
 """
 
 import os
@@ -31,7 +32,7 @@ class NameLookup:
         return self._query.done()
 
     def hosts(self) -> list[str]:
-        """Return the addresses as endpoints spell them, IPv4 first. Raises `OSError` if there is none."""
+        """Return the IPv4 addresses, and then the IPv6 addresses in brackets. Raise `OSError` if there is none."""
         found = self._query.result()
         return [each for each in found if ":" not in each] + [f"[{each}]" for each in found if ":" in each]
 

@@ -22,23 +22,25 @@ from fdn.transports.memory import MemoryListener, find_listener
 
 __all__ = ("MemoryWire", "cluster_wall", "loop_clock", "refuse_loop_thread", "seeded_chance")
 
-_SILENCE_S: Final = 5.0  # after which a real client's heartbeats end a connection
+_SILENCE_S: Final = 5.0  # a cut lasting this long ends the connection, as a real client's heartbeats would
 
 
 @dataclasses.dataclass(slots=True)
 class _ClientEnd:
+    """The client's end of a simulated cable."""
+
     loop: asyncio.AbstractEventLoop
     host: NetworkHost
     endpoints: set[str] = dataclasses.field(default_factory=set)
 
 
 class MemoryWire:
-    """One channel's connection to an in-memory node. It is its own `socket`.
+    """One channel's connection to an in-memory node. It stands in for both `_Wire` and that class's `socket`.
 
     Args:
         endpoint: The `memory://` address of the channel.
         key: The client's public key, or None.
-        blocks: Whether a blocking client uses it.
+        blocks: Whether a blocking client uses the connection.
         client: The client's id.
     """
 
@@ -49,7 +51,7 @@ class MemoryWire:
         self.other_keys: list[bytes] = []
         self.first: bytes | None = None
         self.is_full = self.closed = False
-        self.cable: Cable  # from the connection on
+        self.cable: Cable  # set by a successful `connect`
         self._blocks = blocks
         self._client = client
         self._reader, self._writer = os.pipe()
@@ -61,7 +63,7 @@ class MemoryWire:
         self._listener: MemoryListener | None = None
         self._source = b""
 
-    # -- for the client
+    # -- called by the client
 
     def connect(self) -> None:
         """Connect to the listener at `endpoint`. A failure shows in `is_lost`."""
@@ -128,18 +130,18 @@ class MemoryWire:
             self._listener.transport.network.blocking_links.discard(self)
             self.cable.close(self._listener.forget, self._source)
 
-    # -- for the listener
+    # -- called by the node's listener
 
     def on_frame(self, frame: bytes, attachments: Sequence[memoryview] = ()) -> None:
-        """Take a message from the node."""
+        """Queue a message from the node."""
         self._messages.append([bytes(frame), *map(bytes, attachments)])
         self._wake()
 
     def on_read(self) -> None:
-        """The node has read a frame. The client's credit already bounds the frames under way."""
+        """Ignore that the node has read a frame. The client's credit already bounds the frames in flight."""
 
     def on_cable(self) -> None:
-        """The listener has closed."""
+        """End the connection, because the listener has closed."""
         self._end(zmq.EVENT_DISCONNECTED)
 
     def _on_broken(self, why: str) -> None:
@@ -173,7 +175,7 @@ def loop_clock() -> float:
 
 
 def seeded_chance() -> Callable[[], float]:
-    """Return a source of random numbers that repeats in every run of a test."""
+    """Return a source of random numbers that gives the same sequence in every run of a test."""
     return random.Random(0).random
 
 

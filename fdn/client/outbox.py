@@ -1,15 +1,17 @@
-"""A client's send queue for one channel, and its credit. Wire format: `docs/spec/0001-wire.md`, section 6.
+"""A client's send queue for one channel, with credit-based flow control, batching and chunking.
 
-It outlives connections: what was not sent on one goes out on the next.
+The queue outlives connections: a call, cast or event that was not sent on one connection is sent on the next.
 
-Consecutive casts or events without meta share one entry. They leave as one RUN if the node takes runs (section 4.16).
-So do consecutive events whose meta holds only the same headers.
+Consecutive casts or events to one target without meta share one entry. They are sent as one RUN envelope if the node
+accepts those (section 4.16). So are consecutive events whose meta holds only the same headers.
 
-A body above the node's frame limit leaves in chunks. It stays first in the queue until its last chunk has left.
+A body above the node's frame limit is sent in chunks. It stays first in the queue until its last chunk is sent.
 
-Senders that find the queue full wait in a line. Room wakes only as many as it holds, in their order: waking all would
-make a burst's cost grow with the square of its size. A turn lasts until the queue is full again, or several busy
-senders would take one turn, and one batch, for each message.
+Senders that find the queue full wait in FIFO order. Free space wakes only as many senders as it can hold, because
+waking all would make a burst's cost quadratic in its size. A woken sender keeps its turn until the queue is full again.
+Otherwise several busy senders would need one turn, and one batch, for each message.
+
+Wire format: `docs/spec/0001-wire.md`, section 6.
 """
 
 import collections
@@ -29,21 +31,22 @@ __all__ = ("ClientOutbox", "Credit", "QueuedEnvelope")
 
 _PAID: Final = frozenset({Kind.CALL, Kind.ITEM, Kind.END, Kind.CAST, Kind.EVENT})
 _FRESH: Final = frozenset({Kind.CALL, Kind.CAST, Kind.EVENT})
-_ENVELOPES_MAX: Final = 512  # in a batch, as are the bytes
+_ENVELOPES_MAX: Final = 512  # the most messages in one batch
 _BATCH_BYTES_MAX: Final = 64 * 1024
-_RUN_BYTES_MAX: Final = 16 * 1024  # which a node passes on to a client in one piece
-_WAITING_MAX: Final = 1024  # beyond which verbs wait for room; the same for the bytes
+_RUN_BYTES_MAX: Final = 16 * 1024  # a node forwards a RUN of this size to a client without splitting it
+_WAITING_MAX: Final = 1024  # the queue is full at this many messages, or at `_WAITING_BYTES_MAX`
 _WAITING_BYTES_MAX: Final = 8 * 1024 * 1024
 _NO_SERIES: Final = ("", "", "")
-_TRANSFERS_KEPT: Final = 256  # because a refusal may come after the last chunk has left
+# finished transfers are remembered, because a refusal may arrive after the last chunk was sent
+_TRANSFERS_KEPT: Final = 256
 
 
 class Credit:
-    """What the node lets us send on one connection: totals since HELLO.
+    """The credit that the node has granted on one connection, as cumulative totals since the HELLO.
 
     Args:
-        granted: Messages and bytes of the WELCOME; (0, 0) is no limit.
-        epoch: Of the HELLO.
+        granted: The messages and bytes that the WELCOME grants; (0, 0) is no limit.
+        epoch: The epoch of the HELLO. Credit for another epoch is ignored.
     """
 
     def __init__(self, granted: tuple[int, int], epoch: int) -> None:
@@ -53,32 +56,32 @@ class Credit:
 
     @property
     def spent(self) -> bool:
-        """Whether nothing more may be sent for now."""
+        """Whether the credit is used up."""
         if self._granted == (0, 0):
             return False
         return self._sent[0] >= self._granted[0] or self._sent[1] >= self._granted[1]
 
     def spend(self, messages: int, size: int) -> None:
-        """A batch was sent."""
+        """Count a sent frame with `messages` messages and `size` bytes."""
         self._sent = (self._sent[0] + messages, self._sent[1] + size)
 
     def on_credit(self, body: Any) -> None:
-        """A CREDIT came in."""
+        """Raise the totals to those in a received CREDIT."""
         match body:
             case [int(epoch), int(messages), int(size)] if epoch == self._epoch:
                 self._granted = (max(self._granted[0], messages), max(self._granted[1], size))
 
 
 class QueuedEnvelope:
-    """One envelope to be sent.
+    """One entry of the send queue: an envelope, or several messages that differ only in their bodies.
 
     Args:
-        deadline_at: After which it is not sent any more; 0.0 for never.
-        body: Encoded.
-        on_sent: Called when it goes into a batch.
+        deadline_at: The time after which the envelope is dropped unsent; 0.0 for never.
+        body: The encoded body.
+        on_sent: Called when the envelope goes into a frame.
 
     Attributes:
-        dropped: Set it, and the envelope is not sent any more.
+        dropped: Set it to cancel the envelope before it is sent.
         run: The bodies of all messages that the entry stands for, beginning with `body`.
     """
 
@@ -110,18 +113,21 @@ class QueuedEnvelope:
 
 
 class ClientOutbox:
-    """Two queues: what needs credit waits for it, and what does not goes ahead.
+    """The send queue of one channel.
+
+    Data messages need credit, and wait in one queue. Control messages and single replies need none, and overtake them
+    in a second queue. A chunked message always needs credit.
 
     Attributes:
-        room: Fires when there is room again, and when all is sent.
-        line: The signals of the senders that wait for room, oldest first.
-        last_served: The task or thread that has last had its turn in the line.
+        room: Fires when the queue has free space again, and when it has become empty.
+        line: The signals of the senders that wait for free space, oldest first.
+        last_served: The task or thread whose turn came last. It may go on sending although other senders wait.
         has_one_way: Whether a cast or an event was ever queued.
-        is_held: Whether the messages that need credit wait as if there were none.
-        takes_runs: Whether the connected node takes runs on this channel.
-        takes_header_runs: Whether it also takes runs of events with headers.
-        superseded: The queued casts and events that a newer value with `latest=` has replaced.
-        limits: The sizes of body that the connected node takes on this channel.
+        is_held: Whether the overload throttle stalls the messages that need credit.
+        takes_runs: Whether the connected node accepts RUN envelopes on this channel.
+        takes_header_runs: Whether the node also accepts a RUN of events with headers.
+        superseded: The number of queued casts and events that a newer value with `latest=` has replaced.
+        limits: The body sizes that the connected node accepts on this channel.
     """
 
     def __init__(self) -> None:
@@ -129,10 +135,10 @@ class ClientOutbox:
         self._rested: collections.deque[QueuedEnvelope] = collections.deque()
         self._rests = False
         self._exempt: collections.deque[QueuedEnvelope] = collections.deque()
-        self._paid_count = self._paid_bytes = 0  # of the messages in `_paid` and `_rested`
+        self._paid_count = self._paid_bytes = 0  # the messages in `_paid` and `_rested`, and their bytes
         self._open: QueuedEnvelope | None = None  # the last entry, while further messages may join it
-        self._open_room = 0  # bytes
-        self._open_headers_bytes = 0  # which each event repeats if its run is split
+        self._open_room = 0  # the bytes that may still join `_open`
+        self._open_headers_bytes = 0  # the size of its headers, which each event repeats if the RUN is split
         self.room = Signal()
         self.line: collections.OrderedDict[Signal, None] = collections.OrderedDict()
         self.last_served: object = None
@@ -140,36 +146,37 @@ class ClientOutbox:
         self.takes_runs = self.takes_header_runs = False
         self.is_held = False
         self.superseded = 0
-        self._latest: dict[Series, QueuedEnvelope] = {}  # the queued values that a newer one replaces
+        # by series, the queued message that a newer value would replace
+        self._latest: dict[Series, QueuedEnvelope] = {}
         self.limits = SizeLimits({})
         self._chunks = ChunkWriter({})
-        self._transfers: dict[int, QueuedEnvelope] = {}  # the newest ones by number, without their bodies
+        self._transfers: dict[int, QueuedEnvelope] = {}  # the newest transfers by number, without their bodies
 
     def __len__(self) -> int:
         return self._paid_count + len(self._exempt)
 
     @property
     def full(self) -> bool:
-        """Whether a verb should wait for room first."""
+        """Whether a sender must wait for free space."""
         return self._paid_count >= _WAITING_MAX or self._paid_bytes >= _WAITING_BYTES_MAX
 
     def admits(self, sender: Callable[[], object]) -> bool:
-        """Return whether the present task or thread, which `sender` returns, finds room and has its turn."""
+        """Return whether the current task or thread, which `sender` identifies, may queue a message now."""
         if self._paid_count >= _WAITING_MAX or self._paid_bytes >= _WAITING_BYTES_MAX:
             return False
         return not self.line or sender() == self.last_served
 
     def leave_line(self, turn: Signal) -> None:
-        """Remove a sender from the line. It may not use its room, so the next sender looks too."""
+        """Remove a waiting sender. It may leave its space unused, so wake the next sender too."""
         del self.line[turn]
         if self.line and not self.full:
             next(iter(self.line)).fire()
 
     def put(self, outgoing: QueuedEnvelope) -> None:
-        """Send it when its turn comes.
+        """Queue an envelope.
 
         Raises:
-            BadRequest: Its body is larger than the node takes.
+            BadRequest: The body is larger than the node accepts.
         """
         if is_chunked := len(outgoing.body) > self.limits.whole_bytes:
             self.check_size(outgoing.body)
@@ -187,7 +194,7 @@ class ClientOutbox:
             self._exempt.append(outgoing)
 
     def _replaces(self, newer: QueuedEnvelope) -> bool:
-        """Give a value with `latest=` the place of a queued value of its series. Return False if there is none."""
+        """Let a message with `latest=` replace the queued message of its series. Return False if there is none."""
         series = series_of("", newer.to, newer.meta)
         if series is None or (older := self._latest.setdefault(series, newer)) is newer:
             return False
@@ -200,23 +207,26 @@ class ClientOutbox:
         return True
 
     def check_size(self, body: bytes) -> None:
-        """Raise `BadRequest` if a body is larger than the node takes."""
+        """Raise `BadRequest` if a body is larger than the node accepts."""
         if len(body) > self.limits.body_bytes:
             raise self.limits.refusal(len(body))
 
     def on_welcome(self, welcome: Mapping[str, Any]) -> list[tuple[QueuedEnvelope, Error]]:
-        """Take over the limits of a new connection. Drop the queued messages that exceed them, and return those."""
+        """Adopt the size limits of a new connection. Drop the queued messages that exceed them, and return those."""
         self.limits = limits = SizeLimits(welcome)
         self._chunks = ChunkWriter(welcome)
         self._transfers.clear()
-        self._latest.clear()  # a value may have to leave in chunks from now on
+        self._latest.clear()  # under the new limits, a value may need chunks, and can then not be replaced
         too_large = [each for each in (*self._paid, *self._rested) if len(each.body) > limits.body_bytes]
         for each in too_large:
             each.dropped = True
         return [(each, limits.refusal(len(each.body))) for each in too_large]
 
     def on_bulk_credit(self, number: int, said: object) -> list[tuple[QueuedEnvelope, Error]]:
-        """Handle a new window for transfers, or the reason why the node refuses one. Return a refused message."""
+        """Handle a CREDIT about transfers, and return the message that it refuses, if any.
+
+        `said` is the new total of credit as an integer, or the reason for refusing the transfer `number` as text.
+        """
         if isinstance(said, int):
             self._chunks.grant(said)
         if not isinstance(said, str) or (refused := self._transfers.pop(number, None)) is None:
@@ -254,22 +264,22 @@ class ClientOutbox:
             self._open_headers_bytes = sum(map(len, (*headers, *headers.values())))
 
     def rest(self) -> None:
-        """Keep back whatever would begin something new, until `go_on`, or for the next connection."""
+        """Hold back new calls, casts and events until `go_on` or the next connection. Open streams go on."""
         self._rests = True
         self._open = None
 
     def go_on(self) -> None:
-        """Send again what was kept back. Idempotent."""
+        """Release the messages that `rest` has held back. Idempotent."""
         self._rests = False
         self._paid.extend(self._rested)
         self._rested.clear()
 
     def ready(self, credit: Credit) -> bool:
-        """Whether something may be sent now."""
+        """Return whether a frame may be sent now."""
         return bool(self._exempt) or (bool(self._paid) and not credit.spent and not self._is_stalled())
 
     def next_batch(self, credit: Credit, now: float) -> bytes | Frames | None:
-        """A frame to send now, if there is one; its credit is spent with that."""
+        """Return the next frame to send, or None. Charge the frame to `credit` if its messages need credit."""
         frame: bytes | Frames | None
         if self._exempt:
             frame = self._batch(self._exempt, now)
@@ -285,7 +295,7 @@ class ClientOutbox:
         return frame or self.next_batch(credit, now)
 
     def on_lost(self) -> None:
-        """The connection is gone: keep what makes sense on another, which is what had not begun."""
+        """Keep only the unsent calls, casts and events. All other messages belong to the lost connection."""
         self.go_on()
         self._exempt.clear()
         self._paid = collections.deque(each for each in self._paid if each.kind in _FRESH)
@@ -310,7 +320,10 @@ class ClientOutbox:
         return self.is_held or (len(self._paid[0].body) > self.limits.whole_bytes and not self._chunks.may_write)
 
     def _next_chunk(self, credit: Credit, now: float) -> bytes | Frames | None:
-        """Return the next chunk of the first message, or its end. None: it was given up before it began."""
+        """Return the next chunk of the first message, or the frame that ends or aborts its transfer.
+
+        Return None if the message was cancelled or has expired before its first chunk.
+        """
         first, chunks = self._paid[0], self._chunks
         is_given_up = first.dropped or 0.0 < first.deadline_at <= now
         if not is_given_up and chunks.offset < len(first.body):
@@ -342,7 +355,7 @@ class ClientOutbox:
     def _batch(
         self, queue: "collections.deque[QueuedEnvelope]", now: float, credit: Credit | None = None
     ) -> bytes | None:
-        """One frame off the head of a queue; None if all that was tried is not to be sent any more."""
+        """Build one frame from the head of a queue. Return None if all entries taken were cancelled or have expired."""
         envelopes: list[bytes] = []
         count = size = 0
         pack = msgpack.Packer().pack
@@ -358,7 +371,7 @@ class ClientOutbox:
                 self._paid_bytes -= len(each.body) if len(run) == 1 else sum(map(len, run))
             if each.dropped or (each.deadline_at and each.deadline_at <= now):
                 continue
-            # Written here, so that the time spent waiting for credit counts.
+            # The remaining time is computed only now, so that the wait for credit counts against the deadline.
             left_ms = each.left_ms(now)
             count += len(run)
             kind = each.kind

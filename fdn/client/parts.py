@@ -1,6 +1,10 @@
-"""Arrays, and what comes beside a batch: the extensions of `docs/spec/0001-wire.md`, section 4.10, with msgpack alone.
+"""A client's decoding of arrays and attachments, with msgpack alone.
 
-A client sends arrays and buffers inside the body. It takes attachments, so that a node need not copy what is large.
+An *attachment* is a large buffer that travels in its own ZeroMQ frame after the batch. A MessagePack extension in the
+body refers to it by index. A client accepts attachments, so that a node need not copy large buffers. The client itself
+sends arrays and buffers inside the body.
+
+Wire format: `docs/spec/0001-wire.md`, section 4.10.
 """
 
 from collections.abc import Sequence
@@ -22,7 +26,9 @@ _EXTENSION_BYTES: Final = 4
 
 
 def on_ext(code: int, data: bytes) -> Any:
-    """The `ext_hook` of everything that comes in. What is no array that may be received stays what it was.
+    """Decode an inline array, as the `ext_hook` of every received value.
+
+    Any other extension, and an array that cannot be rebuilt, stays a `msgpack.ExtType`.
 
     Raises:
         ValueError: An array of text or of structures is malformed.
@@ -36,23 +42,23 @@ def on_ext(code: int, data: bytes) -> Any:
             if is_extended(data):
                 raise
         except (TypeError, ImportError, msgpack.UnpackException):
-            pass  # leave it to the reader: the rest of the message is good
+            pass  # the reader gets the raw extension, because the rest of the message is valid
     return msgpack.ExtType(code, data)
 
 
 def put_back(body: Any, indexes: Any, frames: Sequence[bytes]) -> tuple[Any, int]:
-    """A body with its attachments in their places.
+    """Replace the references in a body with their attachments.
 
     Args:
-        body: As it was unpacked.
-        indexes: What `meta` says of its attachments.
-        frames: All that came with the batch.
+        body: The unpacked body.
+        indexes: The positions of this envelope's attachments in `frames`, from its meta.
+        frames: All attachments of the batch.
 
     Returns:
-        The body, and the octets of its attachments.
+        The body, and the bytes of its attachments.
 
     Raises:
-        ValueError: It names what did not come, or twice.
+        ValueError: An attachment is missing, or is referenced twice.
     """
     if not isinstance(indexes, list) or len(set(map(repr, indexes))) != len(indexes):
         raise ValueError("an invalid list of attachments")
@@ -92,7 +98,7 @@ def _index(data: bytes) -> int:
 
 
 def _take(index: int, left: dict[int, bytes]) -> bytes:
-    part = left.pop(index, None)  # once: what is named a million times must not fill our memory
+    part = left.pop(index, None)  # only once, so that a million references to one attachment cannot exhaust the memory
     if part is None:
         raise ValueError(f"attachment {index} did not come, or is named twice")
     return part

@@ -1,4 +1,7 @@
-"""A client's pending calls: each request, and the answer received so far. Wire format: sections 4.3 and 4.6."""
+"""A client's pending calls: each request, and its reply so far.
+
+Wire format: `docs/spec/0001-wire.md`, sections 4.3 and 4.6.
+"""
 
 from typing import Any, Final
 
@@ -15,20 +18,20 @@ WINDOW_BYTES: Final = 1024 * 1024
 
 
 class Pending:
-    """A call whose answer is waited for.
+    """A call, or an acknowledged event, that waits for its reply.
 
     Args:
-        target: What was called.
-        channel: Where.
-        number: Its id.
-        deadline_at: When the caller gives up.
+        target: The called name, or the event's subject.
+        channel: The channel that carries the request.
+        number: The request id.
+        deadline_at: The time at which the caller gives up.
 
     Attributes:
-        sent: Whether it may have reached the node.
-        over: Whether there is an answer, or there will be none.
-        signal: Fires when any of these changes.
-        outgoing: The CALL.
-        moves: The client's moves to a larger side before `Verbs.begin_call` made this call.
+        sent: Whether the request may have reached the node.
+        over: Whether the call has ended, with a reply or an error.
+        signal: Fires when the call ends, and when an item or credit arrives.
+        outgoing: The request's entry in the send queue.
+        moves: The value of `PartitionFailover.moves` when `Verbs.begin_call` made this call.
     """
 
     def __init__(self, target: str, channel: str, number: int, deadline_at: float) -> None:
@@ -47,27 +50,27 @@ class Pending:
 
     @property
     def request(self) -> Outflow:
-        """The window of the items that the caller streams; closed until the callee is ready for them."""
+        """The send window of the call's request stream. It has no credit until the callee is ready to read."""
         if self._request is None:
             self._request = Outflow((0, 0))
         return self._request
 
     def on_sent(self) -> None:
-        """It has gone out."""
+        """Note that the request has left the send queue."""
         self.sent = True
 
     def result(self) -> Any:
-        """The answer.
+        """Return the reply's payload.
 
         Raises:
-            Error: What the handler, the cluster or the client made of it.
+            Error: The handler, the cluster or the client has failed the call.
         """
         if self.error is not None:
             raise self.error
         return self._value
 
     def on_answer(self, received: ReceivedEnvelope) -> bool:
-        """A REPLY, ERROR, ITEM or END came in; True if the other side is to be told CANCEL."""
+        """Handle a REPLY, ERROR, ITEM or END. Return whether the core must send CANCEL."""
         match received.kind:
             case Kind.REPLY:
                 self.finish(received.body)
@@ -80,7 +83,7 @@ class Pending:
         return False
 
     def finish(self, value: Any) -> None:
-        """This is the answer."""
+        """End the call with a result."""
         if not self.over:
             self._value = value
             self.over = True
@@ -94,16 +97,16 @@ class Pending:
             self.signal.fire()
 
     def on_request_credit(self, body: Any) -> None:
-        """The callee wants (more) items."""
+        """Handle new credit for the request stream, and wake its sender."""
         self.request.on_credit(body)
         self.signal.fire()
 
 
 class ReplyStream(Pending):
-    """A call whose answer is a stream; an answer that is none counts as a stream of one.
+    """A call whose reply is a stream. A single reply counts as a stream of one item.
 
     Attributes:
-        one: Whether it was none.
+        one: Whether the callee has sent a single reply instead of a stream.
     """
 
     def __init__(self, target: str, channel: str, number: int, deadline_at: float) -> None:
@@ -112,7 +115,7 @@ class ReplyStream(Pending):
         self.one = False
 
     def on_answer(self, received: ReceivedEnvelope) -> bool:
-        """As above."""
+        """Queue an item, or end the stream. Return whether the core must send CANCEL."""
         if self.over:
             return False
         match received.kind:
@@ -136,7 +139,7 @@ class ReplyStream(Pending):
         return False
 
     def fail(self, error: Error) -> None:
-        """It ends here; what has come can still be read."""
+        """End the stream with an error. The queued items can still be read."""
         self._end(error)
 
     def _end(self, error: Error | None) -> None:

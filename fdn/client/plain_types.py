@@ -1,7 +1,7 @@
 """Checks values against plain annotations, such as `int` or `list[str]`, without msgspec and without a copy.
 
-A check objects only where a type checker would. So an `int` passes as a `float`, and a `bool` as an `int`. It reads
-neither the fields of a `TypedDict` nor the values of a `Literal`.
+A check fails only where a type checker would report an error. So an `int` passes as a `float`, and a `bool` as an
+`int`. A check reads neither the fields of a `TypedDict` nor the values of a `Literal`.
 """
 
 import itertools
@@ -44,7 +44,10 @@ def classes_of(hint: Any) -> tuple[type, ...]:
 
 
 def checker_for(hint: Any) -> Callable[[Iterable[Any]], bool]:
-    """Return a function that tells whether all given values fit a plain type. Scalars cost it no Python call."""
+    """Return a function that checks whether all given values fit a plain type.
+
+    For scalars, the function makes no Python-level call per value.
+    """
     origin, arguments, classes = typing.get_origin(hint), typing.get_args(hint), classes_of(hint)
     if classes and (origin not in _UNIONS or all(map(classes_of, arguments))):
         return lambda values: all(map(isinstance, values, itertools.repeat(classes)))

@@ -1,4 +1,7 @@
-"""The port of a client's handles: requests go to the connected node. It loads with the first handle."""
+"""The client's `Port`, through which handles such as `client.kv` send system requests to the connected node.
+
+The client imports this module when it creates its first handle.
+"""
 
 import functools
 from collections.abc import Callable, Coroutine
@@ -16,7 +19,7 @@ __all__ = ("ClientPort",)
 
 
 class ClientPort(Port):
-    """Serves both clients. On the blocking client, its coroutines never suspend."""
+    """The port of both clients. On the blocking client, its coroutines never suspend."""
 
     def __init__(self, client: "AgreeingDriver[Any]") -> None:
         super().__init__()

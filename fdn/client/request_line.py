@@ -1,7 +1,8 @@
-"""Lets a burst of requests to consensus wait in the client, in its order.
+"""A FIFO concurrency limit for a client's requests to consensus.
 
-A node refuses a caller's requests beyond a limit, whether they begin work or would finish it. A burst would thus use up
-the sessions, and finish little. These requests run no user code, so a fixed number of them keeps consensus busy.
+A node refuses a caller's requests beyond a limit, whether they begin work or would finish it. An unlimited burst would
+thus use up the sessions, and finish little. So the burst waits in the client. These requests run no user code, so a
+fixed number of them is enough to keep consensus busy.
 """
 
 import collections
@@ -15,7 +16,10 @@ __all__ = ("RequestLine",)
 
 
 class RequestLine:
-    """Keeps at most `open_max` requests open. On a blocking client, use it only within a step."""
+    """A FIFO semaphore that admits at most `open_max` requests at once.
+
+    On a blocking client, use it only inside `Steps`, which run under the client's lock.
+    """
 
     def __init__(self, verbs: Verbs, clock: Callable[[], float], open_max: int) -> None:
         self._verbs = verbs
@@ -24,9 +28,9 @@ class RequestLine:
         self._waiting: collections.OrderedDict[Signal, None] = collections.OrderedDict()
 
     def enter(self, request: str, timeout_s: float) -> Steps[float]:
-        """Wait for a slot, and return the request's timeout. `leave` must follow.
+        """Wait for a slot, and return the request's remaining timeout. The caller must call `leave` afterwards.
 
-        The request keeps half of `timeout_s` at least. With almost no time, it would only get an unknown outcome.
+        The request keeps at least half of `timeout_s`. With almost no time left, it would only get an unknown outcome.
 
         Raises:
             DeadlineExceeded: No slot was free within `timeout_s`.

@@ -1,6 +1,7 @@
-"""The trace and deadline of the running code, for both drivers of the thin client.
+"""Propagates the trace, deadline and headers between the running code and a client's messages.
 
-A script that never imported `fdn.scopes.context` has neither, so a client that only sends does not import that module.
+A *scope* is the context variable of `fdn.scopes.context` that holds these values. A script that has never imported that
+module has no scope. So a client that only sends does not import it.
 """
 
 import contextlib
@@ -32,8 +33,8 @@ def meta_of(
 ) -> dict[int, Any]:
     """Return the meta of a message sent now: its options, trace, expiry and the headers of `fdn.headers`.
 
-    The headers of a handled message are not inherited, because a client may talk to another cluster. The client
-    warns of them, unless the sender has chosen its own `headers`.
+    The headers of the message that is being handled are not forwarded, because a client may talk to another cluster.
+    The client warns of their omission, unless the sender passes its own `headers`.
     """
     is_plain = key is None and priority == 0 and type(priority) is int
     meta, scope = {} if is_plain else wishes_of(key, priority), _scope()
@@ -102,7 +103,10 @@ def within_deadline(target: str, timeout: Duration | None, default_s: float) -> 
 
 
 def enter(meta: Mapping[int, Any], deadline_at: float = 0.0) -> Callable[[], object] | None:
-    """Enter the trace and the deadline of a message. Return the function that leaves them, if one is needed."""
+    """Set the scope to the trace and deadline of a message.
+
+    Return a function that restores the previous scope, or None if no scope was set.
+    """
     outer = _scope()
     if outer is None and not ((meta or deadline_at) and needs_scope(meta, deadline_at)):
         return None
@@ -135,13 +139,14 @@ def replied() -> None:
 
 @functools.cache
 def _context() -> ModuleType:
-    """Import the module at the first use. An import statement would cost a microsecond for every message."""
+    """Import `fdn.scopes.context` at the first use. An import statement would cost a microsecond for every message."""
     from fdn.scopes import context
 
     return context
 
 
 def _scope() -> "Scope | None":
+    """Return the current scope without importing its module. Link it to OpenTelemetry if that SDK is loaded."""
     if "opentelemetry.sdk.trace" in sys.modules and "fdn.scopes.otel" not in sys.modules:
         from fdn.scopes.otel import join_contexts
 

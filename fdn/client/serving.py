@@ -1,4 +1,8 @@
-"""A client's services, and the calls that its node forwards to them. Wire format: section 4.7."""
+"""The services that a client offers, and their *jobs*: the calls and casts that its node forwards to them.
+
+Each service limits its running jobs, and queues further jobs up to a bound. Wire format: `docs/spec/0001-wire.md`,
+section 4.7.
+"""
 
 import collections
 import contextvars
@@ -17,31 +21,31 @@ from fdn.messages.latest import LATEST, Series, series_of
 
 __all__ = ("WAITING_MAX", "ClientJob", "ServedName", "StartJob", "Stop")
 
-WAITING_MAX: Final = 1024  # casts, and calls beyond `concurrency` from a node that does not keep to it
+WAITING_MAX: Final = 1024  # queued jobs: casts, and the calls of a node that exceeds `concurrency`
 _NAME_CHARACTERS_MAX: Final = 256
 
 
 class ClientJob:
-    """One CALL or CAST to a handler here.
+    """One incoming CALL or CAST for a handler of this client.
 
     Args:
-        service: Whose.
+        service: The service that handles the job.
         received: The envelope.
-        epoch: Of the connection that it came in on; an answer goes there or nowhere.
-        now: Now.
+        epoch: The epoch of the connection that has delivered the job. The reply is sent only on that connection.
+        now: The current time.
 
     Attributes:
-        number: The node's id for it; 0 for a CAST.
-        payload: The argument, plain values.
+        number: The node's request id; 0 for a CAST.
+        payload: The handler's argument, as plain values.
         meta: The envelope's meta, which holds the trace.
         deadline_at: The deadline of the caller, or 0.0.
-        request: The items that the caller streams, if it does.
-        streamed: Whether an item has been sent.
-        over: Whether it has been answered, or needs no answer any more.
-        is_cancelled: Whether the node has cancelled a worker's run, whose answer it still awaits.
-        done: Whether the handler has come to its end.
-        signal: Fires when any of these changes.
-        series: The series of a waiting cast with `latest=`, or None.
+        request: The caller's request stream, or None.
+        streamed: Whether the handler has sent an item of a reply stream.
+        over: Whether the job has been replied to, or needs no reply any more.
+        is_cancelled: Whether the node has cancelled a task worker's run, whose reply it still awaits.
+        done: Whether the handler has finished.
+        signal: Fires when the job is over or cancelled, and when an item or credit arrives.
+        series: The conflation series of a waiting cast with `latest=`, or None.
     """
 
     series: Series | None = None
@@ -82,7 +86,7 @@ class ClientJob:
         return self._reply
 
     def end(self) -> None:
-        """No answer is needed any more."""
+        """Mark the job as needing no further reply, and wake a handler that waits on one of its streams."""
         self.over = True
         if self.request is None:
             self.signal.fire()
@@ -90,7 +94,7 @@ class ClientJob:
             self.abort_items()
 
     def abort_items(self) -> None:
-        """Let an incomplete request stream raise, so that the handler cannot take it for the whole."""
+        """Make an incomplete request stream raise, so that the handler cannot mistake it for a complete one."""
         if self.request is not None and not self.request.ended:
             hint = "the caller has failed or given up, or the connection was lost; discard the items"
             self.request.end(Cancelled(f"the call of {self.service.name} has ended before its last item", hint=hint))
@@ -98,29 +102,30 @@ class ClientJob:
 
 
 class ServedName:
-    """One name that this client serves, made known again on every connection.
+    """One name that this client serves, with its queue of jobs. The core offers it again on every connection.
 
     Args:
-        name: `service.method`, or a plain function's.
-        number: Its id.
-        version: The service's own.
-        capabilities: Labels.
-        concurrency: Jobs under way at once.
-        takes_items: Whether the handler wants a request stream.
-        handler: The driver's.
+        name: `service.method`, or the name of a function service.
+        number: The service's id on the wire.
+        version: The version of the service.
+        capabilities: The capabilities that callers can select with `match`.
+        concurrency: The maximum number of running jobs.
+        takes_items: Whether the handler takes a request stream.
+        handler: The object with which the driver runs a job.
 
     Attributes:
+        wish: The body of the SUBSCRIBE that offers the name to the node.
         context: The context of the code that offers the name, without its trace and deadline.
-        confirmed: Whether the node offers it on this connection.
-        error: Why it ended, once it has.
-        withdrawn: Whether that was this client's wish.
-        running: Jobs under way.
-        refusals: The refusals of nodes in a row.
-        dropped: Casts that came while `WAITING_MAX` waited.
-        superseded: Waiting casts that a newer cast of their series has replaced.
-        expired: Casts that have expired in the queue, and that the core has not reported yet.
+        confirmed: Whether the node has accepted the offer on this connection.
+        error: The error with which the service has ended, or None.
+        withdrawn: Whether this client has ended the service itself.
+        running: The number of running jobs.
+        refusals: The number of consecutive refusals of the offer.
+        dropped: The number of casts that found the queue full, or did not match the handler.
+        superseded: The number of waiting casts that a newer cast of their series has replaced.
+        expired: The number of casts that have expired in the queue, and that the core has not reported yet.
         signal: Fires when `confirmed` or `error` changes.
-        answers_cancelled: Whether a cancelled job is answered too, as section 4.24 demands of a worker.
+        answers_cancelled: Whether a cancelled job also gets a reply, as section 4.24 demands of a task worker.
     """
 
     answers_cancelled = False
@@ -167,20 +172,24 @@ class ServedName:
         return len(self._waiting)
 
     def on_confirmed(self) -> None:
-        """The node offers it."""
+        """Note that the node has accepted the offer."""
         self.confirmed = self._was_confirmed = True
         self.refusals = 0
         self.signal.fire()
 
     def tries_again(self, refusal: Error, seed_count: int) -> bool:
-        """Count a refusal. A name that was served before tries without end, and a new worker once for each seed."""
+        """Count a refusal of the offer, and return whether to retry it.
+
+        A name that was served before retries without limit, except after `Denied` or `NotFound`, or when the node ends
+        an accepted offer. A new task worker tries once for each seed, after `Conflict` or `Overloaded`.
+        """
         self.refusals += 1
         if self._was_confirmed:
             return not self.confirmed and not isinstance(refusal, Denied | NotFound)
         return self.answers_cancelled and isinstance(refusal, Conflict | Overloaded) and self.refusals < seed_count
 
     def on_lost(self) -> None:
-        """Handle a lost connection: no answer can reach its caller any more. Casts need none, so they stay."""
+        """Drop the queued calls after a lost connection, because no reply can reach their callers. Casts stay."""
         self.confirmed = False
         self.backlog.clear()
         self._waiting = collections.deque(job for job in self._waiting if not job.number)
@@ -193,13 +202,13 @@ class ServedName:
         return casts
 
     def end(self, error: Error) -> None:
-        """The node does not offer it any more, or never did."""
+        """End the service with an error: it was withdrawn, refused or lost."""
         self.confirmed = False
         self.error = self.error or error
         self.signal.fire()
 
     def misfit(self, job: ClientJob) -> Error | None:
-        """Why this job cannot be done, if it cannot."""
+        """Return an error if only one of the job and the handler has a request stream, or else None."""
         if self.takes_items == (job.request is not None):
             return None
         wants = "takes a stream of items" if self.takes_items else "takes no stream of items"
@@ -207,19 +216,19 @@ class ServedName:
 
     @property
     def crowding(self) -> int:
-        """0 until half of the queue is taken. Each further eighth doubles it, from 1 to 4."""
+        """The factor for the client's read pause: 0 below a half-full queue, and then 1, 2 and 4 by eighths."""
         eighths = 8 * len(self._waiting) // WAITING_MAX
         return 0 if eighths < 4 else 1 << min(eighths - 4, 2)
 
     def begin(self) -> bool:
-        """Count a new job as running, unless it has to wait."""
+        """Count a new job as running, and return True. Return False if the job has to wait."""
         if self._waiting or self.running >= self.concurrency:
             return False
         self.running += 1
         return True
 
     def admit(self, job: ClientJob) -> bool:
-        """Put a job last in the queue, or in the place of its series. Return False if the queue is full."""
+        """Queue a job, or let it replace the waiting cast of its series. Return False if the queue is full."""
         if LATEST in job.meta and not job.number:
             job.series = series_of(job.caller, self.name, job.meta)
         if job.series is not None and (older := self._places.get(job.series)) is not None:
@@ -236,7 +245,10 @@ class ServedName:
         return True
 
     def next_job(self, now: float) -> ClientJob | None:
-        """One to begin now: `running` counts it until `on_done`."""
+        """Take the next job that may begin, or return None. Skip expired jobs.
+
+        `running` counts the job until `on_done`.
+        """
         while self._waiting and self.running < self.concurrency:
             job = self._waiting.popleft()
             if self.backlog:
@@ -258,7 +270,7 @@ class ServedName:
 
 
 class StartJob(NamedTuple):
-    """Effect: start the job's handler. It ends with `Core.reply`, `.fail` or `.end_reply`."""
+    """Effect: start the job's handler. The driver ends the job with `Core.reply`, `Core.fail` or `Core.end_reply`."""
 
     job: ClientJob
 

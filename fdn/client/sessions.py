@@ -1,7 +1,9 @@
-"""The sessions in which a client numbers its writes.
+"""The consensus sessions that make a client's writes idempotent, and those that own its ephemeral keys.
 
-Consensus remembers the answer to each number. So a write may go to another node after a failure, and acts once.
-Each method is a step of the client, so the threads of a blocking client need no further lock.
+Each write has a sequence number in a session, and consensus remembers the reply to each number. So a write may be
+retried at another node after a failure, and takes effect once.
+
+The methods are `Steps`, which run under a blocking client's lock. So its threads need no further lock.
 """
 
 import contextlib
@@ -19,19 +21,20 @@ from fdn.errors import Conflict, Error
 
 __all__ = ("EphemeralSessions", "WriteSessions", "asking")
 
-_TRIES: Final = 16  # through other nodes, within the timeout
-_OWN_SHARE: Final = 0.6  # of its timeout: with less left, a write waits for no other write's opening
-_WRITES_MAX: Final = 1024  # at once, which is half of what a node answers for one caller
+_TRIES: Final = 16  # retries, also through other nodes, within the timeout
+# a write with less than this fraction of its timeout left opens a session itself, and waits for no other write's
+_OWN_SHARE: Final = 0.6
+_WRITES_MAX: Final = 1024  # concurrent writes; half of the requests that a node accepts from one caller
 _TIMEOUTS_PER_TTL: Final = 3
 _TTL_S_MAX: Final = 600.0
-_RENEWALS: Final = 3  # within a session's time
-_GOODBYE_S: Final = 1.0  # to close a session; otherwise it expires
+_RENEWALS: Final = 3  # renewals within one TTL
+_GOODBYE_S: Final = 1.0  # the timeout for closing a session; after a failure, the session expires
 
 
 def asking(
     port: ClientPort, request: str, payload: dict[str, Any], timeout_s: float, retry: int = _TRIES
 ) -> Steps[Any]:
-    """Send a request as a call with retries, so that it also outlasts a node's refusal, such as `Overloaded`."""
+    """Send a system request as a call with retries, so that it also survives a refusal such as `Overloaded`."""
     payload = payload | {"timeout_s": port.node_timeout_s(timeout_s)}
     return port.client._verbs.call(
         request, payload, timeout=timeout_s, headers=None, retry=retry, channel="coordination"
@@ -39,10 +42,13 @@ def asking(
 
 
 class WriteSessions:
-    """Opens a session at the first write, and another one when its window is full or a write could outlast it.
+    """The current session for a client's writes.
 
-    A session ends with its client's `close`. It is never renewed, so a dead client's session expires after `ttl_s`.
-    A write with a long timeout gets a longer session.
+    The first write opens a session. A later write opens another one if the window of sequence numbers is full, or if
+    the write could outlast the session.
+
+    The client's `close` closes the session. A session is never renewed, so a dead client's session expires after
+    `ttl_s`. A write with a long timeout gets a longer session.
     """
 
     def __init__(self, port: ClientPort, ttl_s: float) -> None:
@@ -56,7 +62,7 @@ class WriteSessions:
         self._line = RequestLine(self._verbs, port.steady, _WRITES_MAX)
 
     def write(self, request: str, payload: dict[str, Any], timeout_s: float) -> Steps[Any]:
-        """Send a numbered request, and return its answer."""
+        """Send a request with a sequence number of the session, and return its reply."""
         timeout_s = yield from self._line.enter(request, timeout_s)
         try:
             return (yield from self._write(request, payload, timeout_s))
@@ -71,7 +77,8 @@ class WriteSessions:
             if not self._openers or left_s < timeout_s * _OWN_SHARE:
                 session = yield from self._open(ttl_s, max(left_s, timeout_s / 2))
                 break
-            yield from self._verbs.sleep(left_s - timeout_s / 2, self._changed)  # a burst shares one opening
+            # the writes of a burst share one new session
+            yield from self._verbs.sleep(left_s - timeout_s / 2, self._changed)
             self._verbs._check_open()
         sequence = session.begin()
         numbers = {"session": session.handle, "sequence": sequence, "acknowledged": session.acknowledged}
@@ -85,7 +92,7 @@ class WriteSessions:
             session.end(sequence)
 
     def _ttl_for(self, timeout_s: float) -> float:
-        """Return the time to live of a new session. A write needs half of it to be left."""
+        """Return the TTL of a new session. A write uses an existing session only if half of this TTL is left."""
         return min(max(self._ttl_s, _TIMEOUTS_PER_TTL * timeout_s), _TTL_S_MAX)
 
     def _open(self, ttl_s: float, timeout_s: float) -> Steps[SessionRequests]:
@@ -126,6 +133,7 @@ class EphemeralSessions(WriteSessions):
         contextvars.Context().run(self._port.spawn, lambda: self._keep(session))
 
     async def _keep(self, session: SessionRequests) -> None:
+        """Renew a session until it ends, and warn if it was lost while the client was open."""
         finish = self._port.client._finish
         with contextlib.suppress(Error):  # the client is closed, or has lost its only node
             await self._port.poll(lambda pause_s: finish(self._renew(session, pause_s)), wait_s=self._ttl_s / _RENEWALS)
@@ -134,7 +142,7 @@ class EphemeralSessions(WriteSessions):
             await finish(self._report_loss())
 
     def _renew(self, session: SessionRequests, pause_s: float) -> Steps[bool]:
-        """Renew the session, and pause. Return whether it has ended."""
+        """Renew the session, and sleep for one interval. Return whether the session has ended."""
         kept, wanted = self._verbs.farewells, {"session": session.handle}
         if session not in kept or not (yield from asking(self._port, "fdn.session.renew", wanted, pause_s)):
             return True

@@ -1,4 +1,7 @@
-"""Signals, which wake a waiting verb so that it checks its condition again."""
+"""The wake-up primitive of a client's operations, independent of asyncio and threads.
+
+An operation yields a `Wait` with a `Signal`. After waking, it checks its condition again, as with a condition variable.
+"""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -19,7 +22,7 @@ class Signal:
         return bool(self._wakes)
 
     def add(self, wake: Callable[[], object]) -> None:
-        """Call it at the next `fire`. It must not raise."""
+        """Call `wake` once, at the next `fire`. It must not raise."""
         self._wakes[wake] = None
 
     def discard(self, wake: Callable[[], object]) -> None:
@@ -27,7 +30,7 @@ class Signal:
         self._wakes.pop(wake, None)
 
     def fire(self) -> None:
-        """Something has changed."""
+        """Call and remove all callbacks."""
         if self._wakes:
             wakes, self._wakes = self._wakes, {}
             for wake in wakes:
@@ -35,7 +38,7 @@ class Signal:
 
 
 class Wait(NamedTuple):
-    """What a verb yields: go on when `signal` fires, or at `until` by the driver's clock."""
+    """An operation's request to its driver: resume when `signal` fires, or at `until` by the driver's clock."""
 
     signal: Signal
     until: float

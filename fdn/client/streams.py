@@ -1,6 +1,7 @@
-"""The handles that an asyncio client returns: services, streamed replies and subscriptions.
+"""The objects that `fdn.Client` returns from `serve`, `stream` and `subscribe`.
 
-The blocking client's handles derive from the two base classes here, and wrap `ClientStream`.
+The blocking client's service and subscription derive from `BaseService` and `BaseSubscription`. Its stream wraps
+`ClientStream`.
 """
 
 import functools
@@ -39,7 +40,7 @@ __all__ = (
 
 
 class BaseService:
-    """The members of a client's service that do not wait."""
+    """The non-waiting attributes and methods that the services of both clients share."""
 
     def __init__(self, client: "Driver", service: ServedName) -> None:
         self.name = service.name
@@ -52,7 +53,7 @@ class BaseService:
 
     @property
     def dropped(self) -> int:
-        """The number of casts that found the queue full, or did not fit."""
+        """The number of casts that found the queue full, or did not match the handler's signature."""
         return self._service.dropped
 
     @property
@@ -66,7 +67,7 @@ class BaseService:
         return self._service.running
 
     def _holdup(self, at_node: int) -> Holdup | None:
-        """Return the youngest run, if messages wait because `concurrency` runs are under way."""
+        """Return the youngest run as a holdup, if messages wait because all `concurrency` slots are taken."""
         service = self._service
         runs = [(job, runner) for job, runner in self._client._runners().items() if job.service is service]
         if len(runs) < service.concurrency or not (waiting := service.queued + at_node):
@@ -134,9 +135,11 @@ class ClientStream(Generic[Decoded]):
         self._items = items
         self._timeout = timeout
         self._stream: ReplyStream | None = None
-        self._feed: asyncio.Task[None] | None = None  # a thread ends by itself with the call
+        # the task that sends the request stream; a blocking client's thread ends by itself with the call
+        self._feed: asyncio.Task[None] | None = None
         self._closed = False
-        self._is_cut_short = False  # by a read that has raised, while further items might have come
+        # whether a read has raised, and so closed the stream while further items might have come
+        self._is_cut_short = False
 
     def __repr__(self) -> str:
         return f"<stream {self.target!r}{' closed' * self._closed}>"
@@ -176,7 +179,7 @@ class ClientStream(Generic[Decoded]):
 
     @property
     def one(self) -> bool:
-        """Whether the handler has answered with one value, and not with a stream."""
+        """Whether the handler has replied with one value, and not with a stream."""
         return self._stream is not None and self._stream.one
 
     async def aclose(self) -> None:
@@ -194,6 +197,7 @@ class ClientStream(Generic[Decoded]):
             self._client._abandon(self._stream)
 
     async def _begin(self) -> ReplyStream | None:
+        """Send the call, unless it was sent or the stream is closed. Return the reply stream, or None."""
         if self._opening is not None and not self._closed:
             opening, self._opening = self._opening, None
             stream = await self._client._finish(opening)
@@ -205,7 +209,7 @@ class ClientStream(Generic[Decoded]):
 
 
 class BaseSubscription(EventReader[ClientEvent[Decoded]]):
-    """The members of a client's subscription that do not wait."""
+    """The logic that the subscriptions of both clients share: reading, converting and reporting events."""
 
     def __init__(
         self,
@@ -277,19 +281,23 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
             self._report_new_loop(self._client._warnings, self._inbox.unreported)
 
     def _reading(self, timeout_s: float) -> Steps[ClientEvent | None]:
-        """Report the last event, and return the next one. Log and drop events of another type than `payload=`."""
+        """Report the previous event as handled, and return the next one. Return None after the timeout or at the end.
+
+        An event that does not match `payload=` is logged and dropped.
+        """
         client, inbox = self._client, self._inbox
         until = client._clock() + timeout_s
         client._core.report_handled(inbox)
         while isinstance(event := (yield from client._verbs.next_event(inbox, until)), ClientEvent):
             if (typed := self._typed(event)) is not None:
                 return typed
-        if event is END and not inbox.has_handler:  # after a drain, the node has kept the subscription for the reports
+        # after a drain, the node keeps the subscription until now, to receive the last reports
+        if event is END and not inbox.has_handler:
             client._core.unsubscribe(inbox)
         return None
 
     def _typed(self, event: ClientEvent | None) -> ClientEvent | None:
-        """Return the event with its payload converted, or None if that does not fit."""
+        """Return the event with its payload converted. If the conversion fails, log and report it, and return None."""
         if event is None or self._convert is None:
             return event
         try:
@@ -350,14 +358,14 @@ class ClientSubscription(BaseSubscription[Decoded]):
         return await self._read(to_seconds("timeout", timeout, required=True))
 
     async def close(self) -> None:
-        """End the subscription. This task's last event counts as handled, unless an exception is under way."""
+        """End the subscription. This task's last event counts as handled, unless an exception is being handled."""
         if sys.exception() is None:
             self._mark_own()
         self._unsubscribe()
         if others := [task for task in self._tasks if task is not load_asyncio().current_task()]:
             for task in others:
                 task.cancel()
-            self._ended.set()  # a task that is cancelled before its first step cannot do so
+            self._ended.set()  # a task that is cancelled before its first step cannot set the flag itself
             await load_asyncio().wait(others)
 
     async def drain(self) -> None:
@@ -373,7 +381,7 @@ class ClientSubscription(BaseSubscription[Decoded]):
         await self.close()
 
     def _mark_own(self) -> None:
-        """Report the last event, unless another task may still work on it, or has failed on it."""
+        """Report the last event as handled, unless another task may still work on it, or has failed on it."""
         reader = self._reader
         if reader is None or not self._inbox.unreported:
             return
@@ -401,7 +409,7 @@ class ClientSubscription(BaseSubscription[Decoded]):
 
     @functools.cached_property
     def _tasks(self) -> "dict[asyncio.Task[None], None]":
-        """The handler's loop and its concurrent runs."""
+        """The tasks of the handler's loop and of its concurrent runs."""
         return {}
 
     def _current_runner(self) -> Any:
@@ -418,7 +426,7 @@ class ClientSubscription(BaseSubscription[Decoded]):
 
 @functools.cache
 def load_asyncio() -> Any:
-    """Import asyncio at the first use. An import statement would cost a microsecond in every verb."""
+    """Import asyncio at the first use. An import statement would cost a microsecond in every method."""
     import asyncio
 
     return asyncio
@@ -437,7 +445,7 @@ def _load_starter() -> "Callable[..., asyncio.Task[None]]":
 
 
 async def end_task(task: "asyncio.Task[None]") -> None:
-    """Cancel it, and return when it has ended; its own end is not waited for."""
+    """Cancel a task, and wait until it has ended. Do nothing if it is the current task."""
     import asyncio
 
     if task is not asyncio.current_task():

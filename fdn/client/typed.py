@@ -55,5 +55,5 @@ def converters_for(
 
 
 def members_of(rows: list[dict[str, Any]]) -> tuple[Member, ...]:
-    """Convert the answer to `fdn.node.members`, and sort it by name."""
+    """Convert the reply to `fdn.node.members` to `Member` objects, sorted by name."""
     return TableTuple(sorted(msgspec.convert(rows, list[Member]), key=lambda member: (member.name, member.node)))

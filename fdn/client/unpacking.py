@@ -1,4 +1,7 @@
-"""MessagePack decoding for the values that `msgpack.unpackb` refuses."""
+"""MessagePack decoding for the client, including the cases that `msgpack.unpackb` cannot handle.
+
+Those are arrays as map keys, the marks of a model's unset fields, and arrays that are too deep to decode whole.
+"""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -16,7 +19,10 @@ _keeps_marks = False
 
 
 def keep_marks() -> None:
-    """Let `unpack` look for the marks of unset fields. A process whose clients receive no model is spared that."""
+    """Make `unpack` preserve the marks of unset fields (`fdn.values.unset_marks`) from now on.
+
+    It is off at first, so that a process whose clients receive no pydantic model does not pay for it.
+    """
     global _keeps_marks
     _keeps_marks = True
 

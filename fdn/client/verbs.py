@@ -1,8 +1,11 @@
-"""A client's operations ("verbs") without I/O: generators that yield what they wait for.
+"""A client's operations without I/O: generators that connect, call, publish, subscribe and serve.
 
-A driver runs one to its end: it takes the `Wait` that comes out, and goes on when its signal fires or its time has
-come; the generator looks for itself which it was. What it returns or raises is the verb's. A verb that is given up in
-the middle is closed, and cleans up behind itself.
+An operation has the type `Steps`. It changes the `Core`, and yields a `Wait` whenever it has to wait. The driver
+resumes it when the signal fires or the time is up, and the operation checks which of the two has happened. The
+generator's result or exception is that of the operation. If the caller is cancelled, the driver closes the generator,
+whose `finally` blocks clean up.
+
+The `try_*` and `begin_*` methods are fast paths without a generator, for a connection that needs no waiting.
 """
 
 import contextlib
@@ -42,20 +45,20 @@ __all__ = ("END", "FOREVER", "Steps", "Verbs", "node_timeout_s", "resolved")
 T = TypeVar("T")
 Steps: TypeAlias = Generator[Wait, None, T]
 
-END: Final = object()  # what comes after the last item, or event
+END: Final = object()  # the sentinel after the last item or event
 FOREVER: Final = float("inf")
 _READY: Final = Phase.READY  # a member of an enum is slow to look up
-_SUBSCRIBE_S: Final = 5.0  # more than a node waits for its members by itself
+_SUBSCRIBE_S: Final = 5.0  # longer than a node waits for its members' confirmations by default
 _PING: Final = "fdn.node.ping"
-_REJOIN_S: Final = 1.0  # at the end of a cut, the lost members return one by one
-_RETRY_PAUSE_S: Final = 0.02  # before the second further try, as in `fdn.Retry`; the first goes out at once
+_REJOIN_S: Final = 1.0  # the wait after a partition has healed, because the lost members return one by one
+_RETRY_PAUSE_S: Final = 0.02  # the backoff before the second retry, as in `fdn.Retry`; the first retry is immediate
 _RETRY_PAUSE_S_MAX: Final = 1.0
-_MOVE_PAUSE_S: Final = 0.2  # after a refusal by a stopping node
+_MOVE_PAUSE_S: Final = 0.2  # the wait after a refusal by a stopping node
 _DELIVERIES: Final = ("at_most_once", "at_least_once", "effectively_once")
 _DETAILED: Final = {"detailed": True}
-_NODE_SHARE: Final = 0.9  # of a timeout, so that the node's error arrives before the client gives up
-_NODE_TIMEOUT_S_MAX: Final = 3600.0  # older nodes refuse more
-_SUBJECTS_MAX: Final = 1024  # whose stream is remembered
+_NODE_SHARE: Final = 0.9  # the node's fraction of a timeout, so that its error arrives before the client gives up
+_NODE_TIMEOUT_S_MAX: Final = 3600.0  # older nodes refuse a longer timeout
+_SUBJECTS_MAX: Final = 1024  # the size of the cache of which subjects a durable stream stores
 _SEQUENCE_MASK: Final = 2**63 - 1
 
 
@@ -63,11 +66,13 @@ class Verbs:
     """The operations of one client, as generators.
 
     Args:
-        core: What they act on.
-        clock: Monotonic seconds.
-        chance: A random number from 0 to 1.
-        timeout_s: For verbs that are given no timeout.
-        sender: Returns a value that tells the present task or thread from the others.
+        core: The protocol state on which the operations act.
+        clock: Returns monotonic seconds.
+        chance: Returns a random number from 0 to 1.
+        timeout_s: The default timeout.
+        is_strict: Whether to refuse a request that would cause a warning.
+        warnings_off: The ids of the warnings to ignore.
+        sender: Returns an identity of the current task or thread.
     """
 
     def __init__(
@@ -84,31 +89,33 @@ class Verbs:
         self._is_strict = is_strict
         self._warnings_off = warnings_off
         self._samples = PayloadSamples()
-        self._checked_headers: Mapping[str, str] = {}  # of the last event; a burst usually repeats them
+        # the validated headers of the last event; a burst usually repeats them
+        self._checked_headers: Mapping[str, str] = {}
         self.core = core
         self.timeout_s = timeout_s
         self._clock = clock
-        self.closed = False  # by the user, and no verb has dialled since
-        self.farewells: dict[object, Callable[[], Steps[None]]] = {}  # what `drain` does first, by owner
+        self.closed = False  # true from the user's `close` until an operation dials again
+        # by owner, the operations that `drain` runs before the client disconnects
+        self.farewells: dict[object, Callable[[], Steps[None]]] = {}
         self._chance = chance
         self._connection = core.connection
-        self._is_stored = _matcher(())  # checks a subject, and tells whether a durable stream has it
+        self._is_stored = _matcher(())  # validates a subject, and returns whether a durable stream stores it
         self._stored_patterns: set[str] = set()
-        self._stored_as_of = 0  # a value of `core.stream_changes`
+        self._stored_as_of = 0  # the value of `core.stream_changes` for which `_is_stored` is current
 
     @functools.cached_property
     def warnings(self) -> "WarningLog":
         """The client's warnings."""
-        from fdn.warnings.log import WarningLog  # here, because `logging` would slow the start of a script
+        from fdn.warnings.log import WarningLog  # imported late, because `logging` would slow the start of a script
 
         return WarningLog(is_strict=self._is_strict, off=self._warnings_off)
 
     def _warn(self, kind: Any, place: str, detail: str) -> None:
-        """Warn, and load the log only then."""
+        """Log a warning. Passing this method as a callback does not yet import the warning log."""
         self.warnings.warn(kind, place, detail)
 
     def connect(self) -> Steps[None]:
-        """Return when a node has let us in."""
+        """Wait until the handshake with a node has succeeded."""
         yield from self._linked("coordination", self._deadline_at(None))
 
     # -- calls
@@ -118,7 +125,7 @@ class Verbs:
     ) -> Pending | None:
         """Queue a call without retries, if that needs no wait. Otherwise return None.
 
-        It saves the generators of `call`. Unless the answer is a success, pass the result to `call` as `begun`.
+        This fast path avoids the generators of `call`. Unless the call succeeds, pass the result to `call` as `begun`.
         """
         if channel not in CHANNELS or not self._has_room(channel, target) or Meta.MATCH in wishes:
             return None
@@ -143,7 +150,7 @@ class Verbs:
         wishes: Mapping[int, Any] | None = None,
         begun: Pending | None = None,
     ) -> Steps[Any]:
-        """Make a call, and return its one answer."""
+        """Make a call with its retries, and return its single reply. `begun` is a first attempt from `begin_call`."""
         valid_target(target)
         if channel not in CHANNELS:
             raise BadRequest(f"channel={channel!r}", hint=f"expected one of {', '.join(CHANNELS)}")
@@ -184,17 +191,20 @@ class Verbs:
         )
 
     def _report_failure(self, error: Error, target: str, channel: str, deadline_at: float) -> Steps[bool]:
-        """Tell the failover of an error. Return whether the request may be repeated after a move."""
+        """Report an error to the partition failover. Return whether the request may be retried after a move."""
         failover, members, now = self.core.failover, self.core.members_asked, self._clock()
         may_wait = failover.on_failed(error, target, now)
         if not may_wait or members is None or members.over or not members.sent or channel == members.channel:
             return may_wait
-        # A new client learns of a cut from the list of members, which a refusal on another channel can overtake.
+        # A new client learns of a partition from the member list, which a refusal on another channel can overtake.
         yield Wait(members.signal, min(members.deadline_at, (now + deadline_at) / 2))
         return failover.on_failed(error, target, self._clock())
 
     def _outlasts_cut(self, moves: int, deadline_at: float) -> Steps[bool]:
-        """Wait while the client looks for a larger side. Return whether the client has moved, or the cut has ended."""
+        """Wait while the failover searches for a larger side of a network partition.
+
+        Return whether to retry the request, because the client has moved or the partition has healed.
+        """
         failover, since, connected = self.core.failover, self._clock(), self._connection.connected
         if not failover.due_at:  # the refusal itself may have freed the client to move
             return failover.moves > moves and not self.closed
@@ -209,7 +219,7 @@ class Verbs:
         return not self.closed
 
     def answer(self, pending: Pending) -> Steps[Any]:
-        """Wait for it."""
+        """Wait for a pending call's reply, and return its payload. Raise its error, or `DeadlineExceeded`."""
         while not pending.over:
             if self._clock() >= pending.deadline_at:
                 known = "whether it was carried out is not known" if pending.sent else "it was not sent"
@@ -221,14 +231,14 @@ class Verbs:
         return pending.result()
 
     def ping(self, channel: str, timeout: Duration | None) -> Steps[float]:
-        """A round trip, in seconds."""
+        """Ping the node on one channel, and return the round-trip time in seconds."""
         yield from self._linked(channel if channel in CHANNELS else "data", self._deadline_at(timeout))
         started = self._clock()
         yield from self.call(_PING, None, timeout=timeout, headers=None, retry=None, channel=channel)
         return self._clock() - started
 
     def try_cast(self, target: str, payload: Any, headers: Any, wishes: Mapping[int, Any]) -> bool:
-        """Queue a cast, if that needs no wait. Otherwise return False: use `cast` then."""
+        """Queue a cast, if that needs no wait. Otherwise return False, and the caller must use `cast`."""
         if not self._has_room("data", target) or Meta.MATCH in wishes:
             return False
         valid_target(target)
@@ -244,7 +254,7 @@ class Verbs:
         headers: Mapping[str, str] | None,
         wishes: Mapping[int, Any] | None = None,
     ) -> Steps[None]:
-        """Send, and do not wait for an answer."""
+        """Queue a cast, after waiting for the connection and for space in the send queue."""
         valid_target(target)
         if target not in self._samples.settled:
             self._samples.inspect(target, payload, self._warn)
@@ -274,7 +284,10 @@ class Verbs:
         wishes: Mapping[int, Any] | None = None,
         whole: float | None = None,
     ) -> Steps[Pending]:
-        """Send a CALL with a stream on either side; `forget` it in the end. `whole` bounds a streamed reply."""
+        """Send a CALL with a request stream, a reply stream or both. The caller must `Core.forget` the result.
+
+        `whole` is the time limit of a whole reply stream, in seconds; None sets no limit.
+        """
         valid_target(target)
         body, headers = encode(payload), headers_of(headers)
         deadline_at = self._deadline_at(timeout)
@@ -283,7 +296,7 @@ class Verbs:
             _check_match(link)
         made = ReplyStream if streams_reply else Pending
         pending = made(target, "data", self.core.new_number(), deadline_at)
-        if streams_reply:  # `timeout` is the longest silence; a caller ends the stream by closing it
+        if streams_reply:  # `timeout` limits only the wait for each item; a caller ends the stream by closing it
             pending.deadline_at = self._clock() + (NO_LIMIT_S if whole is None else whole)
             # A handler with a single reply must know when this caller gives up, to report its own error in time.
             wishes = {**(wishes or {}), Meta.REPLY_MS: int(1000 * min(self._timeout(timeout), NO_LIMIT_S))}
@@ -291,7 +304,7 @@ class Verbs:
         return pending
 
     def next_item(self, stream: ReplyStream, timeout: Duration | None) -> Steps[Any]:
-        """The next item of the reply, or `END`."""
+        """Return the next item of a reply stream, or `END`."""
         silent_at = self._deadline_at(timeout)
         while not len(stream.reply):
             if stream.over:
@@ -307,7 +320,10 @@ class Verbs:
         return self.core.take_item(stream)
 
     def put_item(self, pending: Pending, value: Any) -> Steps[bool]:
-        """Send one request item when there is room. Return False if the callee wants no more."""
+        """Send one item of a request stream, after waiting for credit.
+
+        Return False if the call has ended, or its deadline has passed.
+        """
         body = encode(value)
         outbox = self._connection.links[pending.channel].outbox
         while not pending.over and not (pending.request.may_send and not outbox.full):
@@ -322,7 +338,10 @@ class Verbs:
     # -- events
 
     def try_publish(self, subject: str, payload: Any, headers: Any, wishes: Mapping[int, Any]) -> bool:
-        """Queue an event that no stream stores, if that needs no wait. Otherwise return False: use `publish` then."""
+        """Queue an event that no stream stores, if that needs no wait.
+
+        Otherwise return False, and the caller must use `publish`.
+        """
         core = self.core
         if type(subject) is not str or not self._has_room("events", subject) or core.failover.due_at:
             return False
@@ -341,7 +360,7 @@ class Verbs:
         headers: Mapping[str, str] | None,
         wishes: Mapping[int, Any] | None = None,
     ) -> Steps[None]:
-        """Send an event."""
+        """Publish an event at most once. If a durable stream stores the subject, wait until the event is stored."""
         valid_subject(subject)
         body, headers = encode(payload), headers_of(headers)
         if not self._has_room("events", subject):
@@ -355,7 +374,7 @@ class Verbs:
                 self._report_cut()
 
     def _report_cut(self) -> None:
-        """Warn of an event outside a stream, if the node is cut off."""
+        """Warn that an event outside a stream misses some subscribers, if a partition has cut off the node."""
         if lost := self.core.failover.lost_members:
             from fdn.warnings.messages import PUBLISHED_WHILE_CUT_OFF
 
@@ -363,9 +382,10 @@ class Verbs:
             self.warnings.warn(PUBLISHED_WHILE_CUT_OFF, f"publish through {self._connection.endpoint}", detail)
 
     def begin_storing(self, subject: str, payload: Any, wishes: Mapping[int, Any]) -> Pending | None:
-        """Queue an event of a known stream, if that needs no wait. Otherwise return None: use `publish` then.
+        """Queue an event of a known durable stream, if that needs no wait. Otherwise return None.
 
-        It saves the generators of `publish`. Unless the answer is a success, go on with `finish_storing`.
+        This fast path avoids the generators of `publish`. After None, use `publish`. If the result fails, go on with
+        `finish_storing`.
         """
         if not self._is_stored(subject) or self._stored_as_of != self.core.stream_changes:
             return None
@@ -376,7 +396,7 @@ class Verbs:
         return pending
 
     def finish_storing(self, pending: Pending, wishes: Mapping[int, Any]) -> Steps[None]:
-        """Do the rest of `publish` for an event of `begin_storing`."""
+        """Finish publishing an event from `begin_storing` that has not succeeded at once."""
         assert pending.outgoing is not None
         body, meta = pending.outgoing.body, pending.outgoing.meta or {}
         if (yield from self._hand_to_stream(pending, body, None, meta, False, False)) is None:
@@ -392,7 +412,10 @@ class Verbs:
         id: str | None = None,
         durable: bool = False,
     ) -> Steps[Published | None]:
-        """Send an event to one node after the other, until one has taken it. `id` and `durable` give a receipt."""
+        """Publish an event with an acknowledgement, and retry at other nodes until one has accepted it.
+
+        Return a `Published` receipt if `id` or `durable` is given, and otherwise None.
+        """
         valid_subject(subject)
         delivery = _DELIVERIES[0] if delivery is None else delivery
         id = valid_event_id(id) if id is not None else "" if durable else None
@@ -402,7 +425,8 @@ class Verbs:
             yield from self.publish(subject, payload, headers, wishes)
             return None
         body, headers = encode(payload), headers_of(headers)
-        if delivery == _DELIVERIES[2]:  # the same at every node
+        # every node gets the same origin and sequence number, so that a duplicate is recognised
+        if delivery == _DELIVERIES[2]:
             sequence = self.core.new_number() & _SEQUENCE_MASK or 1
             wishes = {**(wishes or {}), Meta.ORIGIN: self.core.node, Meta.SEQUENCE: sequence}
         deadline_at = self._deadline_at(None)
@@ -414,7 +438,7 @@ class Verbs:
             self._report_cut()
         if id is None or published is None:
             return None
-        if any(published[2:3]):  # the receipt's third element tells that another subject has used the id
+        if any(published[2:3]):  # the receipt's third element says that another subject has used the id
             from fdn.warnings.state import report_reused_id
 
             report_reused_id(self.warnings, subject)
@@ -429,7 +453,7 @@ class Verbs:
         id: str | None,
         redelivers: bool,
     ) -> Steps[Sequence[Any] | None]:
-        """Publish an event of a durable stream, and wait until it is stored.
+        """Publish an event if a durable stream stores its subject, and wait until it is stored.
 
         An `id` other than None demands a stream; it may be empty.
 
@@ -437,7 +461,7 @@ class Verbs:
             The number of receivers, and whether the event was a duplicate. None for a subject without a stream.
         """
         is_known = self._is_stored(subject)
-        # The client may have moved to a node that knows no stream, or may not have heard of a new stream.
+        # The client may have moved to a node that knows no stream, or may not know of a new stream yet.
         is_in_doubt = not self._connection.links["events"].has_streams if is_known else id is not None
         if is_in_doubt or self._stored_as_of != self.core.stream_changes:
             refusal = yield from self._learn_streams(subject)
@@ -458,7 +482,7 @@ class Verbs:
         return Pending(subject, "events", self.core.new_number(), self._deadline_at(None))
 
     def _id_of(self, pending: Pending) -> str:
-        """Return an id for an event that has none. Every stored event needs one, for it may go to a second node."""
+        """Return a deduplication id for an event without one. A stored event needs it, because it may be retried."""
         return f"{self.core.node}/{pending.number:x}"
 
     def _hand_to_stream(
@@ -470,6 +494,10 @@ class Verbs:
         redelivers: bool,
         demands_stream: bool,
     ) -> Steps[Sequence[Any] | None]:
+        """Send an event to its stream, and return the receipt.
+
+        Return None if the stream has just been deleted, unless `demands_stream` is set.
+        """
         try:
             return (yield from self._hand_over(pending, body, headers, wishes, redelivers)) or (0, None)
         except NotFound:
@@ -479,9 +507,10 @@ class Verbs:
             return None  # the stream has just been deleted
 
     def _learn_streams(self, subject: str) -> Steps[Error | None]:
-        """Ask for the subjects of the streams. Returns the reason if the node cannot know whether one has `subject`.
+        """Fetch the subjects of the durable streams.
 
-        The client forgets a subject only on the answer of a node that knows the cluster's streams.
+        Return an error if the node cannot know whether a stream stores `subject`, or else None. The client forgets a
+        known subject only after a complete list, from a node that knows the cluster's streams.
         """
         changes, deadline_at, answer = self.core.stream_changes, self._deadline_at(None), None
         while answer is None:
@@ -497,7 +526,7 @@ class Verbs:
                 if not self.core.reconnects or self._clock() + _RETRY_PAUSE_S >= deadline_at:
                     raise
                 yield from self._pause_retry(_RETRY_PAUSE_S)
-        if isinstance(answer, list):  # from a node of 2b81f31b
+        if isinstance(answer, list):  # the reply format of the release 2b81f31b
             answer = {"subjects": answer, "complete": bool(answer) or self._connection.links["events"].has_streams}
         self._stored_patterns = {*answer["subjects"], *(() if answer["complete"] else self._stored_patterns)}
         self._is_stored, self._stored_as_of = _matcher(self._stored_patterns), changes
@@ -516,7 +545,7 @@ class Verbs:
         wishes: Mapping[int, Any] | None,
         redelivers: bool,
     ) -> Steps[Any]:
-        """Send an event, unless it is queued already, and repeat it at other nodes until one has taken it."""
+        """Send an event, unless it is queued already, and retry at other nodes until one has acknowledged it."""
         sent, deadline_at = False, pending.deadline_at
         while True:
             try:
@@ -524,7 +553,7 @@ class Verbs:
                     yield from self._linked("events", deadline_at)
                     self._send_event(pending, body, headers, wishes, redelivers)
                 receipt = yield from self.answer(pending)
-                # The stream may have the id from this very call, through the lost node.
+                # After a retry, "duplicate" is unknown: the stream may have the id from this call's first attempt.
                 return (receipt[0], None, *receipt[2:]) if sent and receipt and receipt[1] else receipt
             except Error as error:
                 if sent:
@@ -548,12 +577,13 @@ class Verbs:
         redelivers: bool,
     ) -> None:
         self.core.publish_surely(pending, body, headers, wishes, redelivers)
-        if not redelivers and pending.outgoing is not None:  # the node's error names the cause
+        # a slightly earlier deadline for the node, whose error then names the cause
+        if not redelivers and pending.outgoing is not None:
             now = self._clock()
             pending.outgoing.deadline_at = now + node_timeout_s(pending.deadline_at - now)
 
     def flush(self, timeout: Duration | None) -> Steps[None]:
-        """Return when the node has all that was published."""
+        """Wait until the node has received all published events. Raise if any was refused or may be lost."""
         deadline_at = self._deadline_at(timeout)
         yield from self._linked("events", deadline_at)
         flush = _Flush(self.core, deadline_at)
@@ -575,7 +605,7 @@ class Verbs:
             )
 
     def subscribe(self, pattern: str, queue: str, timeout: Duration | None) -> Steps[Inbox]:
-        """Want events; return when the node has confirmed it."""
+        """Subscribe, and return the subscription's inbox when the node has confirmed it."""
         timeout = to_seconds("timeout", timeout)
         valid_pattern(pattern)
         valid_queue(queue)
@@ -591,7 +621,7 @@ class Verbs:
         return inbox
 
     def drain_inbox(self, inbox: Inbox) -> Steps[None]:
-        """Want no more events. Return when the last event is in the inbox."""
+        """Drain a subscription: stop further events, and wait until the last one is in the inbox."""
         link = self._connection.links["events"]
         if link.ready and inbox.expects_events:
             with contextlib.suppress(Unreachable):  # the core logs a lost connection
@@ -600,7 +630,7 @@ class Verbs:
         if inbox.expects_events and not link.ends_subscriptions:
             self.core.warn_once(f"{link.endpoint} is too old to drain a subscription, so events in flight may be lost")
             with contextlib.suppress(Unreachable):
-                yield from self.ping("events", None)  # its answer follows the last event
+                yield from self.ping("events", None)  # the ping's reply follows the last event
             inbox.on_drained()
         deadline_at = self._deadline_at(None) + _SUBSCRIBE_S
         while inbox.expects_events:
@@ -610,7 +640,7 @@ class Verbs:
             yield Wait(inbox.signal, deadline_at)
 
     def next_event(self, inbox: Inbox, until: float) -> Steps[ClientEvent | object | None]:
-        """The next event, None when none came `until` then, or `END`."""
+        """Return the next event, None at the time `until`, or `END` after a close or a drain."""
         while not len(inbox):
             if inbox.closed or inbox.is_drained:
                 return END
@@ -628,10 +658,10 @@ class Verbs:
         return (yield from self.offer(ServedName(name, self.core.new_number(), **options)))
 
     def offer(self, service: ServedName) -> Steps[ServedName]:
-        """Return when the node has accepted a service or a worker."""
+        """Offer a service or a task worker, and return it when the node has accepted it."""
         name = service.name
         valid_target(name)
-        encode(service.wish)  # it is encoded again on every reconnect, where no caller could get the error
+        encode(service.wish)  # fail now: it is encoded again on every reconnect, where no caller could get the error
         deadline_at = self._deadline_at(None)
         yield from self._linked("data", deadline_at)
         self.core.serve(service)
@@ -643,10 +673,10 @@ class Verbs:
         return service
 
     def ended(self, service: ServedName) -> Steps[None]:
-        """Return when it is withdrawn.
+        """Wait until a service is withdrawn.
 
         Raises:
-            Error: The node has ended it.
+            Error: The service has ended for another reason, such as the node's refusal.
         """
         while service.error is None:
             yield Wait(service.signal, FOREVER)
@@ -654,7 +684,7 @@ class Verbs:
             raise service.error
 
     def next_request(self, job: ClientJob) -> Steps[Any]:
-        """The next item of the caller, or `END`."""
+        """Return the next item of a job's request stream, or `END`."""
         assert job.request is not None
         self.core.begin_items(job)
         while not len(job.request):
@@ -666,7 +696,7 @@ class Verbs:
         return self.core.take_request(job)
 
     def put_reply(self, job: ClientJob, value: Any) -> Steps[bool]:
-        """Send one reply item when there is room. Return False if the caller wants no more."""
+        """Send one item of a reply stream, after waiting for credit. Return False if the job is over."""
         outbox = self._connection.links["data"].outbox
         try:
             outbox.check_size(body := encode(value))
@@ -680,10 +710,10 @@ class Verbs:
         self.core.reply_item(job, body)
         return True
 
-    # -- the end
+    # -- closing
 
     def drain(self) -> Steps[None]:
-        """Return when all queued messages have left, no node is connected, or the time is up."""
+        """Run the close hooks, and wait until the send queues are empty, the node is lost, or the timeout passes."""
         until = self._deadline_at(None)
         while self.farewells and self._connection.phase is Phase.READY and self._clock() < until:
             with contextlib.suppress(Error):
@@ -695,14 +725,17 @@ class Verbs:
     # -- waiting
 
     def _has_room(self, channel: str, target: str) -> bool:
-        """Whether a message needs no `_linked`."""
+        """Return whether a message to `target` can be queued at once, without `_linked`."""
         link = self._connection.links[channel]
         if link.allowances.left and (type(target) is not str or link.allowances.full_receivers(target)):
             return False
         return link.ready and self._connection.phase is _READY and link.outbox.admits(self._sender)
 
     def _linked(self, channel: str, deadline_at: float, target: str = "") -> Steps[ClientLink]:
-        """Return the channel when it is ready, and has room for one message to `target`. Connect if need be."""
+        """Connect if necessary, and return the channel's link when a message to `target` may be queued.
+
+        That needs space in the send queue, and an allowance if the node has reported the target's receiver as full.
+        """
         while True:
             link = yield from self._writable(channel, deadline_at)
             allowances = link.allowances
@@ -724,13 +757,13 @@ class Verbs:
             self._check_open()
 
     def _writable(self, channel: str, deadline_at: float) -> Steps[ClientLink]:
-        """Return the channel when it is ready, and its queue has room."""
+        """Connect if necessary, and return the channel's link when it is ready and its send queue has space."""
         failed_rounds, outbox = self._connection.failed_rounds, self._connection.links[channel].outbox
-        turn: Signal | None = None  # this sender's place in the line for room
+        turn: Signal | None = None  # this sender's place among the waiters of the send queue
         try:
             while True:
                 if self._connection.failed_rounds != failed_rounds and self._connection.fails_fast:
-                    raise self._connection.failure()  # before anything begins anew
+                    raise self._connection.failure()  # before `want`, which would begin a new round
                 link = self._connection.want(channel, self._clock())
                 usable = link.ready and self._connection.phase is _READY
                 if usable and turn is not None and not outbox.full:
@@ -761,6 +794,7 @@ class Verbs:
             raise closed_meanwhile()
 
     def _confirmed(self, wanted: Inbox | ServedName, what: str, deadline_at: float) -> Steps[None]:
+        """Wait until the node has confirmed a subscription or service."""
         while not wanted.confirmed:
             if wanted.error is not None:
                 raise wanted.error
@@ -771,7 +805,7 @@ class Verbs:
             yield Wait(wanted.signal, deadline_at)
 
     def sleep(self, seconds: float, signal: Signal | None = None) -> Steps[None]:
-        """Wait, until the signal fires at the latest."""
+        """Sleep for `seconds`, or until `signal` fires."""
         until = self._clock() + seconds
         while self._clock() < until:
             yield Wait(Signal() if signal is None else signal, until)
@@ -794,12 +828,15 @@ def node_timeout_s(timeout_s: float) -> float:
 
 
 async def resolved(result: Any) -> Any:
-    """Await the result of an asyncio client's verb, or pass on the result of a blocking client's verb."""
+    """Await `result` if it is awaitable, and else return it. Shared code so accepts both clients' methods."""
     return await result if hasattr(result, "__await__") else result
 
 
 def _matcher(patterns: Iterable[str]) -> Callable[[str], bool]:
-    """Return a function that tells whether any of the patterns matches a subject. It raises as `valid_subject`."""
+    """Return a cached function that checks whether any pattern matches a subject.
+
+    For an invalid subject, the function raises as `valid_subject` does.
+    """
     known: Patterns[bool] = Patterns()
     for pattern in patterns:
         known.add(pattern, True)
@@ -815,7 +852,7 @@ def _check_match(link: ClientLink) -> None:
 
 
 class _Flush(Pending):
-    """A ping behind the events; knows how many went before it."""
+    """A ping that follows the published events. It records how many events were sent before it."""
 
     def __init__(self, core: Core, deadline_at: float) -> None:
         super().__init__(_PING, "events", core.new_number(), deadline_at)
@@ -828,7 +865,7 @@ class _Flush(Pending):
 
 
 class _Tries:
-    """How often a call is made again, after errors that may pass. `retry` is a number or an `fdn.Retry`."""
+    """The retry budget and backoff of one call. `retry` is a number of retries or an `fdn.Retry`."""
 
     def __init__(self, retry: Any, chance: Callable[[], float]) -> None:
         self._left = getattr(retry, "attempts", retry) or 0
@@ -838,12 +875,16 @@ class _Tries:
         self._may_have_run = False
 
     def announced(self, meta: Mapping[int, Any] | None) -> Mapping[int, Any] | None:
-        """`meta` with the number of retries left, so that the node may abandon an attempt that hangs."""
+        """Return `meta` with the number of retries left, so that the node may abandon an attempt that hangs."""
         return {**(meta or {}), Meta.RETRIES: self._left - self._made} if self._made < self._left else meta
 
     def pause_after(self, error: Error) -> float | None:
-        """Seconds before the next try, or None to give up. Marks `error` if an earlier try may have run."""
-        awaits_move = error.retryable and error.facts.get("stopping")  # such a refusal counts as no try
+        """Return the backoff before the next attempt in seconds, or None to give up.
+
+        Mark `error` if an earlier attempt may have run.
+        """
+        # a refusal by a stopping node does not count as an attempt
+        awaits_move = error.retryable and error.facts.get("stopping")
         if self._may_have_run:
             may_have_run(error)
         self._may_have_run = not error.retryable

@@ -1,7 +1,10 @@
-"""A client's ZeroMQ sockets: they carry out the core's effects, and feed it what arrives. Nothing here waits.
+"""A client's ZeroMQ sockets: they carry out the core's effects, and pass received frames to the core.
+
+Both drivers use this module, and do the waiting themselves. Only `close`, and the probe that explains a failed CURVE
+handshake, block for a moment.
 
 A ZeroMQ socket's descriptor is edge-triggered, so the socket's state is read again after every drain and every send.
-Each such reading is a system call, so a wake-up looks only at the socket whose descriptor has caused it.
+Each such reading is a system call, so a wake-up checks only the socket whose descriptor has caused it.
 """
 
 import contextlib
@@ -23,39 +26,42 @@ if TYPE_CHECKING:
 
 __all__ = ("Wires",)
 
-_MESSAGES_MAX: Final = 256  # taken in by one `pump`, so that a flood leaves a turn to others
-# Plain numbers: an operation on a flag costs as much as a system call.
+_MESSAGES_MAX: Final = 256  # read from one socket in one `pump`, so that a flood cannot starve other work
+# Plain integers, because an operation on pyzmq's flags costs as much as a system call.
 _POLLIN: Final = int(zmq.POLLIN)
 _POLLOUT: Final = int(zmq.POLLOUT)
-_SEND_ORDER: Final = ("coordination", "events", "data", SCOUT)  # a task waits for its call, so its events came first
+# events before calls: a task waits for its call, so its events were queued first
+_SEND_ORDER: Final = ("coordination", "events", "data", SCOUT)
 _PROBE_MS: Final = 500
 _LINGER_MS: Final = 250
-# libzmq's own "never", -1, ends the whole endpoint with its connection, and with it what has come and is not read yet:
-# the last answer of a node that stops.
+# The reconnect interval that means "never". libzmq's own value, -1, closes the whole endpoint with its connection. That
+# would discard the unread messages, such as the last reply of a stopping node.
 _NEVER_MS: Final = 60 * 60 * 1000
-# With no redials, a connection that was refused is closed, and one that was lost is disconnected.
+# Without reconnects, libzmq reports a refused connection as CLOSED, and a lost one as DISCONNECTED.
 _LOST: Final = zmq.EVENT_CLOSED | zmq.EVENT_DISCONNECTED
-_HEAD: Final = struct.Struct("=Hi")  # of a monitor's word: the event, and a number
+_HEAD: Final = struct.Struct("=Hi")  # the first frame of a monitor's message: the event and its value
 _HEARTBEAT_MS: Final = 1000
 _SILENCE_MS: Final = 5000
 _KEEPALIVE_S: Final = 5
 _UNACKNOWLEDGED_S: Final = 20  # after which the kernel ends a `data` or `events` connection
-# Held here, so that the collector cannot finalise a dropped client's context before `Wires.__del__` has ended it.
+# Keeps each context alive, so that the collector cannot finalise it before `Wires.__del__` has closed its sockets.
 _contexts: "set[zmq.Context[zmq.Socket[bytes]] | None]" = set()
 
 
 class _Wire:
-    """One channel's socket, and the monitor that tells when its connection is gone."""
+    """One channel's DEALER socket, and the monitor that reports the events of its connection."""
 
     def __init__(
         self, context: "zmq.Context[zmq.Socket[bytes]]", channel: str, endpoint: str, keys: "ClientKeys | None"
     ) -> None:
         self.socket = context.socket(zmq.DEALER)
         self.socket.linger = 0
-        self.socket.reconnect_ivl = _NEVER_MS  # a lost connection is news, not a silent wait
-        # libzmq (4.3.5) aborts the process when a connection breaks whose queue here is full, and a ping is due on it
-        # or lies in it. So where there are pings no queue is full, and where a slow reader may fill one there are no
-        # pings: the kernel watches those connections, with keep-alive probes and a limit on retransmission.
+        # the core must learn of a lost connection, so libzmq must not redial silently
+        self.socket.reconnect_ivl = _NEVER_MS
+        # libzmq 4.3.5 aborts the process if a connection breaks while its local queue is full and a heartbeat is due or
+        # queued. So `coordination` has heartbeats and an unbounded receive queue. The other channels, whose queues a
+        # slow reader may fill, have no heartbeats. The kernel watches them, with keep-alive probes and a limit on
+        # retransmission.
         if channel == "coordination":
             self.socket.rcvhwm = 0
             self.socket.heartbeat_ivl = _HEARTBEAT_MS
@@ -68,9 +74,9 @@ class _Wire:
         self.socket.ipv6 = "[" in endpoint
         self.monitor = self.socket.get_monitor_socket(_LOST | zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_CONNECTED)
         self.endpoint = endpoint
-        self.key: bytes | None = None  # which the node has to hold
-        self.other_keys: list[bytes] = []  # under which it may listen, too
-        self.first: bytes | None = None  # frame, for each of them
+        self.key: bytes | None = None  # the public key that the node must have in this attempt
+        self.other_keys: list[bytes] = []  # the authorised node keys that are still untried
+        self.first: bytes | None = None  # the first sent frame, the HELLO, which is sent again for each key
         if keys is not None:
             self.socket.curve_publickey, self.socket.curve_secretkey = keys.public, keys.secret
         self.is_full = False
@@ -78,10 +84,10 @@ class _Wire:
         self.descriptors = (int(self.socket.getsockopt(zmq.FD)), int(self.monitor.getsockopt(zmq.FD)))
 
     def connect(self) -> None:
-        """Dial, with the next key if there are keys.
+        """Connect, with the next untried node key if the client uses CURVE.
 
         Raises:
-            zmq.ZMQError: The address is none.
+            zmq.ZMQError: The address is invalid.
         """
         if self.other_keys:
             self.key = self.other_keys.pop(0)
@@ -89,7 +95,7 @@ class _Wire:
         self.socket.connect(self.endpoint)
 
     def events(self) -> int:
-        """Return whether the socket has a message and takes one, as `zmq.EVENTS` does."""
+        """Return the socket's `zmq.EVENTS`: whether it is readable and writable."""
         return _events(self.socket)
 
     def receive(self) -> list[bytes]:
@@ -99,17 +105,20 @@ class _Wire:
 
     @property
     def is_lost(self) -> bool:
-        """Whether the connection was refused or has ended, or else was accepted: `lost_how` tells."""
+        """Whether the monitor has an event: the connection was accepted, refused or lost. `lost_how` reads it."""
         return bool(_events(self.monitor) & _POLLIN)
 
     def lost_how(self) -> int:
-        """The event with which the connection ended."""
+        """Take the monitor's next event, and return it. There must be one."""
         event, value = _HEAD.unpack(self.monitor.recv_multipart(zmq.NOBLOCK)[0])
         self._connection = value if event == zmq.EVENT_CONNECTED else -1
         return int(event)
 
     def discard_unsent(self) -> None:
-        """Let `close` reset the connection. Otherwise the kernel sends the rest after a cut, behind newer messages."""
+        """Make `close` reset the TCP connection, which discards its unsent bytes.
+
+        Otherwise the kernel would deliver them when a partition heals, after newer messages of the next connection.
+        """
         if self._connection < 0 or self.is_lost or not self.endpoint.startswith("tcp:"):
             return
         import socket
@@ -117,7 +126,8 @@ class _Wire:
         with contextlib.suppress(OSError):
             connection = socket.socket(fileno=self._connection)
             try:
-                if self.endpoint.endswith(f":{connection.getpeername()[1]}"):  # libzmq may just have closed it
+                # libzmq may just have closed the descriptor, and another socket may have it
+                if self.endpoint.endswith(f":{connection.getpeername()[1]}"):
                     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             finally:
                 connection.detach()
@@ -132,14 +142,14 @@ class Wires:
     """The sockets of one client.
 
     Args:
-        core: Whose effects are carried out.
-        clock: Monotonic seconds.
-        watch: A descriptor is to be watched for reading from now on.
-        unwatch: Not any more.
-        run: Begin a handler.
-        stop: Cancel one.
-        keys: With them everything is encrypted; None has none.
-        blocks: Whether the client blocks threads.
+        core: The protocol core, whose effects this object carries out.
+        clock: Returns monotonic seconds.
+        watch: Makes the driver poll a descriptor for reading.
+        unwatch: Makes the driver stop polling a descriptor.
+        run: Starts a job's handler.
+        stop: Cancels a job's handler.
+        keys: The CURVE credentials, or None for no encryption.
+        blocks: Whether the client is the blocking one.
     """
 
     def __init__(
@@ -167,20 +177,22 @@ class Wires:
         self._connections: dict[str, ClientConnection] = dict.fromkeys(connection.links, connection) | {SCOUT: scout}
         self._links = connection.links | {SCOUT: scout.links["coordination"]}
         self._open: dict[str, _Wire] = {}
-        self._unread: set[str] = set()  # the sockets that need a reading, although their edge is consumed
+        self._unread: set[str] = set()  # the sockets that must be read again, although their edge is consumed
         self._lookups: dict[str, NameLookup] = {}
         self._pid = os.getpid()
 
     def __del__(self) -> None:
-        # A client that was dropped without being closed; libzmq would wait for its sockets.
+        # The client was dropped without `close`. libzmq would wait for its open sockets for ever.
         self._unwatch = lambda descriptor: None
         self.close()
 
     def pump(self, readable: Container[int] | None = None) -> bool:
-        """Do all that can be done without waiting. Return True if there is more to take in: call `pump` again soon.
+        """Read the sockets, carry out the effects, and send, all without waiting.
+
+        Return True if there is more to read, and the driver must call `pump` again soon.
 
         Args:
-            readable: The descriptors that have woken the driver. None looks at all sockets.
+            readable: The descriptors that have woken the driver. None checks all sockets.
         """
         if self._lookups:
             self._finish_lookups()
@@ -194,7 +206,7 @@ class Wires:
         return self.push()
 
     def push(self) -> bool:
-        """Like `pump`, but read nothing."""
+        """Run the core's timers and effects, and send the queued frames. Return True if a `pump` is due."""
         now = self._clock()
         self._core.tick(now)
         self._obey()
@@ -205,11 +217,14 @@ class Wires:
 
     @property
     def is_idle(self) -> bool:
-        """Return whether only `release` is left to do: no node was reached, or the node is gone."""
+        """Whether only `release` is left to do, because no node was reached, or the node is gone for good."""
         return self._context is not None and not self._open and self._core.next_deadline() is None
 
     def release(self) -> "zmq.Context[zmq.Socket[bytes]] | None":
-        """Close what is open, and give what is left to end: `term` waits a moment for what is still to go out."""
+        """Close all sockets, and return the context, if there is one.
+
+        The caller must call the context's `term`, which waits a moment for unsent messages.
+        """
         for name in (*self._open, *self._lookups):
             self._hang(name, None, _LINGER_MS)
         context, self._context = self._context, None
@@ -217,7 +232,7 @@ class Wires:
         return context
 
     def close(self) -> None:
-        """Close everything; what was sent gets a moment to go out. Takes `_LINGER_MS` at most."""
+        """Close all sockets and the context. Wait at most `_LINGER_MS` for unsent messages."""
         if self._pid != os.getpid():
             return  # a forked child owns neither the sockets nor the threads behind them
         context = self.release()
@@ -227,7 +242,7 @@ class Wires:
     def _read(self, wire: _Wire, name: str) -> None:
         core, budget = self._core, _MESSAGES_MAX
         while not wire.socket.closed:
-            self._unread.add(name)  # also if a handler's exception ends this
+            self._unread.add(name)  # stays set if a handler's exception ends this loop
             events = wire.events()
             if events & _POLLOUT:
                 wire.is_full = False
@@ -240,6 +255,7 @@ class Wires:
             self._take_one(wire, name)
 
     def _check_lost(self, wire: _Wire, name: str) -> None:
+        """Handle the events of a socket's monitor: an accepted connection, a wrong node key, or a loss."""
         link = self._links[name]
         while not wire.socket.closed and wire.is_lost:
             if (how := wire.lost_how()) == zmq.EVENT_CONNECTED:
@@ -278,7 +294,7 @@ class Wires:
             link.hold(wire.first)
 
     def _take_in(self, wire: _Wire, name: str) -> None:
-        """All that has come on a socket: it is read before its end is believed."""
+        """Read all received messages of a socket. This precedes the report of its loss, so that no reply is missed."""
         while not wire.socket.closed and wire.events() & _POLLIN:
             self._take_one(wire, name)
 
@@ -305,6 +321,7 @@ class Wires:
         self._core.connection.on_swept(now)
 
     def _obey(self) -> None:
+        """Carry out the core's effects until none is left."""
         while self._core.has_effects:
             for effect in self._core.take_effects():
                 match effect:
@@ -368,19 +385,19 @@ class Wires:
             try:
                 wire.socket.send(farewell, zmq.NOBLOCK)
             except zmq.ZMQError:
-                pass  # the peer is gone or full, so it gets no goodbye
+                pass  # the peer is gone or its queue is full, so it gets no BYE
         wire.close(linger_ms)
 
 
 def _tell(effect: LogNotice) -> None:
-    import logging  # here, because it takes a fifth of the time that importing a client may take
+    import logging  # imported late, because it would take a fifth of the client's import-time budget
 
     log = logging.getLogger("fdn.client")
     log.log(logging.WARNING if effect.is_warning else logging.INFO, "%s", effect.text)
 
 
 def _explain(wire: _Wire, how: int) -> Error | None:
-    """Why a connection ended in its handshake, where keys may have to do with it."""
+    """Return the error for a connection that ended in its handshake, if keys may be the cause, or else None."""
     if how == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
         return Denied(
             f"{wire.endpoint} does not let our key in: it is revoked, expired or unknown",
@@ -402,7 +419,10 @@ def _explain(wire: _Wire, how: int) -> Error | None:
 
 
 def _lacks_keys(wire: _Wire) -> bool:
-    """Whether a handshake without keys succeeds. The node has just answered, so this takes a few round trips."""
+    """Return whether a handshake without keys succeeds.
+
+    This blocks, but only for a few round trips, because the node has just responded.
+    """
     with wire.socket.context.socket(zmq.DEALER) as plain:
         plain.linger, plain.ipv6 = 0, "[" in wire.endpoint
         with plain.get_monitor_socket(_LOST | zmq.EVENT_HANDSHAKE_SUCCEEDED) as monitor:

@@ -1,7 +1,6 @@
 """The blocking, thread-safe forms of `fdn.Client` and `fdn.Node`, for scripts and for programs with threads.
 
-`fdn.sync.Client` needs no event loop anywhere; `fdn.sync.Node` runs one in a thread of its own, and is imported when it
-is first used.
+`fdn.sync.Client` needs no event loop. `fdn.sync.Node` runs one on a background thread, and is imported on first use.
 """
 
 import importlib

@@ -1,6 +1,10 @@
-"""The one adapter of both blocking faces: it turns coroutines, async iterators and handles into blocking forms."""
+"""The adapter from asyncio to blocking APIs, which `fdn.sync.Client` and `fdn.sync.Node` share.
 
-from __future__ import annotations  # evaluating them would slow the start of a script
+It wraps coroutines, async iterators and *handles*, the objects such as locks that nodes and clients return. A `Run`
+function decides where a coroutine runs: on a node's event loop, or with `run_at_once` on the calling thread.
+"""
+
+from __future__ import annotations  # evaluating annotations would slow the start of a script
 
 import contextlib
 import functools
@@ -26,7 +30,8 @@ __all__ = (
 )
 
 T = TypeVar("T")
-Run: TypeAlias = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]  # makes a coroutine, and waits for its result
+# calls a coroutine factory, and blocks until the coroutine's result
+Run: TypeAlias = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
 _END: Final = object()
 
 if TYPE_CHECKING:
@@ -55,7 +60,10 @@ if TYPE_CHECKING:
 
 
 def run_at_once(make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-    """Run a coroutine that never suspends, because everything that it awaits blocks."""
+    """Run a coroutine on this thread without an event loop, and return its result.
+
+    The coroutine must never suspend: everything that it awaits must block instead.
+    """
     coroutine = make()
     try:
         coroutine.send(None)
@@ -67,12 +75,12 @@ def run_at_once(make: Callable[[], Coroutine[Any, Any, T]]) -> T:
 
 
 def at_once(value: Any) -> Any:
-    """Return the result of a coroutine that never suspends, or the blocking form of a handle with such coroutines."""
+    """Run `value` if it is a coroutine that never suspends, and return the blocking form of the result."""
     return blocking_form(run_at_once, run_at_once(lambda: resolved(value)))
 
 
 def call_blocking(run: Run, function: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
-    """Call a function where `run` runs coroutines, await its result, and return the result's blocking form."""
+    """Call and await a function through `run`, and return the blocking form of its result."""
 
     async def there() -> Any:
         return await resolved(function(*arguments, **options))
@@ -115,7 +123,7 @@ class Blocking:
         return f"<blocking {self._handle!r}>"
 
     def __enter__(self) -> Any:
-        # A lock cannot see this thread's `with` statement, so the pairing happens here.
+        # An asyncio lock cannot see this thread's `with` statement, so this wrapper pairs each exit with its hold.
         is_claim = hasattr(self._handle, "acquire")
         entered = self.acquire() if is_claim else self.__aenter__()
         self._entered.add(block_place(threading.get_ident()), entered if is_claim else self)
@@ -137,7 +145,7 @@ def add_blocking_forms(
     of: str,
     without: tuple[str, ...] = (),
 ) -> None:
-    """Give a face the public members of `source` that it lacks.
+    """Add a blocking form of each public member of `source` that the class `face` lacks.
 
     Args:
         face: The blocking class.
@@ -151,13 +159,13 @@ def add_blocking_forms(
     def make(name: str) -> Any:
         member = getattr(source, name)
         function = getattr(member, "fget", None) or getattr(member, "func", member)
-        # Unless the face caches the attribute itself, the asyncio object's cache holds it.
+        # Unless the blocking class caches the attribute itself, the asyncio object's cache holds it.
         target = member.__get__ if function is not member and attribute is property else function
 
         def blocking(self: Any, /, *arguments: Any, **options: Any) -> Any:
             return call(self, name, target, *arguments, **options)
 
-        blocking.__code__ = blocking.__code__.replace(co_name=name)  # errors and tracebacks name the verb
+        blocking.__code__ = blocking.__code__.replace(co_name=name)  # so that errors and tracebacks name the method
         functools.update_wrapper(blocking, function, assigned=("__name__",), updated=())
         blocking.__doc__ = f"Blocking form of `{of}.{name}`."
         if function is not member:
@@ -171,7 +179,10 @@ def add_blocking_forms(
 
 
 def blocking_proxy(verb: Callable[Concatenate[Any, Any, _Options], Any]) -> _ProxyVerb[_Options]:
-    """Let a face's `proxy` also take one method of a Protocol. A type checker can drop the `async` of a method only."""
+    """Decorate a blocking class's `proxy`, so that it also accepts a single method of a Protocol.
+
+    Type annotations can turn one `async def` method into a blocking one, but cannot do so for a whole Protocol.
+    """
 
     @functools.wraps(verb)
     def proxy(self: Any, protocol: Any, *arguments: Any, **options: Any) -> Any:
@@ -184,14 +195,14 @@ def blocking_proxy(verb: Callable[Concatenate[Any, Any, _Options], Any]) -> _Pro
 
 
 def _signature(function: Callable[..., Any]) -> Any:
-    """Return the signature as the released blocking forms have it."""
+    """Return the signature of a blocking form, as earlier releases have published it."""
     import inspect
     import typing
 
     parameters = [*inspect.signature(function).parameters.values()]
     overloads = typing.get_overloads(function)
     if overloads and parameters[-1].kind is inspect.Parameter.VAR_KEYWORD:
-        return inspect.signature(overloads[-1])  # it spells the options out
+        return inspect.signature(overloads[-1])  # the last overload lists the options by name
     is_variadic = any(it.kind is it.VAR_POSITIONAL for it in parameters)
     if (is_variadic or not overloads) and parameters[-1].kind is inspect.Parameter.KEYWORD_ONLY:
         parameters.append(inspect.Parameter("options", inspect.Parameter.VAR_KEYWORD))

@@ -1,4 +1,4 @@
-"""Locks for blocking clients."""
+"""The lock of `fdn.sync.Client`: the blocking form of `fdn.client.held.ClientClaim`."""
 
 import threading
 from types import TracebackType

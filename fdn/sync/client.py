@@ -1,10 +1,11 @@
-"""The blocking driver of the thin client: a lock around the core, and one thread that waits for the sockets.
+"""`fdn.sync.Client`, the blocking driver of the thin client: a lock around the core, and one I/O thread.
 
-A verb runs in the thread that calls it, under the lock, and sends at once; then it waits without the lock. What comes
-in is taken by the client's own thread, which wakes the waiting callers. No event loop anywhere.
+An operation runs on the calling thread, under the lock, and sends at once. It releases the lock while it waits. The I/O
+thread (`Waiter`) reads the sockets, and wakes the waiting callers. Handlers run on worker threads. There is no event
+loop.
 """
 
-from __future__ import annotations  # evaluating them would slow the start of a script
+from __future__ import annotations  # evaluating annotations would slow the start of a script
 
 import atexit
 import collections
@@ -51,11 +52,11 @@ else:
 __all__ = ("Client", "ClientService")
 
 T = TypeVar("T")
-_EXIT_S: Final = 1.0  # what the end of a program may wait for one client
-_BURST_GAP_S: Final = 0.0002  # between two messages of a burst
-_BURST_MESSAGES: Final = 8  # that leave singly before a burst begins
-_BURST_SHARE: Final = 160  # messages in one frame
-_HOLD_S: Final = 0.001  # after which the client's thread sends the rest
+_EXIT_S: Final = 1.0  # how long the program's exit waits for one client's lock
+_BURST_GAP_S: Final = 0.0002  # messages with a shorter gap between them belong to a burst
+_BURST_MESSAGES: Final = 8  # this many messages of a burst are sent singly before batching begins
+_BURST_SHARE: Final = 160  # messages in one frame of a burst
+_HOLD_S: Final = 0.001  # the I/O thread sends an incomplete batch after this time
 _open: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
@@ -100,14 +101,14 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
 
     def _set_up(self) -> None:
         self._direct = self._direct_calls(Client)
-        self._lock = threading.Lock()  # around everything below, and the core
+        self._lock = threading.Lock()  # guards the core, and all attributes below
         self._watched: set[int] = set()
-        self._streak = 0  # casts and events that have followed one another closely
+        self._streak = 0  # the number of consecutive casts and events in the current burst
         self._posted_at = 0.0
         self._watch_changes = 0
         self._waiter: Waiter | None = None
         self._workers: WorkerThreads | None = None
-        self._threads: dict[ClientJob, int] = {}  # of the running jobs
+        self._threads: dict[ClientJob, int] = {}  # the thread id of each running job
         self._abandoned: collections.deque[ReplyStream] = collections.deque()
         self._wires = Wires(
             self._core,
@@ -115,7 +116,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
             watch=self._watch,
             unwatch=self._unwatch,
             run=self._run,
-            stop=_ignore,  # a thread cannot be stopped; it notices when it sends
+            stop=_ignore,  # a thread cannot be cancelled; the handler notices when it next sends
             keys=self._keys,
             blocks=True,
         )
@@ -143,7 +144,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
             for subscription in list(self._durables):
                 subscription._abort()
             self._do(self._verbs.drain())
-        finally:  # also when it is interrupted
+        finally:  # also when `close` is interrupted
             with self._lock:
                 waiter = self._end()
                 context = self._wires.release()
@@ -152,7 +153,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
             if context is not None:
                 context.term()
 
-    # -- verbs
+    # -- public methods
 
     def call(
         self,
@@ -268,6 +269,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         return self._proxy(protocol, name, retry, timeout, match)
 
     def _forward(self, name: str, verb: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        """Call a method of `ClientVerbs` on this client. The generated blocking forms all go through this method."""
         return at_once(verb(self, *arguments, **options))
 
     # -- the driver
@@ -286,7 +288,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         threading.Thread(target=run_at_once, args=(work,), name="fdn-client", daemon=True).start()
 
     def _do(self, steps: Steps[T]) -> T:
-        """Run a verb to its end."""
+        """Run an operation to its end. The lock is held, except during its waits."""
         self._check_process()
         if self._in_memory:
             from fdn.client.memory import refuse_loop_thread
@@ -304,7 +306,10 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
                 self._push()
 
     def _post(self, queue: Callable[..., bool], *arguments: Any) -> bool:
-        """Send a cast or event, unless `queue` finds no room. In a burst, messages wait a moment for a shared frame."""
+        """Queue a cast or event with the fast path `queue`. Return False if the caller must use the slow path.
+
+        A lone message is sent at once. In a burst, messages wait a moment, so that they share a frame.
+        """
         self._check_process()
         with self._lock:
             if self._in_memory or self._waiter is None or not queue(*arguments):
@@ -321,7 +326,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
             return True
 
     def _now(self, act: Callable[..., T], *arguments: Any) -> T:
-        """Run an operation that needs no waiting."""
+        """Call a function of the core under the lock, and then send the messages that it has queued."""
         self._check_process()
         with self._lock:
             try:
@@ -330,13 +335,13 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
                 self._push()
 
     def _wait(self, wait: Wait) -> None:
-        """Send what is to be sent; return when the signal fires or the time has come. The lock is free meanwhile."""
+        """Send the queued messages, and block without the lock until the signal fires or the time is up."""
         gate = threading.Lock()
         gate.acquire()
-        wait.signal.add(gate.release)  # before sending, which may make it fire
+        wait.signal.add(gate.release)  # before sending, because a send may fire the signal
         self._push()
         try:
-            self._lock.release()  # inside: an interrupt finds it released, or was raised before
+            self._lock.release()  # inside the `try`, so that `finally` retakes the lock after an interrupt
             if holding_var.get() is not None:
                 wait_in_slices(lambda seconds: gate.acquire(timeout=seconds), wait.until)
             elif wait.until == FOREVER:
@@ -350,12 +355,15 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
                 wait.signal.discard(gate.release)
 
     def _take_lock(self) -> None:
-        """Take the lock, and only then raise any interrupt that came meanwhile. The caller releases the lock."""
+        """Take the lock, and only then raise any `KeyboardInterrupt` that came meanwhile.
+
+        The caller releases the lock.
+        """
         taken: list[bool] = []
         interrupt: BaseException | None = None
         while not taken:
             try:
-                # One step for the interpreter: an interrupt comes before it is taken, or once that is written down.
+                # A single step of the interpreter, so no interrupt can come between taking the lock and recording that.
                 taken.extend(map(self._lock.acquire, (True,)))
             except BaseException as error:
                 interrupt = error
@@ -363,11 +371,12 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
             raise interrupt
 
     def _push(self) -> None:
+        """Send the queued messages, and start or wake the I/O thread if necessary. The caller holds the lock."""
         while self._abandoned:
             self._core.forget(self._abandoned.popleft())
         if self._waiter is None:
             if not self._core.has_effects:
-                return  # it is closed, and stays so until something is to be dialled
+                return  # the client is closed, and stays so until an operation dials
             self._waiter = Waiter(self)
             _open.add(self)
             _forsake_at_end_of_child(self._pid)
@@ -386,7 +395,10 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         self._watch_changes += 1
 
     def _end(self) -> Waiter | None:
-        """Under the lock: give everything up; what is left is the thread, which ends soon."""
+        """Fail all pending work, and send BYE. The caller holds the lock.
+
+        Return the I/O thread, which ends soon, so that the caller can join it after releasing the lock.
+        """
         self._verbs.closed = True
         self._core.close()
         self._wires.push()
@@ -403,14 +415,14 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
             self._workers = None
 
     def _rest(self) -> None:
-        """Release all resources until the next verb, because no node was reached or the node is gone for good."""
+        """Release all resources until the next operation, because no node was reached or the node is gone for good."""
         self._waiter = None
         _open.discard(self)
         self._end_workers()
         self._wires.close()
 
     def _abandon(self, stream: ReplyStream) -> None:
-        """From a finalizer, which may run anywhere, also where the lock is held."""
+        """Forget a stream from its finalizer, which may run on any thread, even one that holds the lock."""
         if self._pid != os.getpid():
             return
         self._abandoned.append(stream)
@@ -437,7 +449,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         self._workers.submit(functools.partial(contextvars.Context().run, serve))
 
     def _runners(self) -> dict[ClientJob, Any]:
-        return self._threads.copy()  # in one step, because the handlers' threads change it without the lock
+        return self._threads.copy()  # an atomic copy, because the handlers' threads change the dict without the lock
 
     def _requests(self, job: ClientJob) -> Iterator[Any]:
         while (item := self._do(self._verbs.next_request(job))) is not END:
@@ -453,12 +465,15 @@ add_blocking_forms(Client, ClientVerbs, Client._forward, functools.cached_proper
 
 
 def _ignore(effect: Stop) -> None:
-    """A thread cannot be stopped: it goes on, and what it answers is dropped."""
+    """Ignore a cancellation, because a thread cannot be stopped. The core drops the handler's reply."""
 
 
 @functools.cache
 def _forsake_at_end_of_child(pid: int) -> None:
-    """A forked child of `multiprocessing` ends without `atexit`, after that module's finalisers and its threads."""
+    """In a child of `multiprocessing`, register the exit hook with that module. `pid` only keys the cache.
+
+    A forked child skips `atexit`. It runs that module's finalisers, joins its threads, and exits.
+    """
     if (finalisers := sys.modules.get("multiprocessing.util")) and finalisers.process.parent_process() is not None:
         finalisers.Finalize(None, _forsake_after_threads, exitpriority=-100)
 
@@ -471,7 +486,7 @@ def _forsake_after_threads() -> None:
 
 @atexit.register
 def _forsake() -> None:
-    """A program ended without closing its clients: say goodbye, without waiting for anything."""
+    """Close the clients that are still open when the program exits, without waiting for their pending work."""
     for client in list(_open):
         if client._pid == os.getpid() and client._lock.acquire(timeout=_EXIT_S):
             try:

@@ -1,4 +1,4 @@
-"""The handles that a blocking client returns: services, streamed replies and subscriptions."""
+"""The objects that `fdn.sync.Client` returns from `serve`, `stream` and `subscribe`."""
 
 import threading
 from collections.abc import Callable, Iterable

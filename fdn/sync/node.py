@@ -1,6 +1,6 @@
-"""A node for programs with threads: `fdn.Node` on an event loop in a thread of its own, behind blocking verbs.
+"""`fdn.sync.Node`: an `fdn.Node` whose event loop runs on a background thread, behind blocking methods.
 
-This module holds the verbs that differ from their asyncio forms. `add_blocking_forms` derives the others.
+This module holds the methods that differ from their asyncio forms. `add_blocking_forms` generates the others.
 """
 
 import asyncio
@@ -56,10 +56,10 @@ else:
 __all__ = ("Node",)
 
 _log = logging.getLogger(__name__)
-_EXIT_S: Final = 2.0  # what the end of a program may wait for a node to say goodbye
+_EXIT_S: Final = 2.0  # how long the program's exit waits for a node to leave its cluster
 _R = TypeVar("_R")
 _HANDLER_THREADS: Final = 4
-# These members of `fdn.Node` need no visit to the loop, and work before the start and after the stop.
+# These members of `fdn.Node` are safe on any thread, and work before the start and after the stop.
 _ANY_THREAD: Final = {
     *("id", "name", "node_id", "node_name", "endpoint", "endpoints", "http", "dns", "metrics"),
     *("members", "reachable", "neighbours", "shared_buffer", "shared_array"),
@@ -101,14 +101,15 @@ class Node(BlockingNodeVerbs):
 
     def __init__(self, *apps: App, **settings: "Unpack[NodeOptions]") -> None:
         if (freezegun := sys.modules.get("freezegun.api")) is not None and freezegun.freeze_factories:
-            # No timer would fire. The program keeps its frozen date, and the end of the freeze restores the same clock.
+            # With a frozen clock no timer would fire. The program keeps its frozen date, and the end of the freeze
+            # restores this same clock.
             time.monotonic = freezegun.real_monotonic
             settings.setdefault("wall", freezegun.real_time)
         self._attach(async_node.Node(*apps, **settings))
 
     @classmethod
     def _around(cls, node: async_node.Node) -> "Node":
-        """Return the blocking form of a node that has its own loop, for a parameter with this annotation."""
+        """Wrap a node that already runs on its own loop, for a parameter annotated `fdn.sync.Node`."""
         blocking = cls.__new__(cls)
         blocking._attach(node)
         blocking._loop = node._loop
@@ -119,8 +120,9 @@ class Node(BlockingNodeVerbs):
         self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
-        # Work that reaches the loop before its end is cancelled with it. Later work would never be answered. Reentrant,
-        # because a generator that is collected as garbage may come here from anywhere.
+        # Orders the submission of work against the loop's end. Earlier work is cancelled with the loop; later work
+        # would hang for ever. The lock is reentrant, because the garbage collector may finalise a generator that
+        # submits work.
         self._gate = threading.RLock()
         self._is_ending = False
 
@@ -128,7 +130,7 @@ class Node(BlockingNodeVerbs):
         return f"<blocking {self._node!r}>"
 
     def __reduce__(self) -> Any:
-        """Travel to a worker process, whose pickler replaces the inner node with a proxy."""
+        """Pickle the node for a worker process. That process's pickler replaces the inner node with a proxy."""
         return _in_worker, (self._node, self._node.settings.calls.timeout_s)
 
     def __enter__(self) -> "Node":
@@ -163,7 +165,7 @@ class Node(BlockingNodeVerbs):
         try:
             self._do(self._node.stop)
         except Error:
-            if not self._is_ending:  # else another thread was first
+            if not self._is_ending:  # otherwise another thread has stopped the node first
                 raise
         finally:
             self._end()
@@ -358,7 +360,7 @@ class Node(BlockingNodeVerbs):
         """Run a coroutine on the loop, with the context of this thread, and wait for its result."""
 
         async def run() -> T:
-            with outside_the_loop(is_timed=True):  # in a test, the answer may need virtual time to pass
+            with outside_the_loop(is_timed=True):  # under virtual time, the result may need the clock to advance
                 return await make()
 
         with self._gate:
@@ -377,15 +379,17 @@ class Node(BlockingNodeVerbs):
             raise
 
     def _do_unless_stopped(self, make: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Release something on the loop. A stopped node has released everything."""
+        """Run a cleanup coroutine on the loop, unless the node has stopped and so has released everything."""
         if self._loop is not None and not self._loop.is_closed():
             self._do(make)
 
     def _forward(self, name: str, verb: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        """Run the asyncio method `verb` for the generated blocking form `name`, on the loop if it needs that."""
         if "items" in options:
             options["items"] = self._items(options["items"])
         if name in async_node.HANDLES:
-            return at_once(verb(self, *arguments, **options))  # over this object's own port
+            # a handle runs on the calling thread, over this object's `BlockingPort`
+            return at_once(verb(self, *arguments, **options))
         if name == "stream":
             return NodeStream(self, self._do(lambda: resolved(verb(self._node, *arguments, **options))))
         if name in _ANY_THREAD:
@@ -399,6 +403,7 @@ class Node(BlockingNodeVerbs):
         return BlockingPort(self._do, self._node._port)
 
     def _check(self) -> asyncio.AbstractEventLoop:
+        """Return the loop. Raise after a fork, while the node does not run, or on the loop's own thread."""
         if self._pid != os.getpid():
             raise Error("this node was made before a fork", hint="start a new one here")
         if self._loop is None or self._is_ending or self._loop.is_closed():
@@ -417,7 +422,7 @@ class Node(BlockingNodeVerbs):
             )
 
     def _items(self, items: Iterable[Any] | AsyncIterable[Any] | None) -> Any:
-        """A request stream, whose iterator may block, so that it must not run on the loop."""
+        """Adapt a request stream. An iterator that may block is read on a thread, and not on the loop."""
         return items if items is None or isinstance(items, AsyncIterable | list | tuple) else aside(iter(items))
 
     def _run_loop(self, started: threading.Event) -> None:
@@ -433,19 +438,19 @@ class Node(BlockingNodeVerbs):
             _running.discard(self)
 
     def _end(self) -> None:
-        """Let the thread end."""
+        """End the event loop, and join its thread."""
         if self._loop is not None and self._thread is not None:
             with self._gate:
                 self._is_ending = True
                 try:
                     self._loop.call_soon_threadsafe(self._ended.set)
                 except RuntimeError:
-                    pass  # another thread was first
+                    pass  # another thread has already ended the loop
             self._thread.join()
 
 
 class _BlockingConfig(Blocking):
-    """A `LiveConfig` whose `now` skips the wrapping, and which a worker process can receive."""
+    """A blocking `LiveConfig`. Reading `now` bypasses the wrapper, and a worker process can receive the object."""
 
     __slots__ = ("_entered", "_handle", "_run")
 
@@ -458,12 +463,13 @@ class _BlockingConfig(Blocking):
 
 
 def _in_worker(proxy: Any, timeout_s: float) -> Node:
-    worker_node: Node = resolve("fdn.sync.worker_node:WorkerNode")(proxy, timeout_s)  # a subclass, so not imported
+    # resolved by name, because that subclass imports this module
+    worker_node: Node = resolve("fdn.sync.worker_node:WorkerNode")(proxy, timeout_s)
     return worker_node
 
 
 def _forward(node: Node, /, *arguments: Any, **options: Any) -> Any:
-    return node._forward(*arguments, **options)  # a subclass has its own
+    return node._forward(*arguments, **options)  # looked up at each call, because a subclass overrides it
 
 
 add_blocking_forms(Node, async_node.Node, _forward, of="fdn.Node", without=("aclose",))
@@ -471,13 +477,13 @@ add_blocking_forms(Node, async_node.Node, _forward, of="fdn.Node", without=("acl
 
 @atexit.register
 def _forsake() -> None:
-    """A program ended without stopping its nodes: say goodbye, but do not wait for long."""
+    """Stop the nodes that still run when the program exits, and wait at most `_EXIT_S` for each."""
     for node in list(_running):
         if node._pid != os.getpid() or node._loop is None or node._loop.is_closed():
             continue
         try:
             node._do(node._node.stop, _EXIT_S)
         except Exception as error:
-            # The peers will notice. The messages of pending tasks that are torn down are of no use.
+            # The peers will detect the failure. Suppress asyncio's useless messages about destroyed pending tasks.
             node._loop.set_exception_handler(lambda loop, context: None)
             _log.debug("the node was left behind: %r", error)

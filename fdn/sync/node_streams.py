@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 __all__ = ("NodeStream", "NodeSubscription", "aside")
 
 T = TypeVar("T")
-_EVENTS_AT_ONCE_MAX: Final = 256  # fetched by one visit to the loop
+_EVENTS_AT_ONCE_MAX: Final = 256  # events fetched in one round trip to the loop
 _END: Final = object()
 
 
@@ -71,9 +71,10 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         self._node = node
         self._subscription = subscription
         self._fetched: collections.deque[tuple[Event[T] | Gap, Receipt | None, Series | None]] = collections.deque()
-        self._receipt: Receipt | None = None  # of the event that the reader has taken last
-        self._series: Series | None = None  # of that event
-        self._receipts: dict[Receipt, None] = {}  # of all fetched, unhandled events; belongs to the loop
+        self._receipt: Receipt | None = None  # the receipt of the event that the reader has taken last
+        self._series: Series | None = None  # the conflation series of that event
+        # the receipts of all fetched, unhandled events; only the loop touches it
+        self._receipts: dict[Receipt, None] = {}
         self._was_closed = False
         subscription._reader = lambda: self._reader
         if handler is not None:
@@ -166,23 +167,27 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
                 self._node._do(lambda: self._fetch(timeout))
             try:
                 event, receipt, self._series = self._fetched.popleft()
-            except IndexError:  # no more, or another thread has closed it just now
+            except IndexError:  # no event came, or another thread has just closed the subscription
                 return None
             self._receipt = receipt
             if receipt is None or receipt.begin():
                 return event
 
     async def _fetch(self, timeout: float | None) -> None:
-        """On the loop: wait for one, and take with it what else is there; a visit costs far more than an event."""
+        """On the loop, wait for one event, and also fetch the events queued behind it.
+
+        A round trip between threads costs far more than an event.
+        """
         try:
             async with asyncio.timeout(timeout):
                 self._keep(await anext(self._subscription))
-            if self._subscription.pending and not self._subscription._queue.places:  # newer values may replace those
-                async with asyncio.timeout(0):  # the pending events may all be skipped
+            # events with `latest=` stay queued, where newer values can replace them
+            if self._subscription.pending and not self._subscription._queue.places:
+                async with asyncio.timeout(0):  # never wait here, because the subscription may skip all pending events
                     while self._subscription.pending and len(self._fetched) < _EVENTS_AT_ONCE_MAX:
                         self._keep(await anext(self._subscription))
         except (TimeoutError, StopAsyncIteration):
-            pass  # none in time, or no more
+            pass  # no event came in time, or the subscription has ended
 
     def _keep(self, event: Event[T] | Gap) -> None:
         receipt = self._subscription._take_receipt()
@@ -193,10 +198,14 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
 
 
 async def aside(items: Iterator[Any]) -> AsyncIterator[Any]:
-    """Iterate on a thread of its own: the loop's end would wait for one of its threads that an iterator blocks."""
+    """Yield the items of a blocking iterator, which runs on a thread of its own.
+
+    The loop's executor would not do: the loop's shutdown would wait for a thread that the iterator blocks.
+    """
     workers = WorkerThreads("fdn-sync-items")
     try:
-        context = contextvars.Context()  # one for all steps, because a block may enclose a generator's `yield`
+        # one context for all steps, because a `with` block may enclose a generator's `yield`
+        context = contextvars.Context()
         while (item := await on_thread(workers, context.run, next, items, _END)) is not _END:
             yield item
     finally:

@@ -1,4 +1,7 @@
-"""The port of a blocking node's handles. They run on the caller's thread, and visit the loop once for each request."""
+"""The `Port` through which the handles of `fdn.sync.Node` send their requests.
+
+The handles run on the caller's thread. Each request makes one round trip to the node's event loop.
+"""
 
 import time
 from typing import Any

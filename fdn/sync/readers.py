@@ -1,4 +1,4 @@
-"""The bases of the streamed replies and subscriptions of both blocking classes."""
+"""The base classes of the reply streams and subscriptions of `fdn.sync.Client` and `fdn.sync.Node`."""
 
 import functools
 import sys
@@ -77,7 +77,7 @@ class BlockingReader(EventReader[T]):
         return event
 
     def close(self) -> None:
-        """End the subscription. This thread's last event counts as handled, unless an exception is under way."""
+        """End the subscription. This thread's last event counts as handled, unless an exception is being handled."""
         if sys.exception() is None and self._reader == threading.get_ident():
             self.mark_handled()
         self._unsubscribe()

@@ -1,4 +1,8 @@
-"""The thread of a blocking client: it waits for the sockets, and nothing else does."""
+"""The I/O thread of `fdn.sync.Client`. It is the only thread that polls the client's sockets.
+
+It holds the client's lock while it reads the sockets and runs the core's timers, and releases the lock to poll. Other
+threads wake it through a pipe.
+"""
 
 import os
 import select
@@ -15,12 +19,12 @@ __all__ = ("Waiter",)
 
 
 class Waiter:
-    """The client's thread: waits for the sockets, and lets the core take what comes.
+    """The thread that polls a blocking client's sockets, and passes received messages to the core.
 
     Attributes:
-        until: When it wakes by itself.
-        sends_at: When it sends the rest of a burst; 0 outside a burst.
-        watch_changes: The client's count when it last looked.
+        until: The time at which the current poll times out.
+        sends_at: The time at which the thread sends the rest of a burst; 0 outside a burst.
+        watch_changes: The client's count of descriptor changes when the thread last updated its poll set.
     """
 
     def __init__(self, client: "Client") -> None:
@@ -36,14 +40,14 @@ class Waiter:
         self._thread.start()
 
     def wake(self) -> None:
-        """Look again."""
+        """Interrupt the thread's poll."""
         try:
             os.write(self._writes, b"\0")
         except BlockingIOError:
-            pass  # it is full, so it wakes anyway
+            pass  # the pipe is full, so the thread wakes anyway
 
     def join(self) -> None:
-        """Wait for its end, which is near: the client has let go of it."""
+        """Wait for the thread to end. The client must have detached it, which makes it end soon."""
         if self._thread is not threading.current_thread():
             self._thread.join()
 

@@ -1,4 +1,7 @@
-"""`fdn.sync.Node` inside a worker process. Its node does each verb, with the worker's trace, deadline and headers."""
+"""`fdn.sync.Node` inside a worker process: a proxy that forwards each method to the node in the parent.
+
+Each forwarded call carries the worker's trace, deadline and headers.
+"""
 
 import operator
 import time
@@ -18,7 +21,7 @@ _KEPT: Final = ("name", "id", "metrics")
 
 
 class _Member:
-    """A member of the node, such as `kv.get`. A call runs it in the node's process."""
+    """A proxy for an attribute path of the node, such as `kv.get`. Calling it runs that method in the parent."""
 
     def __init__(self, proxy: NodeProxy, path: str) -> None:
         self._proxy = proxy
@@ -34,19 +37,23 @@ class _Member:
 
 
 class WorkerNode(Node):
-    """Has the verbs that send, `kv`, and the handles of the parts. A verb that holds something on the node raises."""
+    """A blocking node that supports `call`, `cast`, `publish`, `kv` and the handles of the parts.
+
+    A method that would hold a resource on the node, such as `subscribe`, raises an error.
+    """
 
     def __init__(self, proxy: NodeProxy, timeout_s: float) -> None:
         self._proxy = proxy
-        port: Any = _Member(proxy, "_port")  # its requests block by themselves
-        vars(port).update(wall=time.time, steady=time.monotonic, timeout_s=timeout_s)  # these need no visit to the node
+        port: Any = _Member(proxy, "_port")  # its requests already block, so `operator.call` can run them
+        # these need no round trip to the parent
+        vars(port).update(wall=time.time, steady=time.monotonic, timeout_s=timeout_s)
         vars(self).update(config=proxy.config, _port=BlockingPort(operator.call, port))
 
     def __repr__(self) -> str:
         return f"<blocking node {self._proxy.name} in a worker process>"
 
     def __getattr__(self, name: str) -> Any:
-        if name in ("_node", "_gate", "_pid", "_thread"):  # each other verb begins with one of these
+        if name in ("_node", "_gate", "_pid", "_thread"):  # every unsupported method begins by reading one of these
             _refuse()
         raise AttributeError(name)
 
