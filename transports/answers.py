@@ -1,13 +1,13 @@
 """Batching of the replies that a listener sends back to its diallers.
 
-A dialler without a listener of its own, which is a client, is answered on the connection that it made. A ROUTER takes
-one message for each answer at some 8 us, where the node makes one in two; so the first of an idle period leaves at
-once, and those that follow within the same pass of the loop leave as one batch. Shortly after a burst, the first
-waits for its batch too: alone, it would wake both ends once more, and so would each answer to it.
+A client has no listener of its own, so it gets its replies on the connection that it dialled. A ROUTER needs about 8 us
+to send one message, while the node produces a reply in 2 us. So the first reply of an idle period leaves at once, and
+the further replies of the same event loop pass leave as one batch. Shortly after a burst, the first reply is batched
+too. Sent alone, it would wake both ends once more, and so would each message that it causes.
 
-A batch may find the queue of its dialler full. It is held then, and tried again until it is taken, the dialler is
-gone, or `HELD_S_MAX` have passed; meanwhile nothing more is accepted for it, so that order is kept and no more is
-held than one batch for each dialler.
+A batch may find its dialler's queue full. The batch is then held, and retried with backoff until it is sent, the
+dialler is gone, or `HELD_S_MAX` has passed. Meanwhile, further replies to that dialler are refused. That keeps the
+order, and holds at most one batch for each dialler.
 """
 
 import asyncio
@@ -24,23 +24,23 @@ from fdn.transports.wire.envelope import Envelope, Kind
 __all__ = ("HELD_S_MAX", "ListenerSender", "SendOutcome")
 
 HELD_S_MAX: Final = 30.0
-_PAUSE_S: Final = 0.002  # before a batch that was refused is tried again; doubles
+_PAUSE_S: Final = 0.002  # the first delay before a held batch is retried; it doubles
 _PAUSE_S_MAX: Final = 0.1
-# Smaller than the batches of an outbox: `answers_hwm` of them may wait for a client that does not read.
+# Smaller than the batches of a send queue, because `answers_hwm` of them may wait for a client that does not read.
 _BATCH_BYTES_MAX: Final = 16 * 1024
 _BATCH_MESSAGES_MAX: Final = 128
-_BURST_MESSAGES: Final = 16  # in one batch
-_BURST_S: Final = 0.02  # for which such a batch makes its dialler count as busy
+_BURST_MESSAGES: Final = 16  # a batch of at least this many envelopes is a burst
+_BURST_S: Final = 0.02  # a dialler counts as busy for this long after a burst
 _BUSY_MAX: Final = 1024  # diallers that are remembered as busy
 # The sender of these kinds needs to know at once whether the send succeeded. A RUN is a batch already.
 _NEVER_LATE: Final = frozenset({Kind.WELCOME, Kind.REFUSED, Kind.BYE, Kind.RUN})
 
 
 class SendOutcome(enum.Enum):
-    """What became of an attempt to send."""
+    """The result of an attempt to send."""
 
     SENT = enum.auto()
-    FULL = enum.auto()  # the dialler is there, and has no room
+    FULL = enum.auto()  # the dialler is connected, and its queue is full
     GONE = enum.auto()  # there is no such connection
 
 
@@ -49,13 +49,14 @@ Write = Callable[[bytes, bytes, Sequence[Buffer]], SendOutcome]
 
 
 class _Lane:
-    """One dialler that is busy.
+    """The pending replies to one busy dialler.
 
     Attributes:
-        packed: Envelopes that leave at the end of the pass.
-        size: Their bytes.
-        held: A frame that was refused, and how many envelopes it holds.
-        until: When it is given up.
+        packed: The encoded envelopes that leave at the end of the loop pass.
+        size: The bytes of `packed`.
+        held: A frame that found the dialler's queue full, and its number of envelopes; or None.
+        until: The loop time at which the held frame is dropped.
+        pause: The seconds before the next retry of the held frame.
     """
 
     __slots__ = ("held", "packed", "pause", "size", "until")
@@ -69,15 +70,15 @@ class _Lane:
 
 
 class ListenerSender:
-    """The sending half of a listener.
+    """The sending half of a listener. It names each dialler by its routing id, `source`.
 
     Args:
-        loop: Whose passes count.
-        limits: For `frame_bytes_max`.
+        loop: The event loop whose passes delimit the batches.
+        limits: Provides `frame_bytes_max` and `body_bytes_max`.
         write: Hands one message to the network: routing id, batch frame, attachments.
 
     Attributes:
-        refused: Envelopes that were refused, or given up.
+        refused: The number of envelopes that were refused or dropped.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, limits: Limits, write: Write) -> None:
@@ -93,10 +94,10 @@ class ListenerSender:
         self.refused = 0
 
     def send(self, source: bytes, envelope: Envelope, takes_chunks: bool = False) -> SendOutcome:
-        """Send one envelope, at once or with this pass. SENT means that it was accepted.
+        """Send one envelope, at once or at the end of this loop pass. SENT means that it was accepted.
 
         Args:
-            takes_chunks: Whether the dialler takes a body above the frame limit as a transfer.
+            takes_chunks: Whether the dialler accepts a body above the frame limit as a chunked transfer.
 
         Raises:
             LocalProtocolError: The envelope cannot be encoded, or does not fit into one frame.
@@ -136,6 +137,7 @@ class ListenerSender:
         return lane
 
     def _send_now(self, source: bytes, lane: _Lane | None, envelope: Envelope, may_chunk: bool) -> SendOutcome:
+        """Send an envelope in a message of its own, after the dialler's pending batch."""
         attachments: Sequence[Buffer]
         if may_chunk and len(envelope.body) > self._body_bytes_max:  # as one message, which is sent whole or not at all
             self._transfers += 1
@@ -154,17 +156,19 @@ class ListenerSender:
         return outcome
 
     def _end_pass(self) -> None:
+        """Flush each pending batch, and forget the diallers that got no batched reply in this loop pass."""
         self._pass_ends = False
         for source, lane in list(self._lanes.items()):
             if lane.packed:
                 self._flush(source, lane)
-                self._pass_ends = True  # what was sent in this pass makes the next one busy too
+                self._pass_ends = True  # a pass that has sent replies marks the next pass as busy
             elif lane.held is None:
                 del self._lanes[source]
         if self._pass_ends:
             self._loop.call_soon(self._end_pass)
 
     def _flush(self, source: bytes, lane: _Lane) -> SendOutcome:
+        """Send a dialler's pending batch. If the dialler's queue is full, hold the batch and schedule a retry."""
         if lane.held is not None:
             return SendOutcome.FULL
         if not lane.packed:
@@ -196,4 +200,4 @@ class ListenerSender:
             return
         if outcome is not _SENT:
             self.refused += count
-        del self._lanes[source]  # it is idle: nothing was accepted meanwhile
+        del self._lanes[source]  # the dialler is idle, because no reply was accepted meanwhile

@@ -1,16 +1,18 @@
-"""Reassembly of large incoming messages from their chunks.
+"""Reassembly of large incoming messages from their chunks. `fdn.transports.bulk` is the sending side.
 
-An announced size is not trusted. When a transfer begins, its octets count against a limit per peer and a total limit.
-Memory is used only as octets arrive, because an anonymous mapping has no pages before they are written. Chunks must
+A *transfer* is one message that travels in chunks. It consists of *parts*, which become the message's attachments.
+
+An announced size is not trusted. When a transfer begins, its bytes count against a limit per peer and a total limit.
+Memory is used only as bytes arrive, because an anonymous mapping has no pages before they are written. Chunks must
 arrive in order and without gaps, or the transfer is dropped. A complete message counts until it is consumed.
 
 A buffer is reused once no view of it remains. Fresh memory costs a page fault every 4 KiB, which is an eighth of the
 time in which a large message arrives.
 
-When a new transfer finds no room, transfers that barely progress are dropped. A peer that announces much and sends
-nothing must not lock other peers out.
+When a new transfer would exceed the total limit, transfers that barely progress are evicted. A peer that announces much
+and sends nothing must not lock other peers out.
 
-Pure: the caller passes the time. Wire format: `docs/spec/0001-wire.md`, section 4.12.
+Pure: the caller provides the clock. Wire format: `docs/spec/0001-wire.md`, section 4.12.
 """
 
 import mmap
@@ -34,22 +36,22 @@ _piece = msgspec.msgpack.Decoder(tuple[int, int, int, int])
 _end = msgspec.msgpack.Decoder(bytes | None)
 _ONE_ENVELOPE: Final = bytes((WIRE_VERSION, 0x91))
 _ROUNDED_BYTES: Final = 1024 * 1024
-_DAWDLES_S: Final = 1.0  # after it began
+_DAWDLES_S: Final = 1.0  # a younger transfer never counts as slow
 _DAWDLES_PER_S: Final = 64 * 1024
-_TOTAL_MAX: Final = 1 << 48  # more is nonsense, and its sum would not fit into a CREDIT
+_TOTAL_MAX: Final = 1 << 48  # a larger total is malformed, and the sum of such totals would not fit into a CREDIT
 
 
 @dataclass(frozen=True, slots=True)
 class AssemblyStats:
     """Counters since the start."""
 
-    open: int  # transfers under way now
+    open: int  # transfers in progress now
     held_bytes: int  # bytes announced by open transfers, or complete and unhandled
-    whole: int  # messages that came in pieces
-    refused: int  # transfers past a bound
+    whole: int  # messages that were reassembled
+    refused: int  # transfers refused or evicted because of a limit
     given_up: int  # transfers that the sender abandoned
     lost: int  # transfers lost with their connection
-    malformed: int  # pieces that the specification does not allow, or of no transfer
+    malformed: int  # chunks that violate the specification, or that belong to no transfer
 
 
 class _Assembled(mmap.mmap):
@@ -63,10 +65,11 @@ class BufferPool:
     """Allocates and accounts for the memory of the chunked transfers of all peers.
 
     Args:
-        limits: For `assembly_bytes_max`, of all peers together, and `pooled_bytes_max`.
+        limits: Provides `assembly_bytes_max`, the limit for all peers together, and `pooled_bytes_max`.
 
     Attributes:
-        make_room: Called with how many octets too many there would be; releases them, or says False.
+        make_room: Called with the bytes by which a new transfer would exceed the limit. It frees that many, or returns
+            False.
     """
 
     def __init__(self, limits: Limits) -> None:
@@ -78,7 +81,10 @@ class BufferPool:
         self.make_room: Callable[[int], bool] = lambda excess: False
 
     def reserve(self, size: int) -> bool:
-        """Count octets that are to come. False: there would be too many; one transfer passes when nothing is held."""
+        """Count the bytes of a new transfer. Return False if they would exceed the limit.
+
+        A transfer of any size passes while nothing is held.
+        """
         excess = self.held_bytes + size - self._bytes_max
         if self.held_bytes and excess > 0 and not self.make_room(excess):
             return False
@@ -86,14 +92,14 @@ class BufferPool:
         return True
 
     def release(self, size: int) -> None:
-        """Stop counting octets that were consumed or will not arrive."""
+        """Stop counting bytes that were consumed or will not arrive."""
         self.held_bytes -= size
 
     def buffer(self, size: int) -> memoryview:
         """Return memory for one part: an unreferenced pooled buffer, or a new one."""
         self._used = True
         for at, length in enumerate(map(len, self._buffers)):
-            # Twice as large as needed would keep memory for nothing.
+            # A buffer of more than twice the size would waste memory.
             if size <= length <= 2 * size and _references(self._buffers, at) == _REFERENCES_FREE:
                 return memoryview(self._buffers[at])[:size]
         rounded = -(-size // _ROUNDED_BYTES) * _ROUNDED_BYTES
@@ -103,23 +109,23 @@ class BufferPool:
         return memoryview(fresh)[:size]
 
     def trim(self) -> None:
-        """Called now and then: give memory back that was not used since the last time."""
+        """Free the pooled buffers if no buffer was requested since the previous call. Call it periodically."""
         if not self._used:
             self._buffers.clear()
         self._used = False
 
     @property
     def pooled_bytes(self) -> int:
-        """Octets of the buffers that are kept."""
+        """The bytes of the pooled buffers."""
         return sum(map(len, self._buffers))
 
 
 @dataclass(frozen=True, slots=True)
 class Assembled:
-    """A message that is whole.
+    """A reassembled message.
 
     Attributes:
-        size: Octets to be given back with `Reassembly.consumed` when it was taken up.
+        size: The bytes to pass to `Reassembly.consumed` once the message has been consumed.
     """
 
     envelope: Envelope
@@ -128,7 +134,7 @@ class Assembled:
 
 @dataclass(frozen=True, slots=True)
 class TransferRefusal:
-    """A transfer that will not be taken; its sender is to be told."""
+    """The refusal of a transfer, which the caller must report to the sender."""
 
     transfer: int
     reason: str
@@ -138,12 +144,12 @@ class _Incoming:
     """One incoming transfer.
 
     Attributes:
-        total: Octets that were announced.
+        total: The announced bytes of the whole transfer.
         began_at: When the transfer began.
-        left: Octets that no part has announced yet.
+        left: The bytes of `total` that no part has announced yet.
         parts: The complete parts.
         buffer: The buffer of the current part, or None.
-        filled: Octets written to `buffer`.
+        filled: The bytes written to `buffer`.
     """
 
     __slots__ = ("began_at", "buffer", "filled", "left", "parts", "total")
@@ -157,7 +163,7 @@ class _Incoming:
 
     @property
     def arrived(self) -> int:
-        """Octets that have come."""
+        """The bytes received so far."""
         return sum(map(len, self.parts)) + self.filled
 
 
@@ -165,12 +171,13 @@ class Reassembly:
     """Reassembles the chunked transfers of one peer on one connection.
 
     Args:
-        pool: Shared by all peers.
-        limits: Bounds.
-        clock: For the pace of transfers.
+        pool: The memory that all peers share.
+        limits: The limits on transfers, and the size of the bulk window.
+        clock: Returns the time, for the rate of each transfer.
 
     Attributes:
-        granted: Octets that the peer may begin, in all.
+        granted: The cumulative bulk credit. The peer may begin a transfer while the bytes of its earlier transfers are
+            below this total.
     """
 
     def __init__(self, pool: BufferPool, limits: Limits, clock: Callable[[], float] = lambda: 0.0) -> None:
@@ -180,22 +187,22 @@ class Reassembly:
         self._window = limits.bulk_window_bytes
         self._incoming: dict[int, _Incoming] = {}
         self._begun = self._consumed = 0
-        self._held = 0  # whole, and not taken up
+        self._held = 0  # bytes of complete messages that are not consumed yet
         self.granted = self._window
         self._whole = self._refused = self._given_up = self._lost = self._malformed = 0
 
     def on_chunk(self, transfer: int, body: Body) -> Assembled | TransferRefusal | None:
-        """Take a CHUNK in.
+        """Process one CHUNK. Return the message that it completes, the refusal of its transfer, or None.
 
         Args:
-            transfer: Its id.
-            body: A piece with its octets as the one attachment, or the end of a transfer.
+            transfer: The id of the transfer.
+            body: A chunk, whose data is the one attachment, or the end of the transfer.
         """
         if type(body) is Parcel:
             return self._on_piece(transfer, body)
         incoming = self._incoming.pop(transfer, None)
         if incoming is None:
-            return None  # it was refused, or was malformed
+            return None  # the transfer was refused, or was malformed
         try:
             message = _end.decode(body)
         except (ValueError, RecursionError):
@@ -214,17 +221,17 @@ class Reassembly:
         return Assembled(envelope, incoming.total)
 
     def consumed(self, size: int) -> int | None:
-        """A message was taken up. Returns a new total to grant when it is time to, else None."""
+        """Release a consumed message. Return the new total to grant if a grant is due, else None."""
         self._held -= size
         self._pool.release(size)
         return self._on_consumed(size)
 
     def regrant(self) -> int | None:
-        """A new total to grant, if what was refused or dropped has made it time to."""
+        """Return the new total to grant if refused or dropped transfers have made a grant due, else None."""
         return self._on_consumed(0)
 
     def dawdling(self) -> list[tuple[float, int, int]]:
-        """Return the transfers that barely progress, as (octets per second, octets held, number)."""
+        """Return the transfers that barely progress, as (bytes per second, bytes held, transfer id)."""
         now = self._clock()
         paces = [
             (each.arrived / (now - each.began_at), each.total, number)
@@ -234,20 +241,20 @@ class Reassembly:
         return [each for each in paces if each[0] < _DAWDLES_PER_S]
 
     def oust(self, transfer: int) -> TransferRefusal:
-        """Drop a transfer to make room for others."""
+        """Drop a slow transfer to free its memory. Return the refusal for its sender."""
         self._refused += 1
         self._drop(self._incoming.pop(transfer))
         return TransferRefusal(transfer, "the buffer is full, and this transfer was too slow")
 
     def close(self) -> None:
-        """The connection is gone, and with it what had not come whole."""
+        """Drop the incomplete transfers, because the connection has ended."""
         for incoming in self._incoming.values():
             self._pool.release(incoming.total)
         self._lost += len(self._incoming)
         self._incoming.clear()
 
     def stats(self) -> AssemblyStats:
-        """Counters."""
+        """Return the counters of this connection."""
         return AssemblyStats(
             open=len(self._incoming),
             held_bytes=self._held + sum(each.total for each in self._incoming.values()),
@@ -267,7 +274,7 @@ class Reassembly:
         incoming = self._incoming.get(transfer)
         if incoming is None:
             if (part, offset) != (0, 0) or total > _TOTAL_MAX:
-                self._malformed += 1  # or it was refused, and this was on its way
+                self._malformed += 1  # or the transfer was refused while this chunk was in flight
                 return None
             refusal = self._begin(transfer, total)
             if refusal is not None:
@@ -279,6 +286,7 @@ class Reassembly:
         return None
 
     def _begin(self, transfer: int, total: int) -> TransferRefusal | None:
+        """Open a new transfer, or return its refusal if it exceeds a limit."""
         limits = self._limits
         reason = ""
         if not 0 < total <= limits.transfer_bytes_max:
@@ -303,7 +311,7 @@ class Reassembly:
     def _takes(
         self, incoming: _Incoming, total: int, part: int, size: int, offset: int, attachments: Sequence[Buffer]
     ) -> bool:
-        """Take a piece in, if it is the one that comes next."""
+        """Store a chunk. Return False if it is not the next chunk of the transfer, or contradicts the earlier ones."""
         if len(attachments) != 1 or total != incoming.total or part != len(incoming.parts):
             return False
         data = attachments[0]
@@ -311,7 +319,7 @@ class Reassembly:
             if not 0 <= size <= incoming.left or part >= self._limits.attachments_max:
                 return False
             incoming.left -= size
-            if len(data) == size:  # all of it: a view of the frame will do
+            if len(data) == size:  # the chunk is the whole part, so a view of the frame suffices
                 incoming.parts.append(data)
                 return True
             if len(data) > size:
@@ -329,6 +337,7 @@ class Reassembly:
         return True
 
     def _message(self, incoming: _Incoming, message: bytes) -> Envelope | None:
+        """Return the transfer's envelope with its parts attached, or None if it is incomplete or malformed."""
         if incoming.buffer is not None or incoming.left:
             return None
         try:
@@ -349,6 +358,10 @@ class Reassembly:
         self._consumed += incoming.total
 
     def _on_consumed(self, size: int) -> int | None:
+        """Count consumed bytes.
+
+        Return a new total if it adds a quarter of the window, or any credit for a blocked peer.
+        """
         self._consumed += size
         total = self._consumed + self._window
         if 4 * (total - self.granted) < self._window and not (self._begun >= self.granted and total > self.granted):

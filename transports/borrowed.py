@@ -1,10 +1,10 @@
-"""Snapshots: a receiver gets the bytes as they were when the send returned.
+"""Ownership of attachment memory: a receiver gets the bytes as they were when the send returned.
 
-An attachment is a view of its sender's memory, which is one of these:
+An attachment is a view of its sender's memory. That memory is one of these:
 
 - *Constant*: it and all its bases are read-only. It is never copied. Nor is shared memory, which its receivers map.
-- *Borrowed*: the sender may change it once the send has returned. It is copied on its way out, or when it has to wait
-  longer than its sender does. A socket never reads it later, because nothing takes a buffer back from a socket.
+- *Borrowed*: the sender may change it once the send has returned. It is copied as it leaves, or when it must stay
+  queued after the send returns. A socket never reads it later, because a buffer cannot be taken back from a socket.
 - *Lent*: the sender has passed `copy=False`, and changes it only after `flush`. A socket's use of it is tracked.
 """
 
@@ -33,14 +33,15 @@ __all__ = (
     "snapshot",
 )
 
-RECEIVED_MEMORY: Final[set[type]] = set()  # the owners of received messages, which nothing writes while a view exists
+# the types that own received messages; nothing writes to them while a view exists
+RECEIVED_MEMORY: Final[set[type]] = set()
 _BASES_MAX: Final = 32
 
-# Of the whole process, by id. A socket's thread removes entries, and each operation on a dict is atomic.
+# Views by `id()`, for the whole process. A socket's thread removes entries; each operation on a dict is atomic.
 _Views = dict[int, weakref.ref[memoryview]]
 _lent: _Views = {}
 _in_sockets: _Views = {}
-_pinned: list[int] = []  # the ids of the owners of memory whose sender waits
+_pinned: list[int] = []  # the ids of the memory owners that count as constant; see `pinned`
 
 
 class PrivateSegment(bytearray):
@@ -65,12 +66,12 @@ def has_borrowed(body: object) -> bool:
 
 
 def owned(parts: Sequence[Buffer], is_due: Callable[[object], bool] = can_change) -> list[Buffer]:
-    """Return the attachments, with a copy in the place of each one that `is_due`."""
+    """Return the attachments, with a copy in place of each view for which `is_due` returns True."""
     return [bytes(part) if type(part) is memoryview and is_due(part) else part for part in parts]
 
 
 def owned_parcel(parcel: Parcel) -> Parcel:
-    """Return a parcel that later changes of its value do not reach, even if it was lent."""
+    """Return a parcel with copies of all changeable attachments, including lent ones."""
     return Parcel(parcel.body, owned(parcel.attachments))
 
 
@@ -87,7 +88,7 @@ def lent_parcel(parcel: Parcel) -> Parcel:
 
 @contextlib.contextmanager
 def pinned(parcel: Parcel) -> Iterator[None]:
-    """Count read-only views of a parcel's attachments as constant, while its sender runs the block without a wait."""
+    """Treat read-only views of a parcel's attachments as constant within the block. The block must not await."""
     owners = [id(part.obj) for part in parcel.attachments if type(part) is memoryview]
     _pinned.extend(owners)
     try:
@@ -116,6 +117,7 @@ def in_sockets() -> list[weakref.ref[memoryview]]:
 
 
 def _noted(part: Buffer, views: _Views) -> memoryview:
+    """Return a new view of an attachment, which stays registered in `views` for as long as it lives."""
     view = memoryview(part)
     key = id(view)
     views[key] = weakref.ref(view, lambda _: views.pop(key, None))
@@ -148,6 +150,7 @@ def _is_constant(memory: object) -> bool:
             try:
                 return memoryview(memory).readonly  # type: ignore[arg-type]
             except (TypeError, ValueError, BufferError):
-                if (memory := getattr(memory, "base", None)) is None:  # `as_strided` puts such a holder in between
+                # `as_strided` puts such a wrapper between a view and its owner
+                if (memory := getattr(memory, "base", None)) is None:
                     return False
     return False

@@ -1,16 +1,17 @@
 """Chunked sending of large messages on one connection, so that small messages do not wait behind a large one.
 
-A message whose payload is larger than `chunk_bytes` is a *transfer*: its parts go as CHUNK envelopes of at most that
-size, each a ZeroMQ message of its own, and the message itself goes last, when the receiver has everything else. Between
-two pieces whatever else the connection has to send may pass. Pieces are views of the message's parts.
+A message whose payload is larger than `chunk_bytes` is a *transfer*. Its parts (attachments) travel as CHUNK envelopes
+of at most that size, each in its own ZeroMQ message. The transfer's *end*, which holds the message's own envelope, goes
+last. Other messages of the connection may pass between two chunks. Chunks are views of the parts, not copies.
 
-A few transfers are under way at once. The next piece is of the one that has the least left, counted less with a higher
-priority, so that a smaller one is not held up by a huge one, and equal ones are whole one after the other; every fourth
-piece is of the oldest, so that none starves. `order.py` says which messages must wait for a transfer. Through shared
-memory, the oldest transfers leave whole, several in one message.
+A few transfers are active at once. The next chunk comes from the transfer with the fewest bytes left, weighted by
+priority. So a small transfer does not wait for a huge one, and equal transfers finish one after the other. Every fourth
+chunk comes from the oldest transfer, so that none starves. `fdn.transports.order` decides which messages must wait for
+a transfer. Through shared memory, the oldest transfers leave whole, as a *group* in one message.
 
-The receiver limits the octets that may be begun with a window, which it opens as it consumes messages. The window is
-separate from the connection's credit, so that a handler which is slow with large messages holds up no small ones.
+The receiver grants a *bulk window*: the total bytes of the transfers that may begin. It raises the total as it consumes
+messages. The window is separate from the connection's credit, so that a handler which is slow with large messages
+delays no small ones.
 
 Pure: no clock, no socket; `Outbox` drives it. Wire format: `docs/spec/0001-wire.md`, section 4.12.
 """
@@ -34,19 +35,20 @@ from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 __all__ = ("Bulk", "Transfer", "TransferChunk", "chunkable", "encode_transfer", "is_bulk")
 
 _PRIORITY_MAX: Final = 4
-_ENDED_MAX: Final = 256  # transfers that are remembered
-_OLDEST_TURN: Final = 4  # every nth piece belongs to the oldest transfer
+_ENDED_MAX: Final = 256  # finished transfers that are remembered, in case a refusal arrives late
+_OLDEST_TURN: Final = 4  # every nth chunk belongs to the oldest transfer
 _NO_LIMIT: Final = 1 << 63
 _encode = msgspec.msgpack.Encoder().encode
 _ATTACHMENTS: Final = int(MetaKey.ATTACHMENTS)
 _CHUNK: Final = int(Kind.CHUNK)
 _GROUP_BYTES_MAX: Final = 13 * 2**19  # larger groups gain little, and one kept view holds its whole group
-_UNGROUPED_TRANSFERS: Final = 24  # after a small message, because groups would delay the next one
+# transfers that leave singly after a small message, because a group would delay the next one
+_UNGROUPED_TRANSFERS: Final = 24
 _GROUPED_BODY_BYTES_MAX: Final = 4096  # bodies travel in the batch frame, which the receiver limits
 
 
 def is_bulk(parcel: Parcel, chunk_bytes: int) -> bool:
-    """Whether a payload goes in pieces: it has a part that is larger than one, or is larger than two."""
+    """Return whether a payload needs chunking: one part exceeds a chunk, or the total exceeds two chunks."""
     size = len(parcel)
     return size > chunk_bytes and (
         size > 2 * chunk_bytes or max(map(len, (parcel.body, *parcel.attachments))) > chunk_bytes
@@ -54,14 +56,17 @@ def is_bulk(parcel: Parcel, chunk_bytes: int) -> bool:
 
 
 class Transfer(Ordered):
-    """One message that goes in pieces. Its `envelope` is laid out, and its `size` counts its parts.
+    """One message that is sent in chunks. `envelope` is in its wire form, and `size` is the bytes of its parts.
 
     Attributes:
-        after: The batch of small messages that has to leave before its end does: they may share an order key.
-        is_clear: Whether the ranked messages that must precede its end have left.
-        sent: Octets of its parts that have left.
-        part: The index of the part with the next piece.
-        offset: The start of the next piece in that part.
+        after: The number of the batch of small messages that must leave before the transfer's end. They may share an
+            order key.
+        is_clear: Returns whether the ranked messages that must precede the transfer's end have left.
+        is_answer: Whether the message is exempt from credit, as a reply is.
+        sent: The bytes of its parts that have left.
+        part: The index of the part with the next chunk.
+        offset: The start of the next chunk in that part.
+        weight: Divides the remaining bytes when the next transfer is chosen. It grows with the priority.
     """
 
     __slots__ = ("after", "id", "is_answer", "is_clear", "offset", "part", "parts", "sent", "weight")
@@ -98,9 +103,9 @@ class TransferChunk(NamedTuple):
     """One ZeroMQ message of a transfer.
 
     Attributes:
-        done: The last transfer that this ends, or None.
-        failure: Why its message cannot be encoded, if so: it is given up.
-        envelopes: Their number; two for each transfer that is staged whole.
+        done: The last transfer that this message ends, or None.
+        failure: The reason why an ended transfer's envelope cannot be encoded, which aborts that transfer; else empty.
+        envelopes: The number of envelopes in `frame`; two for each transfer that is staged whole.
     """
 
     frame: bytes
@@ -111,32 +116,34 @@ class TransferChunk(NamedTuple):
 
 
 class Bulk:
-    """The transfers of one connection.
+    """The outgoing transfers of one connection, and the scheduling of their chunks.
 
     Args:
-        limits: Its bounds.
+        limits: The chunk size, the pacing, and the limits on transfers.
 
     Attributes:
-        full: Whether a sender should wait before it adds another.
-        queued_bytes: Octets that have not left.
-        expired: Transfers whose deadline passed.
-        next_id: The number of the next transfer.
-        order: The lines of the transfers, and of the small messages behind them.
+        full: Whether a sender should wait before it adds another transfer.
+        queued_bytes: The bytes that have not left.
+        queued_answers_bytes: The part of `queued_bytes` that belongs to credit-exempt messages, such as replies.
+        expired: The number of transfers whose deadline passed.
+        next_id: The id of the next transfer.
+        order: The per-key queues of the transfers, and of the small messages behind them.
     """
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self._active: list[Transfer] = []
         self._waiting: deque[Transfer] = deque()
-        self._aborted: deque[int] = deque()  # begun, and given up: the receiver has to be told
-        self._ended: dict[int, Envelope] = {}  # without their payloads
+        # ids of transfers that began and were aborted; the receiver must be notified
+        self._aborted: deque[int] = deque()
+        self._ended: dict[int, Envelope] = {}  # the envelopes of recently finished transfers, without their payloads
         self.next_id = 1
-        self._turns = 0  # pieces that were picked
-        self._granted = 0  # octets that may be begun, in all; 0 until it is known
+        self._turns = 0  # chunks that were picked
+        self._granted = 0  # the cumulative bulk window in bytes; 0 until the first grant
         self._begun = 0
-        self._allowance = 0  # octets of small messages that go before the next piece
+        self._allowance = 0  # bytes of small messages that go before the next chunk
         self._ungrouped = 0  # transfers that must still leave singly
-        self._resumes_at = 0.0  # pacing: when the next piece may leave
+        self._resumes_at = 0.0  # pacing: when the next chunk may leave
         self._s_per_byte = 0.0 if limits.bulk_bytes_per_s == float("inf") else 1 / limits.bulk_bytes_per_s
         self.full = False
         self.queued_bytes = 0
@@ -145,7 +152,7 @@ class Bulk:
         self.order = SendOrder()
 
     def __len__(self) -> int:
-        """Return the number of open transfers, including aborted ones that the receiver has not been told about."""
+        """Return the number of open transfers, including aborted ones whose abort has not been sent yet."""
         return len(self._active) + len(self._waiting) + len(self._aborted)
 
     def __iter__(self) -> Iterator[Transfer]:
@@ -153,16 +160,16 @@ class Bulk:
 
     @property
     def is_due(self) -> bool:
-        """Whether it is the turn of a piece although small messages wait: they had as many octets as the last one."""
+        """Whether a chunk goes ahead of waiting small messages, which have sent as many bytes as the last chunk."""
         return self._allowance <= 0
 
     @property
     def resumes_at(self) -> float:
-        """When the pace allows the next piece; 0.0 without one."""
+        """The time at which pacing allows the next chunk; 0.0 without pacing."""
         return self._resumes_at
 
     def on_small(self, size: int) -> None:
-        """A batch of small messages has left."""
+        """Count a batch of small messages that has left."""
         self._allowance -= size
         self._ungrouped = _UNGROUPED_TRANSFERS
 
@@ -175,7 +182,7 @@ class Bulk:
         keys: OrderKeys = (),
         rank: SendRank | None = None,
     ) -> Transfer:
-        """Add one. `envelope` has a `Parcel`."""
+        """Queue a message as a transfer, and return the transfer. The body of `envelope` must be a `Parcel`."""
         transfer = Transfer(self.next_id, envelope, keys, deadline_at, on_expired, rank)
         self.order.add(transfer)
         self.next_id += 1
@@ -189,30 +196,33 @@ class Bulk:
 
     @property
     def unbegun(self) -> Iterator[Transfer]:
-        """The transfers of which no piece has left."""
+        """The transfers that are not active yet, and so have sent no chunk."""
         return iter(tuple(self._waiting))
 
     def find(self, kinds: Collection[int], message_id: int) -> Transfer | None:
-        """The transfer of this message."""
+        """Return the transfer of the message with this id and one of these kinds, or None."""
         return next((each for each in self if each.envelope.id == message_id and each.envelope.kind in kinds), None)
 
     def by_id(self, transfer_id: int) -> Transfer | None:
-        """The transfer of this number, which is under way."""
+        """Return the active transfer with this id, or None."""
         return next((each for each in self._active if each.id == transfer_id), None)
 
     def ended(self, transfer_id: int) -> Envelope | None:
-        """The message of a transfer that has left whole a short time ago: a refusal may come behind its end."""
+        """Pop the envelope of a recently finished transfer, or return None.
+
+        A refusal may arrive after the end has left.
+        """
         return self._ended.pop(transfer_id, None)
 
     def grant(self, total: int) -> None:
-        """Raise the total octets that the receiver allows to be begun. A lower total is ignored.
+        """Raise the cumulative bulk window. A lower total is ignored.
 
-        The first is that of the WELCOME, where 0 sets no limit.
+        The first grant comes from the WELCOME, where 0 sets no limit.
         """
         self._granted = max(self._granted, total) if total or self._granted else _NO_LIMIT
 
     def drop(self, transfer: Transfer, tell: bool = True) -> None:
-        """Abort a transfer. With `tell`, notify a receiver that already has pieces of it."""
+        """Abort a transfer. With `tell`, notify a receiver that already has chunks of it."""
         if transfer in self._active:
             self._active.remove(transfer)
             if tell:
@@ -223,7 +233,7 @@ class Bulk:
         self._forget(transfer)
 
     def clear(self) -> int:
-        """Drop everything, at the end of the connection. Returns how many transfers that were."""
+        """Drop all transfers, because the connection has ended. Return their number."""
         count = len(self._active) + len(self._waiting)
         self.order = SendOrder()
         self._active.clear()
@@ -235,13 +245,13 @@ class Bulk:
         return count
 
     def ready(self, now: float, departed: int) -> bool:
-        """Whether `next_piece` has something."""
+        """Return whether `next_piece` has a message to send."""
         if self._aborted:
             return True
         return now >= self._resumes_at and (self._beginner() is not None or self._pick(departed) is not None)
 
     def expire(self, now: float) -> list[Transfer]:
-        """Take out those whose deadline has passed."""
+        """Drop and return the transfers whose deadline has passed."""
         late = [each for each in self if each.deadline_at and now >= each.deadline_at]
         for transfer in late:
             self.drop(transfer)
@@ -251,11 +261,11 @@ class Bulk:
     def next_piece(
         self, now: float, departed: int, takes_whole: Callable[[int], bool] = lambda size: False
     ) -> TransferChunk | None:
-        """The next message to send, which the caller then does send; None while nothing may leave.
+        """Return the next message, which the caller must then send; None while nothing may leave.
 
         Args:
-            departed: How many sealed batches of small messages have left.
-            takes_whole: Whether the connection will stage a message of this size.
+            departed: The number of sealed batches of small messages that have left.
+            takes_whole: Returns whether the connection will stage a message of this size in shared memory.
         """
         if self._aborted:
             return TransferChunk(encode_batch((Envelope(Kind.CHUNK, "", self._aborted.popleft()),)), ())
@@ -286,7 +296,10 @@ class Bulk:
         return TransferChunk(join_batch((piece,)), (view,))
 
     def _next_group(self, now: float, departed: int, takes_whole: Callable[[int], bool]) -> TransferChunk | None:
-        """Put the oldest transfers whole into one message, which wakes the receiver once. None: the oldest cannot."""
+        """Put the oldest transfers whole into one message, which wakes the receiver once.
+
+        Return None if even the oldest transfer cannot leave whole.
+        """
         group: list[Transfer] = []
         size, begun = 0, self._begun
         for transfer in chain(self._active, self._waiting):
@@ -322,7 +335,7 @@ class Bulk:
         return TransferChunk(join_batch(envelopes), views, group[-1], failure, len(envelopes))
 
     def _cut(self, transfer: Transfer, length: int, attachment: int) -> tuple[bytes, memoryview]:
-        """Take the next piece, of at most `length` bytes. Return its encoded envelope and its attachment."""
+        """Cut the next chunk, of at most `length` bytes. Return its encoded envelope and its attachment."""
         part, offset = transfer.parts[transfer.part], transfer.offset
         view = piece_of(part, offset, offset + length)
         piece = _encode_piece(transfer.id, (transfer.size, transfer.part, len(part), offset), attachment)
@@ -337,7 +350,7 @@ class Bulk:
         return piece, view
 
     def _end(self, transfer: Transfer, now: float) -> tuple[bytes, str]:
-        """Return the encoded envelope that ends a transfer, and the reason if it gives the transfer up."""
+        """Return the encoded end of a transfer, and the error text if an encoding failure turns it into an abort."""
         envelope = transfer.envelope
         if transfer.deadline_at:
             envelope.deadline_ms = max(1, int((transfer.deadline_at - now) * 1000))
@@ -349,7 +362,7 @@ class Bulk:
         inner: bytes | None = None
         failure = ""
         try:
-            inner = encode_batch((envelope,))[2:]  # without the version octet and the header of the array
+            inner = encode_batch((envelope,))[2:]  # without the version byte and the header of the array
         except LocalProtocolError as error:
             failure = str(error)
         return encode_envelope(Envelope(_CHUNK, "", transfer.id, 0, None, inner)), failure
@@ -362,7 +375,7 @@ class Bulk:
         return able[0] if self._turns % _OLDEST_TURN == 0 else min(able, key=_left)
 
     def _beginner(self) -> Transfer | None:
-        """Return a transfer that may begin."""
+        """Return a waiting transfer that may become active, or None."""
         if len(self._active) >= self._limits.transfers_active_max or self._begun >= self._granted:
             return None
         return next(filter(self.order.is_first, self._waiting), None)
@@ -375,6 +388,7 @@ class Bulk:
         self._see_to_full()
 
     def _see_to_full(self) -> None:
+        """Update `full` with hysteresis: set it at the limit, and clear it at half the limit."""
         limit = self._limits.outbox_bulk_bytes_max
         if self.queued_bytes >= limit:
             self.full = True
@@ -383,7 +397,7 @@ class Bulk:
 
 
 def encode_transfer(transfer_id: int, envelope: Envelope, chunk_bytes: int) -> tuple[bytes, list[Buffer]]:
-    """Return a message as one batch of its pieces and its end, and the attachments of that batch.
+    """Return a message as one batch of its chunks and its end, and the attachments of that batch.
 
     Raises:
         LocalProtocolError: The envelope cannot be encoded.
@@ -411,7 +425,7 @@ def chunkable(body: bytes | Body, chunk_bytes: int) -> Parcel:
 
 
 def _encode_piece(transfer_id: int, place: tuple[int, int, int, int], attachment: int) -> bytes:
-    """Return the envelope of a piece. `place` is the total size, the part's index and size, and the offset in it."""
+    """Return the envelope of a chunk. `place` is the total size, the part's index and size, and the offset in it."""
     meta = {_ATTACHMENTS: [attachment]}
     return encode_envelope(Envelope(_CHUNK, "", transfer_id, 0, meta, msgspec.Raw(_encode(place))))
 

@@ -1,6 +1,7 @@
-"""The connections of the in-memory network, and their faults: cuts, delays and resets.
+"""The simulated connections of the in-memory network, and their faults: cuts, delays and resets.
 
-A connection behaves like TCP. Each direction delivers in order, a cut holds frames back, and a long silence ends it.
+`fdn.transports.memory` builds on this module. Each connection, a `Cable`, behaves like TCP. Each direction delivers in
+order, a cut holds frames back, and a long silence ends the connection.
 """
 
 import asyncio
@@ -18,7 +19,7 @@ class NetworkHost:
     """A machine on the network. Faults can hit only a host with a name.
 
     Attributes:
-        is_paused: Whether its process is stopped. A paused host answers no heartbeat.
+        is_paused: Whether its process is stopped. A paused host replies to no heartbeat.
         is_gone: Whether it sends nothing any more.
         clock_offset_s: The error of its wall clock.
     """
@@ -45,10 +46,10 @@ class End(Protocol):
 
 
 class Cables:
-    """All connections of a network.
+    """All connections of a simulated network, and the faults that apply to them.
 
     Attributes:
-        delay_s: The delay of every frame. Only for ends that are all on one loop.
+        delay_s: The delay of every frame. Set it only if all ends run on one loop.
         latency_s: Returns the further delay of one frame, given the names of its two hosts.
     """
 
@@ -62,8 +63,8 @@ class Cables:
     def cut(self, one: str, other: str, *, one_way: bool = False) -> None:
         """Cut everything between two hosts, or between the transports that listen on two endpoints.
 
-        As with a pulled cable, neither end is notified: frames under way are held, dials stay unanswered, and
-        connections that are not healed before their heartbeat timeout end as `CLOSED`.
+        As with a pulled cable, neither end is notified. Frames in flight are held, and dials stay unanswered.
+        Connections that are not healed before their heartbeat timeout end as `CLOSED`.
 
         Args:
             one: A host's name, or an endpoint.
@@ -80,7 +81,7 @@ class Cables:
             self.check(one, other)
 
     def reset(self, one: str, other: str) -> None:
-        """End the connections between two hosts. The frames under way are lost."""
+        """End the connections between two hosts. The frames in flight are lost."""
         for cable in self._between(one, other):
             cable.reset("reset by the network")
 
@@ -141,13 +142,13 @@ class _Lane:
             callback(*arguments)  # both ends are on one loop, and a simulation saves a third of its callbacks
 
     def release(self) -> None:
-        """Deliver the held frames, unless the lane is still cut."""
+        """Deliver the held frames, unless this direction is still cut."""
         held, self._held = self._held, []
         for delivery in held:
             self._deliver(delivery)
 
     def drop(self) -> None:
-        """Lose all frames from now on, including the frames under way."""
+        """Lose all frames from now on, including the frames in flight."""
         self._is_dropped = True
         self._held.clear()
 
@@ -184,13 +185,13 @@ class _Lane:
 
 
 class Cable:
-    """One connection. Make it under the network's lock.
+    """One simulated connection. Construct it while holding the network's lock.
 
     Args:
         network: The network.
         dialler: The end that has dialled.
         listener: The end that listens.
-        patience_s: The silence after which the dialler gives up.
+        patience_s: The seconds of silence after which the dialler resets the connection.
         on_broken: Called at the dialler with the reason, when a silence or a reset has ended the connection.
 
     Attributes:
@@ -222,7 +223,7 @@ class Cable:
         return any(name == end.host.name or name in end.endpoints for end in (self._dialler, self._listener))
 
     def check(self) -> None:
-        """Notice a cut, or its end."""
+        """Start or clear the silence timeout after a fault has changed, and deliver the frames that may pass."""
         if not self.is_cut:
             self._cut_at = None
         elif self._cut_at is None:
@@ -232,7 +233,7 @@ class Cable:
         _schedule(self._dialler, None, self.down.release)
 
     def reset(self, why: str) -> None:
-        """Lose the frames under way, and tell the dialler."""
+        """Lose the frames in flight, and notify the dialler."""
         self.up.drop()
         self.down.drop()
         _schedule(self._dialler, None, self._on_broken, why)
@@ -251,6 +252,7 @@ class Cable:
 
 
 def _schedule(end: End, when: float | None, callback: Callable[..., None], *arguments: Any) -> None:
+    """Run a callback on an end's loop, from any thread: at the loop time `when`, or soon. Skip a closed loop."""
     if asyncio._get_running_loop() is end.loop:
         end.host.schedule(end.loop, when, callback, *arguments)
     elif end.loop.is_closed():

@@ -22,11 +22,11 @@ class Channel(enum.StrEnum):
         """Distance of this channel's port from a node's base port."""
         return _PORT_OFFSETS[self]
 
-    __hash__ = str.__hash__  # as it is equal to the string; that of an enum is a function in Python
+    __hash__ = str.__hash__  # a member equals its string, and an enum's own hash is a Python function
 
     @property
     def carries_payloads(self) -> bool:
-        """Whether it carries what users send, and is read on their loop, which may stall."""
+        """Whether the channel carries users' messages, and so is read on the user's loop, which may stall."""
         return self in (Channel.DATA, Channel.EVENTS)
 
 

@@ -1,6 +1,7 @@
-"""Reused memory for the copies of borrowed attachments.
+"""A buffer pool for the copies of borrowed attachments; see `fdn.transports.borrowed`.
 
-The allocator gives large blocks back to the kernel, and the page faults of a fresh block cost six times its copy.
+The allocator returns large blocks to the kernel, and the page faults of a fresh block cost six times as much as the
+copy.
 """
 
 import sys
@@ -12,7 +13,7 @@ from fdn.transports.parcel import Buffer
 __all__ = ("CopyBuffer", "copy_of")
 
 _POOLED_BYTES_MIN: Final = 256 * 1024  # the allocator reuses smaller blocks by itself
-_POOL_BYTES_MAX: Final = 32 * 2**20  # of the whole process
+_POOL_BYTES_MAX: Final = 32 * 2**20  # for the whole process
 
 
 class CopyBuffer(bytearray):
@@ -40,6 +41,7 @@ def copy_of(part: Buffer) -> Buffer:
 
 
 def _free_buffer(size: int) -> CopyBuffer:
+    """Return an unreferenced pooled buffer that fits, or a new one, for which the oldest buffers are evicted."""
     for index, length in enumerate(map(len, _buffers)):
         if size <= length <= 2 * size and _references(_buffers, index) == _REFERENCES_FREE:
             return _buffers[index]
@@ -53,4 +55,4 @@ def _references(buffers: list[CopyBuffer], index: int) -> int:
     return sys.getrefcount(buffers[index])
 
 
-_REFERENCES_FREE: Final = _references([CopyBuffer()], 0)  # of a buffer that only its list refers to
+_REFERENCES_FREE: Final = _references([CopyBuffer()], 0)  # the reference count of a buffer that only its list refers to

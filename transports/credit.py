@@ -1,15 +1,16 @@
 """Credit-based flow control: it limits the unconsumed messages and bytes in flight to a receiver.
 
-Grants are absolute totals per link epoch ("up to N messages and B bytes since HELLO"), so a lost or repeated CREDIT
-leaks nothing. Wire format: `docs/spec/0001-wire.md`, section 6, which also says what a batch counts for.
+Grants are cumulative totals for one link epoch, that is one connection: "up to N messages and B bytes since HELLO". So
+a lost or duplicate CREDIT leaks nothing. Wire format: `docs/spec/0001-wire.md`, section 6, which also defines the cost
+of a batch.
 """
 
 from fdn.transports.wire.envelope import Kind
 
 __all__ = ("EXEMPT_KINDS", "STEPS_MAX", "STEPS_MIN", "GrantWindow", "SendWindow")
 
-STEPS_MIN = 2  # fewest parts of a window; CREDIT is sent each time one part is consumed
-STEPS_MAX = 64  # most parts of a window
+STEPS_MIN = 2  # fewest steps of a window; a CREDIT is sent each time one step is consumed
+STEPS_MAX = 64  # most steps of a window
 
 # Every other kind, those unknown to this version included, needs credit. The first envelope of a batch decides for
 # all of it: a sender never mixes the two.
@@ -41,14 +42,14 @@ class SendWindow:
         self.bytes_granted = 0
         self.messages_sent = 0
         self.bytes_sent = 0
-        self._totals = (0, 0)  # that the peer has granted
-        self._held_back = (0, 0)  # of them
-        self._first_bytes = 0  # of the first grant
-        self._bulk_reserve = 0  # bytes that bulk leaves to others
+        self._totals = (0, 0)  # the messages and bytes that the peer has granted
+        self._held_back = (0, 0)  # the part of `_totals` that stays unused; see `hold_back`
+        self._first_bytes = 0  # the bytes of the first grant, which are the size of the window
+        self._bulk_reserve = 0  # bytes of credit that chunks leave to small messages
 
     @property
     def open_for_bulk(self) -> bool:
-        """Whether a piece of a large message may go: a quarter of the window is kept for what is small."""
+        """Whether a chunk of a large message may leave. A quarter of the window is reserved for small messages."""
         return not self.limited or (
             self.messages_sent < self.messages_granted and self.bytes_sent + self._bulk_reserve < self.bytes_granted
         )
@@ -60,7 +61,7 @@ class SendWindow:
 
     @property
     def messages_left(self) -> int:
-        """How many may go; below 0 after an overshoot, and -1 also while there is no limit."""
+        """The messages that may still be sent; below 0 after an overshoot, and -1 also while there is no limit."""
         return self.messages_granted - self.messages_sent if self.limited else -1
 
     def spend(self, messages: int, bytes_: int) -> None:
@@ -69,7 +70,7 @@ class SendWindow:
         self.bytes_sent += bytes_
 
     def grant(self, messages: int, bytes_: int) -> None:
-        """Take over totals from WELCOME or CREDIT; lower ones than held are ignored, (0, 0) lifts the limit."""
+        """Apply the totals of a WELCOME or CREDIT. Lower totals are ignored, and (0, 0) lifts the limit."""
         self.limited = (messages, bytes_) != (0, 0)
         self._first_bytes = self._first_bytes or bytes_
         self._totals = max(self._totals[0], messages), max(self._totals[1], bytes_)
@@ -84,15 +85,15 @@ class SendWindow:
 
 
 class GrantWindow:
-    """The receiver's side: what one peer was granted, has sent, and has had consumed, on one link epoch.
+    """The receiver's side: the totals granted to, received from and consumed for one peer, on one link epoch.
 
     Args:
-        messages: Window in messages: at most this many are granted beyond what was consumed.
-        bytes_: Window in bytes.
+        messages: The window in messages: at most this many are granted beyond the consumed ones.
+        bytes_: The window in bytes.
 
     Attributes:
-        steps: Parts of the window after each of which CREDIT is due, `STEPS_MIN` to `STEPS_MAX`: more of them for a
-            sender that has no more than such a part under way.
+        steps: The number of steps into which the window is divided, from `STEPS_MIN` to `STEPS_MAX`. A CREDIT is due
+            after each consumed step. A sender that keeps no more than one step in flight needs more steps.
     """
 
     def __init__(self, messages: int, bytes_: int) -> None:
@@ -110,14 +111,14 @@ class GrantWindow:
 
     @property
     def totals(self) -> tuple[int, int]:
-        """What has been granted so far, for WELCOME and CREDIT."""
+        """The messages and bytes granted so far, for WELCOME and CREDIT."""
         return self._messages_granted, self._bytes_granted
 
     def on_received(self, messages: int, bytes_: int) -> bool:
         """Count a batch that needs credit.
 
         Returns:
-            False when the peer had no credit left for it: it does not keep to the protocol.
+            False if the peer had no credit left for the batch, which violates the protocol.
         """
         within = self.messages_received < self._messages_granted and self.bytes_received < self._bytes_granted
         self.messages_received += messages
@@ -125,12 +126,12 @@ class GrantWindow:
         return within
 
     def on_consumed(self, messages: int, bytes_: int) -> tuple[int, int] | None:
-        """Count what handlers have finished with.
+        """Count the messages and bytes that handlers have finished with.
 
         Returns:
-            New totals to send in a CREDIT when one of `steps` parts of a window of either has been consumed since the
-            last, else None. More often than at half would cost a frame for every few messages; less often would let
-            the sender run dry.
+            The new totals for a CREDIT, if one step of either window has been consumed since the last grant; else None.
+            The default step is half a window. Smaller steps cost a frame for every few messages, and larger ones would
+            let the sender run out of credit.
         """
         self.messages_consumed += messages
         self._bytes_consumed += bytes_

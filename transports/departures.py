@@ -1,18 +1,21 @@
-"""Drains the send queues of a connection: batching, credit and back-pressure. `outbox.py` fills the queues.
+"""The draining of a connection's send queues: batching, credit and back-pressure.
 
-Envelopes queue in a list that becomes one batch. The first of an idle period leaves at once; those that follow within
-the same pass of the event loop leave together at its end, or earlier when they fill a batch (or, of answers, a share of
-what the last pass has made). An idle period begins with the first pass that has sent nothing. The point is the cost of
-a message: one `send` on a ZeroMQ socket costs about 2 us, an append here 0.3 us, and the first message of a burst still
-leaves without delay.
+`fdn.transports.outbox` fills the queues. They drain in this order: credit-exempt batches; a chunk of a large message,
+when it is due; then ranked and ordinary batches, while credit lasts. Ordinary envelopes collect in the *open* batch,
+which is *sealed* when it is full.
 
-To learn that a pass was idle costs a pass. So the first call or answer since something came in (`_turn`) leaves without
-that: it may well be a lone one. Only a further message schedules the end of the pass.
+A *pass* is one iteration of the event loop. An idle period begins with the first pass that has sent nothing. The first
+envelope of an idle period leaves at once. Further envelopes of the same pass leave together at its end, or earlier when
+they fill a batch. Replies also leave early once they reach a share of the previous pass's messages. Batching pays
+because one `send` on a ZeroMQ socket costs about 2 us, and an append here 0.3 us.
 
-Large messages go in pieces (`fdn.transports.bulk`), which take turns with the small ones: after a piece, as many octets
-of those may pass.
+Detecting an idle pass costs one more pass. The first call or reply after a socket read (`_turn`) is often the only one,
+so it leaves without that detection. Only a further message schedules the end of the pass.
 
-A batch is encoded when it leaves and not before: only then is it known how much of each deadline is left.
+Large messages leave in chunks (`fdn.transports.bulk`), which alternate with small messages. After each chunk, the same
+number of bytes of small messages may pass.
+
+A batch is encoded only when it leaves, because only then is the remaining time of each deadline known.
 """
 
 import abc
@@ -50,12 +53,12 @@ _SENT = int(Kind.SENT)
 _EXPIRED = "its deadline has passed in the send queue"
 _CLOCK_S = 0.005  # between two clock stamps, for a peer that measures the age of messages
 
-# Each quarter of the answers of one pass leaves as its own batch, if it has at least this many. Otherwise a caller with
+# Each quarter of the replies of one pass leaves as its own batch, if it has at least this many. Otherwise a caller with
 # 256 open calls would idle until all are done, and this node would then idle until the next 256 arrive. A batch costs
 # about 40 us in transit.
 _SHARE_LEAST = 32
 
-_MOMENT_S = 0.001  # after which a message is the first again, though nothing came in
+_MOMENT_S = 0.001  # after this time a message leaves at once again, even without a socket read in between
 
 
 class QueuedBatch:
@@ -65,15 +68,15 @@ class QueuedBatch:
 
     def __init__(self) -> None:
         self.envelopes: list[Envelope] = []
-        self.runs: list[Envelope] = []  # those of them that may hold several messages
+        self.runs: list[Envelope] = []  # the RUN envelopes among them, which may hold several messages each
         self.size = 0  # estimated bytes
-        self.attachments: Sequence[Buffer] = ()  # of the one envelope, if it has any
-        self.joined = 0  # the size at which it is full, if it holds payloads that are larger than a usual batch
+        self.attachments: Sequence[Buffer] = ()  # set only for a batch of one envelope
+        self.joined = 0  # the raised size limit of a batch with payloads larger than a usual batch; else 0
         self.timed: list[tuple[Envelope, float, OnExpired | None]] = []
 
     @property
     def messages(self) -> int:
-        """How many there are."""
+        """The number of messages, counting each message of a run."""
         count = len(self.envelopes)
         for run in self.runs:
             count += len(run.body) - 1
@@ -83,7 +86,7 @@ class QueuedBatch:
 class Departures(abc.ABC):
     """The queues of an `Outbox`, and their draining under credit and back-pressure.
 
-    It is a base class, so that a message pays for no second object.
+    It is a base class of `Outbox` and not a member, so that sending a message touches only one object.
     """
 
     # The hot attributes. A transport adds its own, and an instance dict with more than 30 attributes is slow.
@@ -116,18 +119,20 @@ class Departures(abc.ABC):
         self._limits = limits
         self._batch_messages_max = min(limits.batch_messages_max, limits.outbox_messages_max)
         self._batch_bytes_max = min(limits.batch_bytes_max, limits.outbox_bytes_max)
-        self._slow_at = self._batch_bytes_max  # bytes from which `send` looks twice; 0 while transfers are under way
+        # the batch size at which `send` takes the slow path; 0 while transfers are open
+        self._slow_at = self._batch_bytes_max
         self._open = QueuedBatch()  # still taking envelopes
-        self._run = CLOSED_RUN  # CASTs that are the last envelope of the open batch, in whose size they are not counted
-        self._sealed: deque[QueuedBatch] = deque()  # full, waiting
-        self._exempt: deque[QueuedBatch] = deque()  # the last one is still taking envelopes
+        self._run = CLOSED_RUN  # the CASTs in the last envelope of the open batch; that batch's `size` omits them
+        self._sealed: deque[QueuedBatch] = deque()  # full batches that wait
+        # batches that need no credit; the last one is still taking envelopes
+        self._exempt: deque[QueuedBatch] = deque()
         self._ranked: RankedQueue | None = None  # made when first used
         self._transfers = Bulk(limits)
-        self._bulk: Bulk | None = None  # exists only while transfers are open
-        self._bulk_timer: asyncio.TimerHandle | None = None  # for the pace
-        self._n_sealed = self._n_departed = 0  # batches that were sealed, and those of them that have left
+        self._bulk: Bulk | None = None  # `_transfers` while a transfer is open, else None
+        self._bulk_timer: asyncio.TimerHandle | None = None  # wakes the sender when pacing allows the next chunk
+        self._n_sealed = self._n_departed = 0  # batches that were sealed, and sealed batches that have left
         self._window = SendWindow()
-        self._waiters: dict[asyncio.Future[None], None] = {}  # the first to wait is the first to go on
+        self._waiters: dict[asyncio.Future[None], None] = {}  # senders that wait for capacity; they wake in FIFO order
         self._departures: dict[asyncio.Future[None], Callable[[], bool]] = {}  # see `_tell_departure`
         self._writable = False
         self._flushing = False
@@ -137,25 +142,25 @@ class Departures(abc.ABC):
         self._linger_until: float | None = None  # set by `close`
         self._linger_timer: asyncio.TimerHandle | None = None
         self._packer: Packer | None = None  # if this connection compresses
-        self._attaches = False  # whether the peer takes attachments
+        self._attaches = False  # whether the peer accepts attachments
         self._lender: Lender | None = None  # set if the peer is on this host
-        self._chunks = False  # whether the peer takes chunks
-        self._clocks = False  # whether the peer takes clock stamps
-        self._runs = False  # whether the peer takes runs
+        self._chunks = False  # whether the peer accepts chunks
+        self._clocks = False  # whether the peer accepts clock stamps
+        self._runs = False  # whether the peer accepts runs
         self._clocked_at = 0.0
-        self._halved_from = 2  # attachments of a piece from which it costs `group_credit`
-        self._messages_queued = 0  # all but the open batch
+        self._halved_from = 2  # a chunk message with at least this many attachments costs `group_credit`
+        self._messages_queued = 0  # excludes the open batch
         self._bytes_queued = 0
         self._messages_sent = self._bytes_sent = self._batches_sent = 0
-        self._refused = 0  # transfers that the peer would not take
+        self._refused = 0  # transfers that the peer refused
         self._dropped = self._expired = self._unsendable = self._hwm_hits = self._credit_stalls = 0
         self._n_shed = 0
-        self._superseded = 0  # transfers and their followers
+        self._superseded = 0  # superseded transfers, and superseded messages that waited behind a transfer
         self._dropping = False
-        self._share = _SHARE_LEAST  # exempt envelopes that leave without waiting for the end of the pass
-        self._sent_before = 0  # messages, at the end of the pass before
+        self._share = _SHARE_LEAST  # this many exempt envelopes leave without waiting for the end of the pass
+        self._sent_before = 0  # `_messages_sent` at the end of the previous pass
         self._on_idle: Callable[[], None] | None = None
-        self._left_in = 0  # the turn in which a message left by itself
+        self._left_in = 0  # the value of `_turn` when a message last left alone
         self._left_at = 0.0
         self.on_dropped: Callable[[Envelope, str], None] = lambda envelope, reason: None
         self.receivers = PeerReceivers()
@@ -163,23 +168,23 @@ class Departures(abc.ABC):
 
     @abc.abstractmethod
     def _write(self, frame: bytes, attachments: Sequence[Buffer] = ()) -> bool:
-        """Hand one message to the network, which takes it in any case. Returns whether it would take another."""
+        """Hand one message to the network, which must accept it. Return whether the network would accept another."""
 
     @abc.abstractmethod
     def _after_transfer(self) -> None:
         """Queue the messages that waited for a transfer which has ended."""
 
     def _turn(self) -> int:
-        """The number of times that something came in; 0 if the transport does not count them."""
+        """Return a counter of the transport's socket reads; 0 if the transport does not count them."""
         return 0
 
     @abc.abstractmethod
     def _hush(self) -> None:
-        """From now on hand up neither events nor batches: the owner has closed the connection."""
+        """Stop delivering events and batches, because the owner has closed the connection."""
 
     @abc.abstractmethod
     def _shut(self) -> None:
-        """Release everything, and call `_end`. Idempotent."""
+        """Release all resources, and call `_end`. Idempotent."""
 
     def lend_by(self, lender: Lender) -> None:
         """See `Connection.lend_by`."""
@@ -193,11 +198,11 @@ class Departures(abc.ABC):
         return False
 
     def _gather(self, pieces: Sequence[bytes]) -> bytes:
-        """Return the frame that carries a batch which is given in pieces."""
+        """Return the frame that carries a batch which is given as fragments."""
         return b"".join(pieces)
 
     def _takes_whole(self, size: int) -> bool:
-        """Whether an attachment of this size can leave in one piece without holding up the connection."""
+        """Return whether an attachment of this size can leave unchunked without delaying the connection."""
         return False
 
     def grant_bulk(self, total: int) -> None:
@@ -228,7 +233,10 @@ class Departures(abc.ABC):
         self._copy_queued(can_change)
 
     def _copy_queued(self, is_due: Callable[[object], bool]) -> None:
-        """Copy queued attachments. A chunked call keeps its arguments, because the end of the call withdraws it."""
+        """Copy the queued attachments that `is_due` selects.
+
+        A chunked call keeps its arguments uncopied, because the end of the call withdraws its transfer.
+        """
         for holder in (*self._sealed, self._open, *(self._ranked or ())):
             if holder.attachments:
                 holder.attachments = owned(holder.attachments, is_due)
@@ -240,12 +248,13 @@ class Departures(abc.ABC):
                 parcel.attachments = owned(parcel.attachments, is_due)
 
     def _tell_departure(self, parcel: Parcel, has_left: Callable[[], bool]) -> None:
-        """Give the sender of a queued parcel a future for its departure, if that sender waits."""
+        """Give the sender of a queued parcel a future that completes when the parcel has left, if that sender waits."""
         if parcel.departures is not None and not self._ended and not has_left():
             parcel.departures.append(departure := self._loop.create_future())
             self._departures[departure] = has_left
 
     def _settle_departures(self) -> None:
+        """Complete the futures of the parcels that have left, or all futures if the connection has ended."""
         for departure, has_left in tuple(self._departures.items()):
             if departure.done() or self._ended or has_left():
                 del self._departures[departure]
@@ -287,7 +296,7 @@ class Departures(abc.ABC):
         return not self.full and (size <= self._limits.chunk_bytes or not self.bulk_full)
 
     async def wait_room(self, size: int = 0) -> None:
-        """See `Connection.wait_room`. The room is still there for a `send` before the next `await`."""
+        """See `Connection.wait_room`. The capacity remains for a `send` before the next `await`."""
         while not self.has_room(size) and not self._ended:
             waiter = self._loop.create_future()
             self._waiters[waiter] = None
@@ -302,7 +311,7 @@ class Departures(abc.ABC):
             return
         self._on_idle = callback
         if not self._pass_ends:
-            self._loop.call_soon(self._tell_idle)  # else the end of the pass will
+            self._loop.call_soon(self._tell_idle)  # otherwise `_end_pass` calls it
 
     def close(self, linger_s: float = 0.0) -> None:
         """See `Connection.close`."""
@@ -316,7 +325,7 @@ class Departures(abc.ABC):
             self._linger_timer = self._loop.call_later(linger_s, self._shut)
 
     def _stats(self, intake: Intake) -> ConnectionStats:
-        """The counters, with those of the receiving half."""
+        """Return the connection's counters, including those of its receiving half."""
         return ConnectionStats(
             messages_sent=self._messages_sent,
             bytes_sent=self._bytes_sent,
@@ -342,22 +351,22 @@ class Departures(abc.ABC):
 
     @property
     def _idle(self) -> bool:
-        """Whether nothing waits here."""
+        """Whether no batch is queued, and no chunk could leave now."""
         return not (self._open.envelopes or self._sealed or self._exempt or self._ranked) and not self._bulk_ready()
 
     def _spent(self) -> bool:
-        """Whether nothing waits here that could leave without a further grant."""
+        """Return whether nothing is queued that could leave without a further grant of credit."""
         if self._exempt or self._bulk_ready():
             return False
         return not (self._open.envelopes or self._sealed or self._ranked) or not self._window.open
 
     def _bulk_ready(self) -> bool:
-        """Whether a piece could leave now."""
+        """Return whether a chunk could leave now."""
         bulk = self._bulk
         return bulk is not None and self._window.open_for_bulk and bulk.ready(self._now(), self._n_departed)
 
     def _resume(self) -> None:
-        """The network takes frames again."""
+        """Resume sending, because the network accepts frames again."""
         if self._ended or self._writable:
             return
         self._writable = True
@@ -408,6 +417,11 @@ class Departures(abc.ABC):
             self._begin_pass()
 
     def _begin_pass(self, may_be_lone: bool = False) -> None:
+        """Flush the queues, and schedule `_end_pass` so that further messages of this loop pass are batched.
+
+        With `may_be_lone`, the first message after a socket read leaves without scheduling `_end_pass`. A message that
+        closely follows it waits for the end of the pass.
+        """
         if self._pass_ends or not may_be_lone or not self._follows():
             self._flush()
         if self._ended or self._pass_ends:
@@ -420,7 +434,7 @@ class Departures(abc.ABC):
         self._loop.call_soon(self._end_pass)
 
     def _follows(self) -> bool:
-        """Whether a message has left by itself just now, so that this one and others can leave together."""
+        """Return whether a message has just left alone, so that this one should be batched. If not, record this one."""
         turn, now = self._turn(), self._now()
         if turn and turn == self._left_in and now - self._left_at < _MOMENT_S:
             return True
@@ -428,6 +442,7 @@ class Departures(abc.ABC):
         return False
 
     def _end_pass(self) -> None:
+        """Flush this loop pass's messages, or begin an idle period if nothing waits and the pass sent few."""
         self._pass_ends = False
         if self._ended:
             return
@@ -454,7 +469,7 @@ class Departures(abc.ABC):
             callback()
 
     def _take_open(self) -> QueuedBatch:
-        """The open batch, to which nothing is added any more."""
+        """Close the open batch and return it. A new, empty batch takes its place."""
         if self._run is not CLOSED_RUN:
             self._end_run()
         batch, self._open = self._open, QueuedBatch()
@@ -465,7 +480,7 @@ class Departures(abc.ABC):
         self._run = CLOSED_RUN
 
     def _flush(self) -> None:
-        """Write what may leave. Not reentrant: an `on_expired` that calls `send` finds the loop below still running."""
+        """Write every message that may leave. A nested call, such as by an `on_expired` that sends, returns at once."""
         if self._flushing:
             return
         self._flushing = True
@@ -507,8 +522,9 @@ class Departures(abc.ABC):
         return batch
 
     def _depart(self, batch: QueuedBatch, needs_credit: bool) -> None:
+        """Encode a batch, write it to the network, and spend its credit."""
         envelopes = self._stamp(batch) if batch.timed else batch.envelopes
-        if not envelopes or self._ended:  # an `on_expired` may have closed us
+        if not envelopes or self._ended:  # an `on_expired` may have closed this connection
             return
         in_runs = 0
         for run in batch.runs:
@@ -527,11 +543,12 @@ class Departures(abc.ABC):
                 size = sum(map(len, pieces))
             else:
                 frame = encode_batch(envelopes)
-                size = len(frame)  # before it is packed: credit counts what the peer has to hold
+                size = len(frame)  # before compression, because credit counts the bytes that the peer must hold
         except LocalProtocolError:
             self._depart_singly(envelopes, needs_credit)
             return
-        if size > self._limits.frame_bytes_max:  # metas far larger than bodies
+        # the size estimate omits `meta`, which may be far larger than the bodies
+        if size > self._limits.frame_bytes_max:
             self._depart_singly(envelopes, needs_credit)
             return
         messages = len(envelopes) + in_runs
@@ -560,11 +577,11 @@ class Departures(abc.ABC):
             self._hwm_hits += 1
 
     def _is_turn_of(self, bulk: Bulk) -> bool:
-        """Whether a piece goes before the small messages that wait: every second turn, counted in octets."""
+        """Return whether a chunk goes next. Chunks and waiting small messages alternate, with equal shares of bytes."""
         return bulk.is_due or not (self._sealed or self._open.envelopes or self._ranked)
 
     def _depart_piece(self, bulk: Bulk) -> bool:
-        """Send one piece of a transfer, if one may leave."""
+        """Drop expired transfers, and send one chunk if one may leave. Return whether a chunk was sent."""
         now = self._now()
         for late in bulk.expire(now):
             self._expired += 1
@@ -601,7 +618,7 @@ class Departures(abc.ABC):
             self._go_on()
 
     def _depart_singly(self, envelopes: list[Envelope], needs_credit: bool) -> None:
-        """One envelope that cannot be sent must not take its neighbours with it."""
+        """Send each envelope of a failed batch alone, so that only the unsendable envelopes are dropped."""
         if len(envelopes) == 1:
             self._unsendable += 1
             logger.error(
@@ -616,7 +633,10 @@ class Departures(abc.ABC):
             self._depart(single, needs_credit)
 
     def _stamp(self, batch: QueuedBatch) -> list[Envelope]:
-        """Write what is left of each deadline; leave out, count and hand back what has none left."""
+        """Write the remaining time into each envelope with a deadline, and return the envelopes that have not expired.
+
+        Expired envelopes are counted, and passed to `on_dropped` and to their `on_expired`.
+        """
         now = self._now()
         expired: dict[int, tuple[Envelope, OnExpired | None]] = {}
         floor = math.floor

@@ -1,7 +1,8 @@
-"""Detours: a large message may bypass its connection, which then carries a small frame in its place.
+"""Detours: a large message may bypass its connection, which then carries a small placeholder frame.
 
-Staging (`shm/staging.py`) goes through shared memory, and stripes (`stripes.py`) are further TCP connections. Both keep
-the order of messages, so no layer above the transport sees them.
+There are two kinds. *Staging* (`fdn.transports.shm.staging`) passes the message through shared memory. *Stripes*
+(`fdn.transports.stripes`) are further TCP connections to the same listener. Both keep the order of messages, so no
+layer above the transport sees them. This module holds the constants and the accounting that both ends share.
 """
 
 from collections.abc import Sequence
@@ -24,21 +25,21 @@ __all__ = (
     "is_large",
 )
 
-# The first byte of such a frame, where a batch has the wire version.
+# The first byte of a detour's frame. A batch has the wire version in that place.
 DETOUR_MARKS: Final = frozenset(range(0x50, 0x55))
 STAGING_OFFER, STAGED, STRIPE_OFFER, STRIPE_JOIN, STRIPED = sorted(DETOUR_MARKS)
-WIDE: Final = b"\x01"  # ends a stripe offer after which every piece of a transfer costs `group_credit`
+WIDE: Final = b"\x01"  # the suffix of a stripe offer after which every chunk of a transfer costs `group_credit`
 DETOUR_BYTES_MIN: Final = 96 * 1024  # above a full batch of small messages
 STAGED_BATCH_BYTES_MAX: Final = 4 * 2**20  # a receiver with a lower frame limit declines staging
 
 
 def is_large(frame: bytes, attachments: Sequence[Buffer]) -> bool:
-    """Whether a message is worth a detour."""
+    """Return whether a message is large enough for a detour."""
     return len(frame) + sum(map(len, attachments)) >= DETOUR_BYTES_MIN
 
 
 def group_credit(size: int) -> int:
-    """Return the bytes of credit that a staged group of transfers costs, or a piece on wide stripes.
+    """Return the bytes of credit that a staged group of transfers costs, or a chunk on wide stripes.
 
     The bulk window bounds their memory. At their full size, too few would be in flight, and the sender would idle.
     """

@@ -1,4 +1,4 @@
-"""Endpoints: parsing, printing, and the base-port rule that derives the four of a node from one.
+"""Endpoints: parsing, printing, and the rule that derives a node's four channel endpoints from its base endpoint.
 
 Wire format: `docs/spec/0001-wire.md`, section 3.
 """
@@ -35,10 +35,10 @@ class Endpoint:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Read an endpoint.
+        """Parse the text of an endpoint.
 
         Raises:
-            EndpointInvalid: It is not one; the message says what was expected.
+            EndpointInvalid: The text is no valid endpoint; the message says what was expected.
         """
         scheme, separator, rest = text.partition("://")
         if not separator or not rest:
@@ -62,10 +62,10 @@ class Endpoint:
         return f"tcp://[{self.host}]:{self.port}" if ":" in self.host else f"tcp://{self.host}:{self.port}"
 
     def for_channel(self, channel: Channel) -> "Endpoint":
-        """The endpoint of `channel` on a node whose base endpoint this is.
+        """Return the endpoint of `channel` on the node that has this base endpoint.
 
-        TCP adds the channel's offset to the port; port 0 stays 0, four ephemeral ports. The other schemes append
-        the channel's name.
+        TCP adds the channel's offset to the port. Port 0 stays 0, so each channel gets an ephemeral port. The other
+        schemes append the channel's name.
 
         Raises:
             EndpointInvalid: The port would pass 65535.
@@ -103,10 +103,10 @@ class Endpoint:
         return address is not None and address.is_loopback
 
     def check_dialable(self) -> None:
-        """Refuse what can be bound but not dialled.
+        """Raise an error if this endpoint can be bound but not dialled.
 
         Raises:
-            EndpointInvalid: A wildcard host, or port 0.
+            EndpointInvalid: The host is a wildcard, or the port is 0.
         """
         if self.is_wildcard:
             raise EndpointInvalid(str(self), "a wildcard can be bound but not dialled; give one address")

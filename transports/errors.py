@@ -32,7 +32,7 @@ __all__ = (
 
 
 class TransportError(Exception):
-    """The root of this tree."""
+    """The base class of all transport errors."""
 
 
 class LocalProtocolError(TransportError):
@@ -57,7 +57,7 @@ class OversizedEnvelope(LocalProtocolError):
 
 
 class SegmentUnavailable(TransportError):
-    """Shared memory cannot be had: there is none, it is full, or what a peer named is not there."""
+    """Shared memory is absent or full, or the segment that a peer named does not exist."""
 
 
 class NoSocket(TransportError):

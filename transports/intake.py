@@ -1,4 +1,4 @@
-"""The receiving half that listeners and connections of every transport share: decode, count, hand up."""
+"""The receiving half of every listener and connection: it decodes frames, counts them, and delivers batches."""
 
 import logging
 from collections.abc import Sequence
@@ -24,14 +24,14 @@ _PLAIN_REQ = "its first frame is empty, as from a plain REQ socket; connect such
 
 
 class Intake:
-    """Turns frames into batches. What is not one is counted and dropped, whatever a peer sends; nothing is raised.
+    """Turns received frames into batches. Invalid input is counted and dropped, and never raises.
 
     Args:
         where: The endpoint, for the log.
-        receive: Gets every batch.
-        limits: For `attachments_max` and `frame_bytes_max`.
-        with_parcels: Whether envelopes are given the attachments that they name, and batches may be packed. The
-            library's own control traffic uses neither.
+        receive: Called with every batch.
+        limits: Provides `attachments_max`, `envelopes_max` and `frame_bytes_max`.
+        with_parcels: Whether envelopes get the attachments that they name, and batches may be compressed. The library's
+            own control traffic uses neither.
     """
 
     def __init__(self, where: str, receive: Receive, limits: Limits, with_parcels: bool = True) -> None:
@@ -55,14 +55,15 @@ class Intake:
         key: bytes | None = None,
         halved_from: int = 0,
     ) -> None:
-        """Decode one message and hand it up.
+        """Decode one ZeroMQ message, and pass its batch to `receive`.
 
         Args:
-            source: Routing id, empty on a dialled connection.
+            source: The routing id; empty on a dialled connection.
             frame: The batch frame.
-            attachments: Frames behind it.
+            attachments: The frames that follow the batch frame.
             key: The peer's public key.
-            halved_from: Attachments from which a piece of a transfer costs `group_credit`; 0 if none does.
+            halved_from: A chunk message with at least this many attachments costs `group_credit`. 0 means that none
+                does.
         """
         size = len(frame)
         if size > self._frame_bytes_max:
@@ -71,7 +72,7 @@ class Intake:
         try:
             if size and frame[0] == PACKED and self._with_parcels:
                 frame = unpack(frame)
-                size = len(frame)  # credit counts what has to be held
+                size = len(frame)  # credit counts the uncompressed bytes, which this node must hold
         except RemoteProtocolError as error:
             self._drop(str(error))
             return
@@ -123,7 +124,7 @@ class Intake:
         self.receive(Batch(source, envelopes, size + weighs, attachments, key, weighs > 0, in_runs))
 
     def _drop(self, reason: str) -> None:
-        # One line for the first and then for each doubling: a hostile peer must not be able to fill a disk.
+        # Log the 1st, 2nd, 4th, 8th... drop only: a hostile peer must not be able to fill a disk.
         self.malformed += 1
         if self.malformed & (self.malformed - 1) == 0:
             logger.warning(

@@ -30,7 +30,7 @@ class Keys(Protocol):
         """Return why a peer with this key may not connect; empty if it may."""
 
     def listeners(self, peer: str) -> Sequence[bytes]:
-        """The keys under which a peer may listen, the likeliest first; of every node if `peer` is empty."""
+        """Return the keys under which a peer may listen, the likeliest first; those of all nodes if `peer` is empty."""
 
     def on_refused(self, endpoint: str, who: str, reason: str) -> None:
         """Report that one of this node's listeners refused a peer.

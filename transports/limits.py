@@ -8,7 +8,7 @@ __all__ = ("FRAME_SLACK_BYTES", "Limits")
 KIB = 1024
 MIB = 1024 * KIB
 
-# What `frame_bytes_max` keeps free for everything but the body: version, array, address, ids and meta
+# The bytes of `frame_bytes_max` that are reserved for everything but the body: version, array, address, ids and meta
 # (64 KiB at most, docs/spec/0001-wire.md section 7).
 FRAME_SLACK_BYTES = 128 * KIB
 
@@ -18,73 +18,74 @@ _MAY_BE_NONE = ("spin_s", "io_nice")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Limits:
-    """The bounds of one transport. The defaults carry the budgets of DESIGN.md section 7 on two cores.
+    """The limits of one transport. The defaults meet the budgets of DESIGN.md section 7 on two cores.
 
     Attributes:
-        frame_bytes_max: Largest frame accepted; libzmq drops the connection of a peer that announces more. Must be
-            the same on every node, or the larger sender loses its links. Raising it lets one peer hold more memory.
-        batch_bytes_max: A batch is closed when its estimated size reaches this. Larger batches cost less a message
-            and delay what waits behind them.
+        frame_bytes_max: The largest frame accepted; libzmq drops the connection of a peer that announces more. It must
+            be the same on every node, or the larger sender loses its links. Raising it lets one peer hold more memory.
+        batch_bytes_max: A batch is closed when its estimated size reaches this. Larger batches cost less per message,
+            and delay the messages behind them.
         batch_messages_max: A batch is closed at this many envelopes; at most 65 535, the array16 of the wire.
-        outbox_messages_max: Envelopes waiting in one connection before it is `full`. Counted when a batch closes, so a
-            connection may hold one batch more.
-        outbox_bytes_max: Bytes waiting in one connection before it is `full`. One envelope larger than this still
-            passes when nothing else waits.
-        exempt_bytes_max: Bytes waiting in one connection past which even what needs no credit (replies, handshakes,
-            core messages) is dropped and counted: the peer asks without reading the answers.
-        send_hwm: Batches (ZeroMQ messages) that libzmq may hold for one peer on the sending side. Small on purpose:
-            what waits in our own queue is coalesced, expires and is counted; what waits in libzmq does none of that.
-            Measured one way, 100 B, two processes: 8 to 256 carry the same; 64 leaves room for batches of one.
-        answers_hwm: Batches (each a ZeroMQ message) that a listener may have under way to one dialler that has no
-            listener of its own; one answer each while it is quiet, up to 16 KiB of them when it is busy. Below the
-            calls that a client has in flight, answers are refused; above, a client that does not read holds that much
-            of our memory.
-        answers_bytes_max: Octets of large answers that may wait for one such dialler. Past it further ones are refused.
-            Only where the system tells how much it has taken (Linux, not for ipc).
-        drain_messages_max: Batches read from one socket in one turn, before other sockets and callbacks have theirs.
+        outbox_messages_max: Envelopes in one connection's send queue before it is `full`. They are counted when a batch
+            closes, so a connection may hold one batch more.
+        outbox_bytes_max: Bytes in one connection's send queue before it is `full`. One larger envelope still passes
+            when nothing else waits.
+        exempt_bytes_max: Queued bytes of one connection past which even credit-exempt messages (replies, handshakes,
+            core messages) are dropped and counted. Such a peer sends requests without reading the replies.
+        send_hwm: Batches (ZeroMQ messages) that libzmq may hold for one peer on the sending side. It is small on
+            purpose: messages in fdn's send queue are coalesced, expire and are counted, and messages in libzmq are not.
+            Measured one way, 100 B, two processes: 8 to 256 give the same throughput; 64 allows for batches of one.
+        answers_hwm: Batches (ZeroMQ messages) of replies that a listener may have in flight to one dialler without a
+            listener of its own. A batch holds one reply while the dialler is quiet, and up to 16 KiB when it is busy.
+            If the limit is below a client's calls in flight, replies are refused. A higher limit lets a client that
+            does not read hold more memory.
+        answers_bytes_max: Bytes of large replies that may wait for one such dialler. Further replies are refused. It
+            applies only where the system reports acknowledged bytes (Linux, not for ipc).
+        drain_messages_max: Batches read from one socket in one turn, before other sockets and callbacks run.
         drain_s_max: Seconds that such a turn may take, handlers included.
-        spin_s: Seconds for which the data sockets are asked again and again after a message was sent or received,
-            before the loop may sleep; 0 for never. Spares two wake-ups in a round trip, and takes a core for as long.
-        heartbeat_interval_s: Seconds between ZMTP pings on an otherwise silent connection. A dialler of coordination
-            or gossip pings half as often, and waits one interval less for the answer.
-        heartbeat_timeout_s: Seconds without any answer after which a coordination or gossip connection is dropped.
-        heartbeat_stalled_s: Seconds without any answer after which a data or events connection is dropped. libzmq stops
-            reading, pongs too, while a receiver whose user code is wedged has a full queue; this must exceed the
-            longest such stall that is to be survived.
-        gossip_slowness: Multiplies the times of a gossip dialler's pings. The failure detector watches its peer too.
+        spin_s: Seconds of busy polling on the data sockets after a message was sent or received, before the loop may
+            sleep; 0 for never. It saves two wake-ups in a round trip, and occupies a core meanwhile.
+        heartbeat_interval_s: Seconds between ZMTP pings on an otherwise silent connection. A dialler of coordination or
+            gossip pings half as often, and waits one interval less for the pong.
+        heartbeat_timeout_s: Seconds of silence after which a coordination or gossip connection is dropped.
+        heartbeat_stalled_s: Seconds of silence after which a data or events connection is dropped. libzmq stops
+            reading, pongs too, while a receiver whose user code is wedged has a full queue. This must exceed the
+            longest such stall that a connection should survive.
+        gossip_slowness: Multiplies the ping interval and timeouts of a gossip dialler. The failure detector watches its
+            peer too.
         connect_timeout_s: Seconds that a dial may wait for TCP to connect, name resolution included.
         handshake_timeout_s: Seconds that a peer may take for the ZMTP handshake once TCP is connected.
         introduction_s: Seconds that a peer connected to a listener may take to identify itself (see `Listener.admit`);
-            then its connection is closed. Infinite: no such limit.
+            then its connection is closed. Infinity sets no limit.
         strangers_max: Unidentified connections of one listener. Past it the oldest one is closed.
-        flood_per_s: Unexpected messages per second allowed on one connection (see `Listener.blame`); past it, it is
-            closed. libzmq reads what comes as fast as it can, into our memory.
+        flood_per_s: Unexpected messages per second allowed on one connection (see `Listener.blame`); past it, the
+            connection is closed. libzmq reads incoming data into memory as fast as it can.
         unread_bytes_max: Memory for received but unread data of all connections. Past it the connections that hold the
-            most are closed. Only where the system reports received octets (Linux, not for ipc).
-        envelopes_max: Envelopes in one batch that are taken. Three octets may be one, and cost a thousand times as much
-            here.
+            most are closed. It applies only where the system reports received bytes (Linux, not for ipc).
+        envelopes_max: Envelopes accepted in one batch. An envelope of three bytes may cost a thousand times as much
+            once it is decoded.
         attachments_max: Frames that may follow a batch.
-        io_nice: Nice value of the I/O threads, 0 to 19: how much they yield to others where processors are short. 0
-            leaves them alone.
-        chunk_bytes: Messages whose payload has a part larger than this go in pieces of this size. Larger pieces carry
-            more a second, and what is urgent waits for one. Measured: 256 KiB carries half of what 1 MiB does.
-        transfer_bytes_max: Largest message, in pieces.
-        transfers_active_max: Messages of one connection that are sent in pieces at once, taking turns.
+        io_nice: The nice value of the I/O threads, 0 to 19: how much they yield to other threads on a busy machine. 0
+            leaves them unchanged.
+        chunk_bytes: A message whose payload has a larger part is sent in chunks of this size. Larger chunks give more
+            throughput, but an urgent message waits for one chunk. Measured: 256 KiB gives half the throughput of 1 MiB.
+        transfer_bytes_max: The largest message that is sent in chunks.
+        transfers_active_max: Chunked transfers of one connection that are interleaved at once.
         transfers_max: Chunked transfers that one peer may have open to this node; past it they are refused.
         outbox_bulk_bytes_max: Bytes of large messages queued in one connection before further senders must wait. They
-            are not copied: it bounds what callers keep alive.
-        exempt_bulk_bytes_max: Bytes of large answers that may wait in one connection. Their senders never wait; past it
-            they are dropped and counted.
-        bulk_bytes_per_s: Pace of the pieces of one connection; below what the network carries, it leaves room between
-            them.
+            are not copied, so this bounds the memory that callers keep alive.
+        exempt_bulk_bytes_max: Bytes of large replies that may wait in one connection. Their senders never wait; past it
+            the replies are dropped and counted.
+        bulk_bytes_per_s: The pacing rate of one connection's chunks. A rate below the network's leaves gaps for other
+            messages.
         bulk_window_bytes: Bytes of large messages that one peer may begin before this node has consumed the earlier
-            ones; one more than this still passes. The memory that it may fill here, beside its credit.
+            ones. The last message may exceed the window. The peer may fill this much memory here, beside its credit.
         assembly_bytes_max: Bytes of unconsumed large messages from all peers together. Past it a message is refused,
-            and its sender told.
-        pooled_bytes_max: Memory of consumed messages that is kept for the next. It saves the page faults of new memory,
-            and is given back after some idle time.
-        sockets_max: Sockets of one ZeroMQ context. Three for each dialled connection (libzmq's default of 1023 ends at
-            80 peers); an empty slot costs 12 bytes.
+            and its sender is notified.
+        pooled_bytes_max: Memory of consumed messages that is kept for reuse. It saves the page faults of new memory,
+            and is freed after some idle time.
+        sockets_max: Sockets of one ZeroMQ context. Each dialled connection needs three, so libzmq's default of 1023
+            ends at 80 peers. An empty slot costs 12 bytes.
     """
 
     frame_bytes_max: int = 16 * MIB + FRAME_SLACK_BYTES

@@ -1,11 +1,12 @@
-"""The in-memory twin of the ZeroMQ transport: real bytes, real bounds, no sockets.
+"""The in-memory transport, for tests and simulations: real bytes and real limits, without sockets.
 
-It is a full twin and not a mock: batches are encoded and decoded, queues have the same bounds, dials are refused, ends
-are noticed. `MemoryNetwork.cut` and `heal` simulate network faults. With keys, it refuses every peer that ZeroMQ would
-refuse. Nothing is encrypted and no peer proves its key, because all peers are in one process.
+It implements the whole contract of the ZeroMQ transport, and is not a mock. Batches are encoded and decoded, queues
+have the same limits, dials are refused, and closed connections are noticed. `MemoryNetwork.cut` and `heal` simulate
+network faults. With keys, it refuses every peer that ZeroMQ would refuse. Nothing is encrypted and no peer proves its
+key, because all peers are in one process.
 
-A transport belongs to one loop; two transports on one network may run on different loops in different threads. Only
-what is posted from loop to loop is shared, and the table of listeners, which has a lock.
+A transport belongs to one loop; two transports on one network may run on different loops in different threads. They
+share only the callbacks that they post to each other, and the table of listeners, which has a lock.
 """
 
 import asyncio
@@ -59,7 +60,7 @@ class MemoryNetwork(Cables):
         self.wall: Callable[[], float] = time.time
         self.clients: dict[str, NetworkHost] = {}
         self.listeners: dict[str, MemoryListener] = {}
-        self.connections: dict[MemoryConnection, None] = {}  # those established, in this order
+        self.connections: dict[MemoryConnection, None] = {}  # the established connections, oldest first
         self._owners: dict[str, MemoryTransport] = {}  # the current or last listener of each endpoint
         self._names = itertools.count(1)
         self._sources = itertools.count(1)
@@ -67,11 +68,11 @@ class MemoryNetwork(Cables):
         _networks[next(_network_numbers)] = self
 
     def owner(self, endpoint: str) -> "MemoryTransport | None":
-        """The transport that listens there, or did last."""
+        """Return the transport that listens at `endpoint`, or that listened there last."""
         return self._owners.get(endpoint)
 
     def bind(self, endpoint: str, listener: "MemoryListener", owner: "MemoryTransport") -> str:
-        """Enter a listener under `endpoint`, or under a new name when that ends in `:0`. Returns the name."""
+        """Register a listener under `endpoint`, or under a new name if that ends in `:0`. Return the name."""
         with self.lock:
             if endpoint.endswith(":0"):
                 endpoint = f"{endpoint[:-1]}{next(self._names)}"
@@ -82,7 +83,7 @@ class MemoryNetwork(Cables):
         return endpoint
 
     def new_source(self) -> bytes:
-        """A routing id in the form that a ROUTER gives: a zero octet and 32 bits."""
+        """Return a new routing id in the form that a ROUTER assigns: a zero byte and 32 bits."""
         return b"\0" + next(self._sources).to_bytes(4, "big")
 
 
@@ -166,19 +167,19 @@ class MemoryListener:
         return SendOutcome.SENT
 
     def on_frame(self, source: bytes, frame: bytes, attachments: Sequence[memoryview] = ()) -> None:
-        """A message arrived."""
+        """Receive a message from a dialler, and signal to the dialler that it was read."""
         link = self.links.get(source)
         if link is not None:
             self._intake.take(source, frame, attachments, link.key)
             link.cable.down.signal(link.on_read)
 
     def on_read(self, source: bytes) -> None:
-        """The other end has read one of our frames."""
+        """Note that the dialler has read one frame."""
         if source in self._under_way:
             self._under_way[source] -= 1
 
     def forget(self, source: bytes) -> None:
-        """The other end is gone."""
+        """Forget a dialler whose connection has ended."""
         self.links.pop(source, None)
         self._under_way.pop(source, None)
 
@@ -210,7 +211,7 @@ class MemoryConnection(Outbox):
         self._listener: MemoryListener | None = None
         self._source = b""
         self._under_way = 0  # frames that the listener has not read
-        self.cable: Cable  # from the connection on
+        self.cable: Cable  # set once the connection is established
         self._timer: asyncio.TimerHandle | None = None
         transport.network.post(transport, self._connect)
 
@@ -221,7 +222,7 @@ class MemoryConnection(Outbox):
 
     @property
     def backoff_s(self) -> float:
-        """See `Connection.backoff_s`. Over a cut cable, the twin retries once a second."""
+        """See `Connection.backoff_s`. Over a cut cable, it reports one retransmission a second."""
         return 1.0 if self._listener is not None and self.cable.is_cut else 0.0
 
     def stats(self) -> ConnectionStats:
@@ -229,20 +230,20 @@ class MemoryConnection(Outbox):
         return self._stats(self._intake)
 
     def on_frame(self, frame: bytes, attachments: Sequence[memoryview] = ()) -> None:
-        """A message arrived from the listener."""
+        """Receive a message from the listener, and signal to the listener that it was read."""
         if not self._ended and self._listener is not None:
             self.cable.up.signal(self._listener.on_read, self._source)
             keys = self._listener.transport.keys
             self._intake.take(b"", frame, attachments, None if keys is None else keys.public)
 
     def on_read(self) -> None:
-        """The listener has read one of our frames."""
+        """Note that the listener has read one frame, and resume sending below the high-water mark."""
         self._under_way -= 1
         if self._under_way < self._hwm and not self._ended:
             self._resume()
 
     def on_cable(self) -> None:
-        """The listener has closed."""
+        """End the connection, because the listener has closed."""
         self._finish(EventKind.CLOSED, "closed by the peer")
 
     @property
@@ -324,11 +325,12 @@ class MemoryTransport:
     """See `fdn.transports.transport.Transport`.
 
     Args:
-        network: What it is plugged into.
-        loop: Every call and callback belongs to it and its thread. Any kind of asyncio loop, a virtual clock too.
-        limits: Bounds, as for the ZeroMQ transport.
+        network: The simulated network that the transport joins.
+        loop: The loop on whose thread every call and callback runs. Any asyncio loop works, also one with a virtual
+            clock.
+        limits: The limits, as for the ZeroMQ transport.
         keys: If given, only a peer with an authorised key can connect.
-        host: The machine that it runs on.
+        host: The simulated machine that the transport runs on.
     """
 
     def __init__(
@@ -344,7 +346,7 @@ class MemoryTransport:
         self.keys = keys
         self.loop = loop
         self.limits = limits or Limits()
-        self.endpoints: set[str] = set()  # all that it has listened on
+        self.endpoints: set[str] = set()  # every endpoint that it has listened on
         self.connections: dict[MemoryConnection, None] = {}
         self.listeners: dict[MemoryListener, None] = {}
         self._closed = False
@@ -404,8 +406,8 @@ def _copied(attachments: Sequence[Buffer]) -> Sequence[memoryview]:
 
 
 def _ignore_event(event: ConnectionEvent) -> None:
-    """No event follows `close`."""
+    """Discard an event that follows `close`."""
 
 
 def _ignore_batch(batch: Batch) -> None:
-    """Nothing is handed up after `close`."""
+    """Discard a batch that follows `close`."""

@@ -28,7 +28,7 @@ class DiskExecutor(concurrent.futures.Executor):
 
     Attributes:
         finished: The number of finished jobs, for a watchdog. A simulated disk counts the jobs that it runs itself.
-        is_busy: Whether a job is under way.
+        is_busy: Whether a job is running.
     """
 
     finished = 0

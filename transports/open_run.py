@@ -1,7 +1,7 @@
 """A run that is still being filled: CASTs to one address that will leave as one envelope.
 
-A frequent sender appends to the run directly, which is cheaper than going through the connection. The budget for a
-whole cast is a third of a microsecond.
+`fdn.transports.wire.runs` has the format. A frequent sender appends to the run directly, which is cheaper than going
+through the connection. The budget for a whole cast is a third of a microsecond.
 """
 
 import itertools
@@ -10,20 +10,21 @@ from typing import Any, Final
 
 __all__ = ("BODY_HEADER_BYTES", "CLOSED_RUN", "OpenRun")
 
-BODY_HEADER_BYTES: Final = 5  # of a body, at most
+BODY_HEADER_BYTES: Final = 5  # the largest MessagePack header of a body
 
 
 class OpenRun:
-    """One run, until anything else is sent on its connection, or it leaves.
+    """One run. It accepts bodies until it is full, another message is sent on its connection, or its batch leaves.
 
     Args:
         to: The address.
-        room: Estimated bytes that it may take.
-        messages_max: How many it may hold.
+        room: The estimated bytes that the run may take.
+        messages_max: The number of bodies that the run may hold.
 
     Attributes:
-        bodies: What it holds.
-        messages_max: May be lowered.
+        bodies: The bodies of the casts.
+        room: The estimated bytes that are still free.
+        messages_max: The limit on bodies, which a sender may lower.
     """
 
     __slots__ = ("_bytes_max", "bodies", "messages_max", "room", "to")
@@ -35,7 +36,7 @@ class OpenRun:
         self.room = self._bytes_max = room
 
     def add(self, body: Any) -> bool:
-        """Take one more, if there is room."""
+        """Append a body if it fits. Return whether it was appended."""
         room = self.room - BODY_HEADER_BYTES if body is None else self.room - len(body) - BODY_HEADER_BYTES
         if room <= 0 or len(self.bodies) >= self.messages_max:
             return False
@@ -44,7 +45,7 @@ class OpenRun:
         return True
 
     def fill(self, bodies: Iterator[Sized], longest: int) -> None:
-        """Take as many bodies as surely fit, if none has more than `longest` bytes."""
+        """Append as many bodies as are certain to fit, given that none has more than `longest` bytes."""
         count = min(self.messages_max - len(self.bodies), (self.room - 1) // (longest + BODY_HEADER_BYTES))
         if count > 0:
             taken = [*itertools.islice(bodies, count)]
@@ -52,13 +53,13 @@ class OpenRun:
             self.bodies += taken
 
     def close(self) -> int:
-        """Take no more. Returns the estimated bytes of what it holds."""
+        """Accept no further body. Return the estimated bytes of the run."""
         size, self.room = self.size, 0
         return size
 
     @property
     def size(self) -> int:
-        """Estimated bytes of what it holds, until it is closed."""
+        """The estimated bytes of the bodies. It is valid only until `close`."""
         return self._bytes_max - self.room
 
 

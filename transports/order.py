@@ -4,7 +4,8 @@ Small messages pass between the chunks of a large one, unless they share an *ord
 service, an event's subscriptions, a stream, and a partition key. A call waits for the earlier casts to its service, but
 no later message waits for that call. Each priority has its own order.
 
-Each key has a FIFO line, and a message may leave when it is first in all its lines. Pure: no clock, no socket.
+Each key has a FIFO queue, and a message may leave when it is first in all its queues. A small message that has to wait
+is a *follower*. Pure: no clock, no socket.
 """
 
 from collections import OrderedDict
@@ -62,12 +63,12 @@ def order_keys(envelope: Envelope, rank: SendRank | None, receivers: PeerReceive
 
 
 class Ordered:
-    """A queued message that has a place in the order.
+    """A queued message that takes part in the per-key order.
 
     Attributes:
-        keys: The lines that it stands in.
-        deadline_at: Loop time after which it is given up, or 0.0.
-        size: Its octets, as its queue counts them.
+        keys: The order keys in whose queues the message waits.
+        deadline_at: The loop time after which the message is dropped, or 0.0.
+        size: Its bytes, as its send queue counts them.
         name: The address and the `latest` name under which a newer message replaces it, or None.
     """
 
@@ -98,13 +99,13 @@ class HeldMessage(Ordered):
 
 
 class SendOrder:
-    """The lines of one connection. A line exists only while a large message holds it up."""
+    """The per-key queues of one connection. A queue exists only while a large message blocks its key."""
 
     def __init__(self) -> None:
         self._lines: dict[Hashable, OrderedDict[Ordered, None]] = {}
         self._followers: dict[HeldMessage, None] = {}
         self._named: dict[tuple[str, str], Ordered] = {}
-        self._calls: set[Ordered] = set()  # those that still stand in the line of their service
+        self._calls: set[Ordered] = set()  # the calls that still wait in the queue of their service
         self._released: list[HeldMessage] = []
 
     def __bool__(self) -> bool:
@@ -120,7 +121,7 @@ class SendOrder:
         return not self._lines.keys().isdisjoint(keys)
 
     def add(self, message: Ordered) -> None:
-        """Put a message at the end of its lines."""
+        """Append a message to the queue of each of its keys."""
         for key in message.keys:
             self._lines.setdefault(key, OrderedDict())[message] = None
         if message.name is not None:
@@ -141,7 +142,7 @@ class SendOrder:
         return all(first is message for first in firsts)
 
     def remove(self, message: Ordered) -> None:
-        """Take out a message that has left or was given up. `take_released` then has the followers that this frees."""
+        """Remove a message that has left or was dropped. `take_released` then returns the followers that it blocked."""
         self._leave(message)
         self._advance(list(message.keys))
 
@@ -151,6 +152,10 @@ class SendOrder:
         return released
 
     def _advance(self, keys: list[Hashable]) -> None:
+        """Release the followers that are first in all their queues, beginning with the queues of `keys`.
+
+        A call that reaches the front of its service's queue leaves that queue, so that it blocks no later message.
+        """
         while keys:
             key = keys.pop()
             if key not in self._lines:

@@ -1,10 +1,10 @@
-"""The coalescing queue in front of a connection, shared by every transport.
+"""The coalescing send queue of a connection, shared by every transport.
 
-This module chooses each message's form and queue: a run, a batch, attachments or a transfer. `departures.py` drains
-the queues.
+This module chooses each message's queue and form: a run of casts, a place in a batch, separate attachment frames, or a
+chunked transfer. `fdn.transports.departures` drains the queues.
 
-Two queues: `send` needs credit, `send_exempt` does not and goes ahead, also while the other waits for credit.
-They never share a batch, so that the first envelope of a batch tells the receiver whether it counts.
+`send` needs credit. `send_exempt` needs none, and its messages go first, also while other messages wait for credit. The
+two never share a batch, so the first envelope of a batch shows the receiver whether the batch costs credit.
 """
 
 import functools
@@ -30,24 +30,24 @@ __all__ = ("OnExpired", "Outbox")
 
 logger = logging.getLogger("transports.outbox")
 
-# What an envelope weighs beside its body, for the bounds only: array, kind, id, deadline and a usual address.
-# Credit counts the bytes really sent.
+# The estimated bytes of an envelope without its body: array, kind, id, deadline and a usual address. Only the queue's
+# limits use the estimate. Credit counts the bytes really sent.
 _ENVELOPE_BYTES = 48
 _CAST = int(Kind.CAST)
 _RUN = int(Kind.RUN)
 
-# Payloads up to this size are copied into a shared batch, which may grow to a multiple of the usual size. A separate
-# frame for each would cost both ends as much as all its octets.
+# Payloads up to this size are copied into a shared batch, which may grow to `_JOINED_TIMES` the usual size. A separate
+# frame for each would cost both ends as much as all its bytes.
 _JOINED_BYTES_MAX = 256 * 1024 - 1
 _JOINED_TIMES = 8
 _STAGED_TIMES = 7  # factor on both limits in shared memory, so that three bodies of 1 MiB share one wake-up
 
 
 class Outbox(Departures):
-    """The sending half of a `Connection`; a transport derives from it and adds `_write`.
+    """The sending half of a `Connection`. A transport derives from it, and implements `_write`, `_hush` and `_shut`.
 
-    The transport calls `_resume` when its queue takes frames again (and first when it does so at all), and
-    `_end` when the connection is over. Closing belongs here too, because what waits here may linger.
+    The transport calls `_resume` whenever the network starts to accept frames, including the first time. It calls
+    `_end` when the connection is over. This class also handles closing, because queued messages may linger.
     """
 
     def send(self, envelope: Envelope, deadline_at: float = 0.0, on_expired: OnExpired | None = None) -> None:
@@ -86,7 +86,7 @@ class Outbox(Departures):
         batch = self._open
         if batch.joined and run is CLOSED_RUN and self._bulk is None and type(body) is bytes and self._deferred:
             size = batch.size + len(body) + _ENVELOPE_BYTES
-            if size < batch.joined and self._batch_bytes_max <= len(body) <= _JOINED_BYTES_MAX:  # `_join`, shortened
+            if size < batch.joined and self._batch_bytes_max <= len(body) <= _JOINED_BYTES_MAX:  # an inlined `_join`
                 batch.envelopes.append(Envelope(_CAST, to, 0, 0, None, body))
                 batch.size = size
                 return CLOSED_RUN
@@ -148,7 +148,7 @@ class Outbox(Departures):
             self._exempt.append(batch)
         batch.envelopes.append(envelope)
         batch.size += size
-        if attachments:  # it is alone, because of its size
+        if attachments:  # its size has given the envelope a batch of its own
             batch.attachments = attachments
         self._messages_queued += 1  # `_count`, inlined for every reply
         self._bytes_queued += size
@@ -211,8 +211,9 @@ class Outbox(Departures):
             self._begin_pass()
 
     def _drop_exempt(self, envelope: Envelope) -> None:
-        """Drop a credit-exempt message past the limit. Its sender never waits, and the peer is not reading
-        its answers.
+        """Drop a credit-exempt message past the limit.
+
+        Its sender never waits, and the peer is not reading its replies.
         """
         self._dropped += 1
         if not self._dropping:
@@ -226,10 +227,10 @@ class Outbox(Departures):
     def _send_slowly(
         self, envelope: Envelope, deadline_at: float, on_expired: OnExpired | None, rank: SendRank | None = None
     ) -> None:
-        """Queue an envelope that has a rank, fills its batch, goes in pieces, or waits behind a transfer.
+        """Queue an envelope that has a rank, fills its batch, needs chunking, or waits behind a transfer.
 
-        Borrowed memory is copied on its way into the socket or shared memory, or else before it waits here. Only a
-        transfer may wait without a copy: that of a call, or of a sender that waits for its departure.
+        Borrowed memory is copied as it enters the socket or shared memory, or else before it waits in a queue. Only a
+        transfer may wait uncopied, and only if it is a call, or its sender waits for its departure.
         """
         body = envelope.body
         if type(body) is not Parcel or (body.departures is None and not has_borrowed(body)):
@@ -249,11 +250,13 @@ class Outbox(Departures):
             snapshot(body)
             self._queue(envelope, deadline_at, on_expired, rank)
             number = self._n_sealed
-            self._tell_departure(body, lambda: self._n_departed >= number)  # its next message may need no copy
+            # once it has left, the sender's next message may need no copy
+            self._tell_departure(body, lambda: self._n_departed >= number)
 
     def _queue(
         self, envelope: Envelope, deadline_at: float, on_expired: OnExpired | None, rank: SendRank | None
     ) -> None:
+        """Queue an envelope as a transfer, as a follower behind a transfer with the same order key, or in a batch."""
         body = envelope.body
         size = _ENVELOPE_BYTES if body is None else len(body) + _ENVELOPE_BYTES
         if self._bulk is not None and rank is not None and rank[1]:
@@ -262,7 +265,7 @@ class Outbox(Departures):
             return
         order = self._transfers.order
         if order and order.holds_up(keys := order_keys(envelope, rank, self.receivers)):
-            self._fit(envelope, size)  # raises while the sender can still be told
+            self._fit(envelope, size)  # raises now, while the error can still reach the sender
             order.add(HeldMessage(envelope, size, keys, deadline_at, on_expired, rank))
             self._count(1, size)
         else:
@@ -280,6 +283,7 @@ class Outbox(Departures):
     def _append(
         self, envelope: Envelope, size: int, deadline_at: float, on_expired: OnExpired | None, rank: SendRank | None
     ) -> None:
+        """Add an envelope to the priority queue if it has a rank, and otherwise to the open batch."""
         if rank is not None:
             attachments: Sequence[Buffer] = ()
             if size > self._batch_bytes_max:
@@ -306,7 +310,10 @@ class Outbox(Departures):
         is_answer: bool = False,
         rank: SendRank | None = None,
     ) -> bool:
-        """Let a message go in pieces, if it is one that does. False: nothing was done."""
+        """Queue a message as a chunked transfer if it needs one. Return False if the caller must queue it instead.
+
+        A credit-exempt message past `exempt_bulk_bytes_max` is dropped, and the result is True.
+        """
         body, limits = envelope.body, self._limits
         whole_bytes_max = limits.chunk_bytes
         if is_answer and envelope.kind == Kind.REPLY and self._is_short_of_exempt_room():
@@ -334,7 +341,10 @@ class Outbox(Departures):
         return True
 
     def _goes_in_pieces(self, parcel: Parcel, whole_bytes_max: int) -> bool:
-        """Whether a payload is a transfer. Its parts in shared memory travel as handles, and do not count."""
+        """Return whether a payload needs a chunked transfer.
+
+        Its parts in shared memory travel as handles, and do not count.
+        """
         if not self._chunks or not is_bulk(parcel, whole_bytes_max):
             return False
         if self._lender is None or len(parcel.body) > self._limits.body_bytes_max:
@@ -376,7 +386,8 @@ class Outbox(Departures):
         """Queue the messages that need not wait any longer, however the message ahead of them has ended."""
         self._end_run()
         if released := self._transfers.order.take_released():
-            was_flushing, self._flushing = self._flushing, True  # or the next transfer could pass these followers
+            # no flush meanwhile, or the next transfer could overtake these followers
+            was_flushing, self._flushing = self._flushing, True
             try:
                 for each in released:
                     self._messages_queued -= 1
@@ -393,7 +404,10 @@ class Outbox(Departures):
             self._wake()
 
     def _join(self, envelope: Envelope, size: int) -> tuple[Envelope, int] | None:
-        """Let a payload of some 100 KiB travel inside the open batch, if it is plain octets. None: nothing was done."""
+        """Prepare the open batch to carry a plain-bytes payload of some 100 KiB inside its frame.
+
+        Return the envelope to append and its size, or None if the payload does not qualify.
+        """
         body = envelope.body
         octets = body.only if type(body) is Parcel else body
         limits, scale = self._limits, _STAGED_TIMES if self._is_staging() else 1
@@ -409,7 +423,7 @@ class Outbox(Departures):
         return Envelope(envelope.kind, envelope.to, envelope.id, envelope.deadline_ms, envelope.meta, octets), size
 
     def _make_way(self, envelope: Envelope, size: int) -> tuple[Envelope, int]:
-        """Let a large envelope travel alone: behind others in one batch it might outgrow the frame."""
+        """Give a large envelope a batch of its own, because a shared batch might exceed the frame limit."""
         envelope, attachments, size = self._fit(envelope, size)
         if self._open.envelopes:
             self._seal()
@@ -417,8 +431,12 @@ class Outbox(Departures):
         return envelope, size
 
     def _fit(self, envelope: Envelope, size: int) -> tuple[Envelope, Sequence[Buffer], int]:
-        """The form in which a large envelope leaves: with its parts beside it, if the peer takes them so. And what it
-        weighs then.
+        """Return the wire form of a large envelope, its attachment frames, and its size in the queue.
+
+        Large parts become attachments if the peer accepts attachments, and are inlined otherwise.
+
+        Raises:
+            OversizedEnvelope: The body or a part does not fit into one frame.
         """
         body = envelope.body
         if type(body) is bytes and self._attaches and len(body) >= ATTACHED_BYTES_MIN:
@@ -435,7 +453,7 @@ class Outbox(Departures):
             parts, shared = as_handles(body.attachments)
             if shared:
                 body = Parcel(body.body, parts)
-                # At least so much that it still travels alone.
+                # Count at least a full batch, so that the envelope still travels alone.
                 size = max(self._batch_bytes_max, len(body) + weight(parts) + _ENVELOPE_BYTES)
         for part in (*body.attachments, body.body):
             self._check_fits(len(part))
@@ -446,7 +464,7 @@ class Outbox(Departures):
             raise OversizedEnvelope(body_bytes, self._limits.body_bytes_max)
 
     def _seal(self) -> None:
-        """Close the open batch; unless we must wait, it leaves now, so that the I/O thread works beside us."""
+        """Close the open batch. Send it now if possible, so that the I/O thread works in parallel with this loop."""
         batch = self._take_open()
         if self._ended:
             return

@@ -1,11 +1,14 @@
 """Compression of batch frames with zlib, for slow networks.
 
-A batch and not a message is compressed: small messages of one kind repeat one another far more than themselves. The
-codec is zlib at its fastest level, because the standard library of every language has it. Measured on one core, batches
-of 6 to 60 KB of records and source text: to 0.23 to 0.31 of their size, at 106 to 181 MB/s, and back at 409 MB/s and
-more; random octets: 41 MB/s for nothing. So it pays on networks below about 1 Gbit/s, and nowhere else: it is off
-unless asked for, small batches are left alone, and a sender whose batches do not shrink stops trying, for longer each
-time. Wire format: docs/spec/0001-wire.md, section 4.14.
+Whole batches are compressed, because small messages of one kind share far more with each other than within themselves.
+The codec is zlib at its fastest level, because the standard library of every language has it.
+
+Measured on one core, batches of 6 to 60 KB of records and source text shrink to 0.23 to 0.31 of their size. Compression
+runs at 106 to 181 MB/s, and decompression at 409 MB/s or more. Random bytes take 41 MB/s and do not shrink. So
+compression pays only on networks below about 1 Gbit/s. It is off by default, and skips small batches. A sender whose
+batches do not shrink backs off exponentially.
+
+Wire format: docs/spec/0001-wire.md, section 4.14.
 """
 
 import zlib
@@ -17,14 +20,14 @@ __all__ = ("PACKED", "PACKED_BYTES_MAX", "PACKED_BYTES_MIN", "ZLIB", "Packer", "
 
 ZLIB: Final = "zlib"  # the feature, in HELLO and WELCOME
 PACKED: Final = 0x5A
-PACKED_BYTES_MIN: Final = 1024  # smaller frames are not worth the trying
-PACKED_BYTES_MAX: Final = 1024 * 1024  # nor are larger ones packed: 16 MiB of nothing fit into 16 KiB, and take 30 ms
+PACKED_BYTES_MIN: Final = 1024  # smaller frames are not worth compressing
+PACKED_BYTES_MAX: Final = 1024 * 1024  # limits decompression bombs: 16 MiB of zeros fit into 16 KiB, and take 30 ms
 _CODEC_ZLIB: Final = 1
 _HEAD_BYTES: Final = 6
 _LEVEL: Final = 1
-_WORTH: Final = 0.9  # of the size, at most
-_PATIENCE: Final = 4  # consecutive frames that did not shrink enough
-_REST_MIN: Final = 64  # frames that are then left alone; doubles
+_WORTH: Final = 0.9  # a frame is sent compressed only if it shrinks to this share of its size
+_PATIENCE: Final = 4  # consecutive frames that do not shrink enough, after which the sender backs off
+_REST_MIN: Final = 64  # frames that the first backoff skips; it doubles
 _REST_MAX: Final = 8192
 
 
@@ -32,9 +35,9 @@ class Packer:
     """Compresses the outgoing frames of one connection.
 
     Attributes:
-        frames: Number of compressed frames.
-        bytes_in: Their octets before compression.
-        bytes_out: Their octets after compression.
+        frames: The number of compressed frames.
+        bytes_in: Their bytes before compression.
+        bytes_out: Their bytes after compression.
     """
 
     def __init__(self) -> None:
@@ -42,11 +45,11 @@ class Packer:
         self.bytes_in = 0
         self.bytes_out = 0
         self._futile = 0
-        self._rest = 0  # frames to be left alone
+        self._rest = 0  # frames that the current backoff still skips
         self._resting = _REST_MIN
 
     def pack(self, frame: bytes) -> bytes:
-        """The frame packed, or itself if that is too small or was not worth it lately."""
+        """Return the compressed frame, or `frame` itself if it is too small, too large, incompressible or skipped."""
         size = len(frame)
         if not PACKED_BYTES_MIN <= size <= PACKED_BYTES_MAX:
             return frame
@@ -68,10 +71,10 @@ class Packer:
 
 
 def unpack(frame: bytes | memoryview) -> bytes:
-    """The batch frame that was packed. Never makes more octets than the frame says, nor than `PACKED_BYTES_MAX`.
+    """Return the batch frame inside a compressed frame. Its announced size and `PACKED_BYTES_MAX` bound the output.
 
     Raises:
-        MalformedBatch: It is not what the specification says, or says that it is larger.
+        MalformedBatch: The frame violates the specification, or announces more than `PACKED_BYTES_MAX`.
     """
     if len(frame) <= _HEAD_BYTES or frame[1] != _CODEC_ZLIB:
         raise MalformedBatch("unknown compression format", len(frame))

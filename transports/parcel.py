@@ -1,9 +1,11 @@
-"""Zero-copy payloads: large parts travel as attachments beside the MessagePack body.
+"""Zero-copy payloads: a *parcel* is a MessagePack body whose large parts travel as separate frames, its attachments.
 
-In the body, an extension type stands where each part was (`docs/spec/0001-wire.md`, section 4.10): type 1 for a buffer,
-type 2 for an array, whose octets may also be in the extension itself, and type 3 for a body that is itself too large
-for a frame. The layer above decides which payloads get this form. This module carries them, and joins them into one
-piece for peers without attachment support.
+In the body, an extension type stands where each part was (`docs/spec/0001-wire.md`, section 4.10). Type 1 is a buffer.
+Type 2 is an array, whose bytes may also be in the extension itself. Type 3 is a body that is itself too large for a
+frame.
+
+The layer above decides which payloads get this form. This module carries them, and inlines the attachments for peers
+without attachment support.
 """
 
 from collections.abc import Callable, Sequence
@@ -59,11 +61,12 @@ class Parcel:
 
     Args:
         body: MessagePack, with an extension where each part was.
-        attachments: The parts, contiguous, one octet an element. They are not copied; `borrowed.py` says who may
-            change them.
+        attachments: The parts, as contiguous byte buffers. They are not copied; `fdn.transports.borrowed` says when
+            their sender may change them.
 
     Attributes:
-        departures: While its sender waits, a future for each queue that holds it, done when it has left; else None.
+        departures: None, unless the sender waits. Then each queue that holds the parcel adds a future, which completes
+            when the parcel has left that queue.
     """
 
     __slots__ = ("_size", "attachments", "body", "departures")
@@ -85,17 +88,17 @@ class Parcel:
         return cls(_ONE_BODY, (memoryview(body),))
 
     def __len__(self) -> int:
-        """All octets, those of the attachments included."""
+        """Return the total bytes, including the attachments."""
         return self._size
 
     @property
     def handles(self) -> list[ReceivedHandle]:
-        """The attachments that are still to be looked for in shared memory."""
+        """The attachments that are handles to shared memory, and are not mapped yet."""
         attachments: Sequence[object] = self.attachments  # before they are mapped
         return [each for each in attachments if isinstance(each, ReceivedHandle)]
 
     def mapped(self, receive: Callable[[str, int, int], memoryview]) -> "Parcel":
-        """Return a copy with these attachments as buffers. Raises what `receive(name, offset, length)` raises."""
+        """Return a copy with each handle mapped by `receive(name, offset, length)`, whose errors pass through."""
         found: list[Any] = list(self.attachments)
         for place, each in enumerate(found):
             if isinstance(each, ReceivedHandle):
@@ -118,10 +121,10 @@ class Parcel:
         return Parcel(body, [*self.attachments, memoryview(self.body)])
 
     def unwrapped(self) -> "msgspec.Raw | Parcel":
-        """What it stands for when its body is in an attachment; else itself.
+        """Undo `of_body` or `with_body_beside`. Return this parcel itself if its body is not in an attachment.
 
         Raises:
-            ValueError: The body names an attachment that is not there, or is no body.
+            ValueError: The body names a missing attachment, or one that is no MessagePack value.
         """
         view = memoryview(self.body)
         if len(view) > 8 or bytes(view[:-2]) not in _NAMES_BODY:
@@ -132,15 +135,15 @@ class Parcel:
         others = [each for at, each in enumerate(self.attachments) if at != index]
         inner = self.attachments[index]
         if len(inner) < ATTACHED_BYTES_MIN:
-            _one_value.decode(inner)  # it may be sent on, among others in one batch, which it must not spoil
+            _one_value.decode(inner)  # validate it: forwarded in a batch, it must not corrupt the other envelopes
         body = msgspec.Raw(inner)
         return Parcel(body, others) if others else body
 
     def inline(self) -> msgspec.Raw:
-        """The same payload in one piece; copies everything.
+        """Return the payload as one MessagePack value, with a copy of every attachment inside.
 
         Raises:
-            LocalProtocolError: The body is not what the specification says.
+            LocalProtocolError: The body violates the specification.
         """
         if self.only is not None:
             return msgspec.Raw(_encoder.encode(self.only))
@@ -156,16 +159,17 @@ class Parcel:
 
 
 def index_of(data: Buffer) -> int:
-    """The attachment that an extension of type 1 or 3 names."""
+    """Return the index of the attachment that an extension of type 1 or 3 names."""
     if len(data) != 2:
         raise ValueError(f"an index of {len(data)} octets; expected 2")
     return int.from_bytes(data, "big")
 
 
 def claim(attachments: Sequence[Buffer]) -> Callable[[int], Buffer]:
-    """A function that gives each attachment once: a body that names one a million times must not fill our memory.
+    """Return a function that hands out each attachment once, by its index.
 
-    It raises ValueError for one that is not there, or was taken.
+    A body that names one attachment a million times must not fill the memory. The function raises `ValueError` for an
+    attachment that is missing or was already taken.
     """
     left: list[Buffer | None] = list(attachments)
 
@@ -180,10 +184,10 @@ def claim(attachments: Sequence[Buffer]) -> Callable[[int], Buffer]:
 
 
 def lay_out(envelope: Envelope, shared: Sequence[int] = ()) -> tuple[Envelope, Sequence[Buffer]]:
-    """The envelope as it goes into a batch, and the frames behind it. The one given is not changed.
+    """Return the wire form of an envelope with a `Parcel`, and its attachment frames. `envelope` is not changed.
 
     Args:
-        shared: Places among the attachments where a handle to shared memory stands.
+        shared: The indexes of the attachments that are handles to shared memory.
     """
     parcel: Parcel = envelope.body
     meta = {**(envelope.meta or {}), _ATTACHMENTS: list(range(len(parcel.attachments)))}
@@ -194,7 +198,7 @@ def lay_out(envelope: Envelope, shared: Sequence[int] = ()) -> tuple[Envelope, S
 
 
 def encode_alone(envelope: Envelope, frame_bytes_max: int) -> tuple[bytes, Sequence[Buffer]]:
-    """A batch of one envelope, and the frames behind it.
+    """Return the frame of a batch of one envelope, and its attachment frames.
 
     Raises:
         LocalProtocolError: The envelope cannot be encoded.
@@ -216,11 +220,11 @@ def _takes_attachments(envelope: Envelope) -> bool:
 
 
 def whole(envelopes: Sequence[Envelope], attachments: Sequence[Buffer]) -> tuple[list[Envelope], int]:
-    """Give received envelopes their attachments.
+    """Give received envelopes the attachments that they name.
 
     Returns:
-        Those that are sound, with a `Parcel` (or the `Raw` that was in an attachment) as body where they have
-        attachments, and the number of those that are not.
+        The valid envelopes, and the number of invalid ones. An envelope with attachments gets a `Parcel` as its body,
+        or the `Raw` that was in its only attachment.
     """
     sound: list[Envelope] = []
     for envelope in envelopes:
@@ -230,7 +234,7 @@ def whole(envelopes: Sequence[Envelope], attachments: Sequence[Buffer]) -> tuple
             continue
         indexes = meta.pop(_ATTACHMENTS)
         count = len(attachments)
-        if indexes != [0] or count != 1:  # as nearly all have it
+        if indexes != [0] or count != 1:  # the common case needs no validation
             if not isinstance(indexes, list) or not all(type(each) is int and 0 <= each < count for each in indexes):
                 continue
             if len(set(indexes)) != len(indexes):
@@ -257,7 +261,7 @@ def _put_back(code: int, data: memoryview, take: Callable[[int], Buffer]) -> Any
     return msgspec.msgpack.Ext(code, bytes(data))
 
 
-Body = msgspec.Raw | Parcel  # of a received envelope
+Body = msgspec.Raw | Parcel  # the body of a received envelope
 
 _FIXEXT2: Final = 0xD5
 # The header of extension 3 in each form that MessagePack allows: fixext 2, ext 8, ext 16 and ext 32.

@@ -1,7 +1,7 @@
-"""A timeout for a peer's answer that excludes the time in which this process was stalled.
+"""A timeout for a peer's reply that excludes the time in which this process was stalled.
 
-A process that was stopped or starved resumes with all its timeouts expired and the answers still unread. It would drop
-every peer that had answered in time, and dial them all again. So the timeout counts checks, not seconds. The loop runs
+A process that was stopped or starved resumes with all its timeouts expired and the replies still unread. It would drop
+every peer that had replied in time, and dial them all again. So the timeout counts checks, not seconds. The loop runs
 between two checks, and each check counts once however late it is.
 """
 
@@ -18,7 +18,7 @@ class Patience:
     """One timeout, which starts at construction.
 
     Args:
-        loop: For the time.
+        loop: The event loop that runs the checks.
         seconds: The duration, on a loop that is not stalled.
         give_up: Called once when the timeout expires.
     """
@@ -33,9 +33,9 @@ class Patience:
         self._timer = loop.call_later(self._pause_s, self._look)
 
     def cancel(self) -> None:
-        """The answer has come. Idempotent."""
+        """Stop the timeout. Idempotent."""
         self._timer.cancel()
-        self._give_up = _nothing  # the callback's owner usually refers to this object
+        self._give_up = _nothing  # breaks a reference cycle: the callback's owner usually refers to this object
 
     def _look(self) -> None:
         self._left -= 1

@@ -1,11 +1,14 @@
 """A priority queue for outgoing messages, in which a newer message can supersede an older one of the same name.
 
-Higher priorities leave first, but none starves: of eight batches one is taken from the classes in rotation, so that
-each of n classes that wait gets one batch in 8n at least. Messages without either are one class, of priority 0, which
-the outbox keeps itself, because it is the one whose speed matters; named ones of priority 0 are a class beside it.
+A *ranked* message has a priority or a `latest` name. Each priority is one FIFO class. *Ordinary* messages have neither.
+They form a further class just below the named messages of priority 0. `Outbox` queues them itself, because their speed
+matters most.
 
-Within a class, order is that of sending. A newer message of a name takes the place of the older one: it would otherwise
-be put off for ever where names are updated faster than the queue moves.
+Higher priorities leave first, but none starves: every eighth batch goes to the classes in rotation. So each of n
+waiting classes gets at least one batch in 8n.
+
+A newer message takes the older one's place in the queue. At the back, it would never leave if its name were updated
+faster than the queue moves.
 """
 
 from collections import deque
@@ -44,14 +47,14 @@ class _Waiting:
 
 
 class RankedQueue:
-    """The priority queue of one outbox. It has no limit of its own: the outbox counts its messages with the rest.
+    """The priority queue of one `Outbox`. It has no limit of its own: the `Outbox` counts its messages with the rest.
 
     Args:
-        batch_messages_max: Envelopes of one batch.
-        batch_bytes_max: Estimated bytes of one batch; one envelope at least.
+        batch_messages_max: The most envelopes of one batch.
+        batch_bytes_max: The most estimated bytes of one batch. A batch always takes at least one envelope.
 
     Attributes:
-        superseded: Messages that never left because a newer one of their name took their place.
+        superseded: The number of messages that never left, because a newer one of their name took their place.
         last_number: The serial number of the newest message.
     """
 
@@ -62,7 +65,7 @@ class RankedQueue:
         self._named: dict[tuple[str, str], _Waiting] = {}  # by address and name
         self._count = 0
         self._turn = 0
-        self._rotated = 0  # what had its turn by rotation last, as in `choose`
+        self._rotated = 0  # the class that the rotation chose last, as a doubled priority; see `choose`
         self._chosen = 0
         self.superseded = 0
         self.last_number = 0
@@ -83,16 +86,17 @@ class RankedQueue:
         on_expired: Callable[[Envelope], None] | None = None,
         attachments: Sequence[Buffer] = (),
     ) -> tuple[int, int]:
-        """Queue one envelope; returns by how many messages and bytes the queue has grown.
+        """Queue one envelope. Return by how many messages and bytes the queue has grown.
 
         Args:
-            envelope: Needs credit.
+            envelope: An envelope that needs credit.
             size: Its estimated bytes.
-            priority: Higher leaves first.
-            latest: The name under which it supersedes, per address; empty for none.
-            deadline_at: Loop time after which it must not be sent, or 0.0.
-            on_expired: Called with it when that happens.
-            attachments: Its own; it is then larger than a batch.
+            priority: Higher priorities leave first.
+            latest: The name under which it supersedes an older message to the same address; empty for none.
+            deadline_at: The loop time after which it must not be sent, or 0.0.
+            on_expired: Called with the envelope if it expires.
+            attachments: Its attachment frames. An envelope with attachments is larger than a batch, and so leaves
+                alone.
         """
         name = (envelope.to, latest) if latest else None
         older = self._named.get(name) if name is not None else None
@@ -123,7 +127,8 @@ class RankedQueue:
         if not self._count:
             return False
         self._turn += 1
-        # Doubled, so that the ordinary ones find room between named ones of priority 0 and those below.
+        # Priorities are doubled, so that `_ORDINARY` fits between the named messages of priority 0 and the lower
+        # priorities.
         order = sorted(2 * priority for priority in self._classes)
         if ordinary:
             order = sorted([*order, _ORDINARY])
@@ -136,7 +141,10 @@ class RankedQueue:
         return chosen != _ORDINARY
 
     def pop(self) -> tuple[list[Envelope], int, list[_Timed], Sequence[Buffer]]:
-        """One batch of the class that was chosen: its envelopes, bytes, those with a deadline, its attachments."""
+        """Remove one batch of the chosen class.
+
+        Return its envelopes, bytes, entries with deadlines, and attachments.
+        """
         waiting = self._classes[self._chosen]
         envelopes: list[Envelope] = []
         timed: list[_Timed] = []
@@ -159,11 +167,13 @@ class RankedQueue:
         return envelopes, size, timed, attachments
 
     def shed(self, priority: int, size: int) -> tuple[list[Envelope], int]:
-        """Drop what makes room for a message of this priority and size: of the classes below it that are below 0, the
-        lowest first, and in each the oldest first. Nothing, if that would not be enough.
+        """Drop queued messages to free `size` bytes for a message of `priority`. Drop none if that cannot free enough.
+
+        Only messages whose priority is below both 0 and `priority` are dropped: the lowest priority first, and the
+        oldest first within it.
 
         Returns:
-            What was dropped, and its estimated bytes.
+            The dropped envelopes, and their estimated bytes.
         """
         classes = sorted(each for each in self._classes if each < min(0, priority))
         if sum(waiting.size for each in classes for waiting in self._classes[each]) < size:
@@ -190,4 +200,4 @@ class RankedQueue:
         self._count = 0
 
 
-_ORDINARY: Final = -1  # just below named ones of priority 0
+_ORDINARY: Final = -1  # the place of ordinary messages among the doubled priorities: just below priority 0

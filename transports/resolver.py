@@ -1,6 +1,6 @@
 """Host name resolution that survives a silent name server.
 
-Every lookup asks the system resolver on a daemon thread, and concurrent lookups of one name share that query. While
+Every lookup queries the system resolver on a daemon thread, and concurrent lookups of one name share that query. While
 the name server is slow or failing, the last known addresses are used ("serve stale").
 """
 
@@ -53,7 +53,7 @@ class Resolver:
             return query
 
     def demote(self, host: str, address: str) -> None:
-        """Put an address that did not answer behind the other addresses of `host`."""
+        """Move an address that could not be connected behind the other addresses of `host`."""
         with self._lock:
             if host in self._known:
                 self._known[host] = tuple(sorted(self._known[host], key=address.__eq__))

@@ -1,7 +1,8 @@
 """The receiving end of stripes: messages from several TCP connections, merged into the order of sending.
 
-For each message on a stripe, the main connection carries the stripe's number. Later messages wait behind that number
-until the message is there. Pure: no clock, no socket. Wire format: `docs/spec/0002-members.md`, Detours.
+A *stripe* is a further TCP connection that carries large messages for a main connection. For each message on a stripe,
+the main connection carries a placeholder with the stripe's number. Later messages wait behind that placeholder until
+its message has arrived. Pure: no clock, no socket. Wire format: `docs/spec/0002-members.md`, Detours.
 """
 
 from collections import deque
@@ -25,10 +26,10 @@ class StripeGroup:
 
     Attributes:
         main: The routing id of the main connection.
-        secret: The token and the public key that a stripe must show.
-        is_wide: Whether pieces of transfers cost half of their size in credit.
-        queues: Waiting messages, by routing id.
-        held_bytes: Their size.
+        secret: The token and the public key that a stripe must present.
+        is_wide: Whether chunks of transfers cost half of their size in credit.
+        queues: The waiting messages, by routing id.
+        held_bytes: The memory of the waiting messages.
     """
 
     def __init__(self, main: bytes, secret: bytes, is_wide: bool = False) -> None:
@@ -51,7 +52,7 @@ class StripeGroup:
         self.queues[source] = self._stripes[number] = deque()
 
     def put(self, source: bytes, frame: Buffer, attachments: Sequence[memoryview]) -> Iterator[_Message]:
-        """Take a message from any of the connections, and yield the messages whose turn has come."""
+        """Queue a message from any of the connections, and yield the messages that are next in the order of sending."""
         if self._is_abandoned:
             return
         self.queues[source].append((frame, attachments))

@@ -1,7 +1,7 @@
 """The transport interface: listeners, connections, and the batches that they deliver.
 
-Two keep this contract: `fdn.transports.zmq.ZmqTransport` and its in-memory twin,
-`fdn.transports.memory.MemoryTransport`. One test suite runs over both (`tests/unit/transports/test_contract.py`).
+`fdn.transports.zmq.ZmqTransport` and the in-memory `fdn.transports.memory.MemoryTransport` implement it. One test suite
+runs over both (`tests/unit/transports/test_contract.py`).
 
 Everything here belongs to one event loop and one thread; nothing may be called from another.
 """
@@ -41,13 +41,14 @@ __all__ = (
     "Transport",
 )
 
-ATTACHMENTS: Final = "attachments"  # a feature of the handshake: frames behind a batch are understood
-SHARED_MEMORY: Final = "shared_memory"  # in a WELCOME: the listener sees the dialler's probe, and takes handles
-CHUNKS: Final = "chunks"  # feature: large messages in pieces
+ATTACHMENTS: Final = "attachments"  # a feature of the handshake: the peer accepts attachment frames after a batch
+# in a WELCOME: the listener can open the dialler's probe file, and accepts handles
+SHARED_MEMORY: Final = "shared_memory"
+CHUNKS: Final = "chunks"  # feature: large messages in chunks
 SENT: Final = "sent"  # feature: each batch carries its time of sending
 RUNS: Final = "runs"  # feature: similar CASTs in one envelope
 DETOURS: Final = "detours"  # feature: staged or striped messages
-WIDE_STRIPES: Final = "wide_stripes"  # feature: stripes on which pieces cost half of their size in credit
+WIDE_STRIPES: Final = "wide_stripes"  # feature: stripes on which chunks cost half of their size in credit
 DRAINS: Final = "drains"  # in a HELLO: the dialler drains a connection before it changes the route
 
 
@@ -57,7 +58,7 @@ class Batch(msgspec.Struct, eq=False):
     Attributes:
         source: The routing id that the ROUTER gave the connection; empty on a dialled connection.
         envelopes: At least one; bodies are `msgspec.Raw` views into the frame, or a `Parcel` with attachments.
-        size: Bytes of the batch frame and all attachments, the unit of credit; and what handles count.
+        size: The batch's cost in bytes of credit: its frame, its attachments, and the weight of its handles.
         attachments: Raw frames that followed the batch, in order, as buffers; not copied.
         has_handles: Whether a `Parcel` among the bodies has attachments that are still to be mapped.
         in_runs: Messages in RUNs, beyond one for each envelope.
@@ -77,13 +78,13 @@ Receive = Callable[[Batch], None]
 
 
 class EventKind(enum.Enum):
-    """What became of a dialled connection. At most one of the last five comes, and it is the last event."""
+    """A change of a dialled connection's state. Every kind but `CONNECTED` is final: no event follows it."""
 
-    CONNECTED = "connected"  # the ZMTP handshake is done; the HELLO is on its way
+    CONNECTED = "connected"  # the ZMTP handshake is done; the HELLO is in flight
     REFUSED = "refused"  # no listener at the endpoint: the process is gone, or never ran
-    UNREACHABLE = "unreachable"  # no answer within the connect timeout, or no route
-    FAILED = "failed"  # something answered, but not a ZeroMQ peer we can speak with
-    DENIED = "denied"  # it does not take our key, or does not hold the one that it was dialled with
+    UNREACHABLE = "unreachable"  # no response within the connect timeout, or no route
+    FAILED = "failed"  # something responded, but it is no compatible ZeroMQ peer
+    DENIED = "denied"  # the listener refuses our key, or does not hold the key that it was dialled with
     CLOSED = "closed"  # an established connection ended: closed, reset, or heartbeats missed
 
 
@@ -108,7 +109,7 @@ class ConnectionStats:
     batches_sent: int = 0
     expired: int = 0  # envelopes whose deadline passed before their batch was encoded
     dropped: int = (
-        0  # queued here when the connection ended (what libzmq held is not counted), or past `exempt_bytes_max`
+        0  # queued when the connection ended (not counting libzmq's queue), or past `exempt_bytes_max`
     )
     unsendable: int = 0  # envelopes that could not be encoded into one frame
     hwm_hits: int = 0  # sends that met EAGAIN
@@ -117,7 +118,7 @@ class ConnectionStats:
     queued_bytes: int = 0
     batches_received: int = 0
     malformed: int = 0
-    transfers: int = 0  # large messages that go in pieces, waiting or under way
+    transfers: int = 0  # chunked transfers, waiting or in progress
     transfers_bytes: int = 0  # unsent bytes of large messages
     transfers_refused: int = 0  # large messages that the peer refused
     credit_messages: int = -1  # messages that may be sent before the next CREDIT; -1 means no limit
@@ -137,27 +138,28 @@ class ListenerStats:
     malformed: int = 0  # frames or envelopes that violate the wire specification
     oversized: int = 0  # received frames above `frame_bytes_max`
     refused_sends: int = 0  # sends to a peer that was gone, or whose queue was full
-    turned_away: int = 0  # connections closed because they had not introduced themselves in time, or were too many
+    turned_away: int = 0  # connections closed by admission control, or for too much unread data
 
 
 class Listener(Protocol):
-    """A bound ROUTER, or its twin."""
+    """A bound ROUTER socket, or its in-memory equivalent."""
 
     @property
     def endpoint(self) -> str:
-        """Where it listens, with the port that was really bound."""
+        """The bound endpoint, with the port that was really bound."""
 
     def send(self, source: bytes, envelope: Envelope, takes_chunks: bool = False) -> bool:
         """Send one envelope back on the connection `source`. Never waits.
 
-        Only for handshake answers and for clients, which have no listener of their own. The attachments of a `Parcel`
-        go as frames; whether the peer understands them is the caller's to know. The first of an idle period leaves at
-        once, those that follow within the same pass of the loop with it, in order (`fdn.transports.answers`).
-        With `takes_chunks`, a body above the frame limit leaves in pieces.
+        Use it only for handshake replies and for clients, which have no listener of their own. The attachments of a
+        `Parcel` go as frames; the caller must know that the peer accepts them. The first envelope of an idle period
+        leaves at once. Further envelopes of the same loop pass leave together, in order (`fdn.transports.answers`).
+
+        With `takes_chunks`, a body above the frame limit leaves in chunks.
 
         Returns:
-            False when the peer is gone or its queue is full; the envelope is then counted and dropped. `gone` says
-            which. True when it was accepted: it leaves unless the peer goes first.
+            True if the envelope was accepted; it then leaves unless the peer disconnects first. False if the peer is
+            gone or its queue is full, as `gone` tells; the envelope is then counted and dropped.
         """
 
     @property
@@ -187,10 +189,10 @@ class Listener(Protocol):
 
 
 class Connection(Protocol):
-    """A dialled DEALER for one attempt, or its twin. It never reconnects: its owner dials again.
+    """A dialled DEALER socket, or its in-memory equivalent. It never reconnects: its owner dials again.
 
-    Order: envelopes sent with `send` arrive in that order, those sent with `send_exempt` likewise; between the
-    two nothing is promised. A message in chunks keeps its order only as `fdn.transports.order` says.
+    Envelopes sent with `send` arrive in order, and so do those sent with `send_exempt`. There is no order between the
+    two. A chunked message keeps its order only as `fdn.transports.order` describes.
 
     Attributes:
         on_dropped: Called with each queued envelope that will never leave, and the reason. Must not raise or send.
@@ -208,8 +210,10 @@ class Connection(Protocol):
         """Whether the queue has reached `outbox_messages_max` or `outbox_bytes_max`: a sender should `wait_room`."""
 
     def shed(self, priority: int, size: int) -> list[Envelope]:
-        """Make room for one message of this priority and size, which is then sent in any case: drop queued ones of
-        lower priorities below 0. Returns those; none if that is not enough.
+        """Drop queued messages to admit one of this priority and size, which the caller must then send.
+
+        Only messages whose priority is below both 0 and `priority` are dropped. Return them. If they would not free
+        enough, drop and return none.
         """
 
     def copy_lent(self) -> None:
@@ -226,7 +230,7 @@ class Connection(Protocol):
 
     @property
     def backoff_s(self) -> float:
-        """The current pause between retransmissions of unacknowledged packets; 0 if none are known to be lost."""
+        """TCP's current delay between retransmissions of unacknowledged packets; 0 if none are known to be lost."""
 
     @property
     def backlog(self) -> int:
@@ -234,31 +238,31 @@ class Connection(Protocol):
 
     @property
     def has_credit(self) -> bool:
-        """Whether the peer takes a further batch now; one that does not has not finished with what it has got."""
+        """Whether credit allows a further batch now. Without credit, the peer is still processing earlier messages."""
 
     def send(
         self, envelope: Envelope, deadline_at: float = 0.0, on_expired: Callable[[Envelope], None] | None = None
     ) -> None:
         """Queue one envelope. Never waits.
 
-        The first of an idle period leaves at once; those that follow within the same loop pass leave together.
+        The first envelope of an idle period leaves at once. Further envelopes of the same loop pass leave together.
 
         Args:
-            envelope: Must not be changed afterwards. Its borrowed attachments may, except those of a CALL before its
-                answer or its CANCEL. Its `deadline_ms` is written when the batch is encoded.
-            deadline_at: Loop time after which it must not be sent, or 0.0 for none. What expires in the queue is
-                counted and handed to `on_expired`.
+            envelope: Must not be changed afterwards. Its borrowed attachments may change, but those of a CALL only
+                after its reply or its CANCEL. Its `deadline_ms` is written when the batch is encoded.
+            deadline_at: The loop time after which it must not be sent, or 0.0 for none.
+            on_expired: Called with the envelope if it expires in the queue. The expiry is also counted.
         """
 
     def send_cast(self, to: str, body: Any) -> OpenRun:
         """Queue a CAST that has only an address and a body. Consecutive casts to one address leave as one envelope.
 
         Args:
-            to: Is compared by identity.
+            to: The address. It is compared by identity.
             body: As in an `Envelope`.
 
         Returns:
-            Where bodies for the same address may be added instead of calling this again, for as long as it takes them.
+            The open run. While it accepts them, the caller may add further bodies for this address to it directly.
         """
 
     def send_ranked(
@@ -269,14 +273,15 @@ class Connection(Protocol):
         deadline_at: float = 0.0,
         on_expired: Callable[[Envelope], None] | None = None,
     ) -> None:
-        """Queue one envelope beside those of `send`: ahead of them or, below priority 0, behind; none starves.
+        """Queue one envelope with a priority or a conflation name. No priority starves.
 
-        Order is kept among those of one priority. What has left the queue is overtaken by nothing.
+        It goes ahead of the envelopes of `send`, or behind them if its priority is below 0. Order is kept within one
+        priority. No envelope overtakes one that has left the queue.
 
         Args:
             envelope: As for `send`.
-            priority: Higher leaves first; `send` has 0.
-            latest: Takes the place of the one of this name and address that still waits; empty for none.
+            priority: Higher priorities leave first; `send` has 0.
+            latest: The envelope replaces a waiting one with this name and address; empty for none.
             deadline_at: As for `send`.
             on_expired: As for `send`.
         """
@@ -285,7 +290,7 @@ class Connection(Protocol):
         """Queue an envelope that needs no credit: handshakes, replies, errors, cancels, CREDIT itself."""
 
     def grant(self, messages: int, bytes_: int) -> None:
-        """Raise the totals that may be sent on this connection (absolute; a lower value than held is ignored).
+        """Raise the cumulative totals that may be sent on this connection. Lower totals are ignored.
 
         Until the first call there is no limit on `send`. (0, 0) lifts the limit.
         """
@@ -306,47 +311,48 @@ class Connection(Protocol):
         """
 
     def agree(self, features: Collection[str]) -> None:
-        """Use the optional parts of the protocol that the peer's WELCOME names; none until then."""
+        """Enable the optional protocol features that the peer's WELCOME names. None is used before this call."""
 
     def grant_bulk(self, total: int) -> None:
-        """Raise the bytes of large messages that may be begun on this connection; absolute, as for `grant`."""
+        """Raise the bulk window: the cumulative bytes of the large messages that may begin on this connection."""
 
     @property
     def bulk_full(self) -> bool:
-        """Return whether the queue of large messages is full, so that their senders should `wait_room`. Small ones need
-        not.
+        """Whether the queue of large messages is full, so that their senders should `wait_room`.
+
+        Small ones need not.
         """
 
     def withdraw(self, kinds: Collection[int], message_id: int) -> None:
-        """Stop sending the large message of one of these kinds with this id, if one is under way."""
+        """Stop sending the large message with this id and one of these kinds, if it is queued or in progress."""
 
     def on_refused(self, transfer_id: int) -> Envelope | None:
-        """The peer does not take this transfer: give it up. Returns its message, without its payload."""
+        """Abort a transfer that the peer has refused. Return its envelope without the payload, or None if unknown."""
 
     def has_room(self, size: int) -> bool:
-        """Return whether the queue has room for a message with a body of this size in bytes."""
+        """Return whether the queue has capacity for a message with a body of `size` bytes."""
 
     async def wait_room(self, size: int = 0) -> None:
-        """Return when the queue has room again, or the connection has ended (see the events for which).
+        """Wait until the queue has capacity again, or the connection has ended. The connection's events tell which.
 
         Args:
-            size: Bytes of the body that there is to be room for.
+            size: The bytes of the body that must fit.
         """
 
     def when_idle(self, callback: Callable[[], None]) -> None:
-        """Call back once, in a later turn of the loop, when nothing waits here and the network takes frames.
+        """Call `callback` once, in a later loop pass, when the queue is empty and the network accepts frames.
 
-        What is sent before that turn goes first. There is one callback at a time; a later one takes its place. It is
-        not called any more when the connection has ended.
+        Messages that are sent before that pass go first. There is one callback at a time; a later one replaces it. It
+        is not called after the connection has ended.
         """
 
     def stats(self) -> ConnectionStats: ...
 
     def close(self, linger_s: float = 0.0) -> None:
-        """Close. Idempotent; no event follows.
+        """Close the connection. Idempotent; no event follows.
 
         Args:
-            linger_s: How long what has been queued may still leave, in the background; 0.0 drops it.
+            linger_s: The seconds for which queued messages may still leave in the background; 0.0 drops them.
         """
 
 
@@ -354,33 +360,34 @@ class Transport(Protocol):
     """The network access of one plane: it binds listeners and dials connections."""
 
     def listen(self, channel: Channel, endpoint: str, receive: Receive) -> Listener:
-        """Bind.
+        """Bind a listener.
 
         Args:
             channel: Selects the socket's limits.
-            endpoint: `tcp://HOST:PORT` (port 0: ephemeral; IPv6 in brackets) or `ipc://PATH`; `memory://NAME` for
-                the twin.
+            endpoint: `tcp://HOST:PORT` (port 0: ephemeral; IPv6 in brackets) or `ipc://PATH`; `memory://NAME` for the
+                in-memory transport.
             receive: Called with each batch, in the order of arrival per source; must not raise.
 
         Raises:
             EndpointInUse: The port or path is taken.
-            EndpointInvalid: It cannot be parsed, or the host is not one of this machine.
+            EndpointInvalid: The endpoint cannot be parsed, or its host is not an address of this machine.
         """
 
     def dial(self, channel: Channel, endpoint: str, receive: Receive, on_event: OnEvent, peer: str = "") -> Connection:
-        """Connect, in the background. What is sent before `CONNECTED` waits in the queue.
+        """Connect in the background. Messages that are sent before `CONNECTED` wait in the queue.
 
         Args:
             channel: As in `listen`.
             endpoint: As in `listen`.
             receive: As in `listen`.
-            on_event: Called with what becomes of the connection.
-            peer: The node id that is expected there, by whose keys it is dialled if there are any; empty: any node's.
+            on_event: Called with each change of the connection's state.
+            peer: The expected node id. With CURVE, the dial tries that node's keys, or the keys of all nodes if it is
+                empty.
 
         Raises:
-            EndpointInvalid: It cannot be parsed.
-            NoSocket: There are too many.
+            EndpointInvalid: The endpoint cannot be parsed.
+            NoSocket: The socket limit is reached.
         """
 
     async def close(self) -> None:
-        """Close what is still open and release threads and descriptors. Bounded, idempotent."""
+        """Close all listeners and connections, and release threads and descriptors. Idempotent, and bounded in time."""

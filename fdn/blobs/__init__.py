@@ -1,5 +1,3 @@
-"""Blobs: large immutable objects, named by their content and fetched in verified pieces from the nodes
-that hold them.
-"""
+"""Blobs: large immutable objects, named by their content and fetched in verified chunks from their holders."""
 
 __all__ = ()

@@ -1,4 +1,8 @@
-"""The blobs of one node: those that it holds, and those that it fetches."""
+"""The blob store of one node: it creates and holds blobs, and fetches them from other nodes.
+
+It implements the operations of `fdn.Blob`. `fdn.blobs.holdings` serves held blobs to other nodes, `fdn.blobs.fetching`
+downloads chunks, and `fdn.blobs.saving` writes them to a file.
+"""
 
 import asyncio
 import contextlib
@@ -46,18 +50,20 @@ class BlobsStats:
 
 
 class Blobs:
-    """Holds and fetches one node's blobs. All methods but `release` belong to the data plane's loop; disk I/O uses
-    threads.
+    """Holds and fetches one node's blobs.
+
+    Call all methods but `release` on the data plane's loop; disk I/O uses threads.
 
     Args:
-        node: Node id.
-        ask: Calls a node's `fdn.blob.*`.
-        others: Ids of the members that can be reached now.
-        knows: Whether a node id is one of a member.
+        node: This node's id.
+        name: This node's name, for error messages.
+        ask: Sends a `fdn.blob.*` request to a node.
+        others: Returns the ids of the members that can be reached now.
+        knows: Returns whether a node id belongs to a member.
         pause: Sleeps for the given seconds.
 
     Attributes:
-        service: What answers `fdn.blob.*`.
+        service: The handler of `fdn.blob.*` requests.
     """
 
     def __init__(
@@ -84,13 +90,13 @@ class Blobs:
         homes_of(loop).append(self)
 
     async def make(self, source: BlobSource) -> Blob:
-        """Hold it from now on.
+        """Create a blob from a path, a buffer or an iterable of buffers, and hold it on this node.
 
         Raises:
-            OSError: The file cannot be read, or what comes cannot be spooled.
+            OSError: The file cannot be read, or the iterable cannot be spooled to disk.
             Conflict: The file changed while it was read.
-            Overloaded: The node holds too many, or too much in memory.
-            BadRequest: It is no source, or has too many pieces.
+            Overloaded: The node holds too many blobs, or too many bytes in memory.
+            BadRequest: The source has an unsupported type, or too many chunks.
         """
         self._holdings.check_room()
         try:
@@ -123,7 +129,7 @@ class Blobs:
         came = 0
         buffer = memoryview(b"")
         async for piece in self.pieces(reference):
-            if not came:  # not earlier: a size that a peer claims must reserve no memory
+            if not came:  # allocate only now: a size that a peer merely claims must reserve no memory
                 buffer = memoryview(bytearray(reference.size))
             buffer[came : came + len(piece)] = piece
             came += len(piece)
@@ -156,11 +162,11 @@ class Blobs:
     def release(self, reference: Reference) -> None:
         if get_ident() == self._thread:
             self._holdings.release(reference.id)
-        else:  # a program of `fdn.sync`
+        else:  # the caller's thread, in a program that uses `fdn.sync`
             self._loop.call_soon_threadsafe(self._holdings.release, reference.id)
 
     async def close(self) -> None:
-        """Hold nothing any more. Idempotent."""
+        """Release all blobs, and stop the disk threads. Idempotent."""
         homes = homes_of(self._loop)
         if self in homes:
             homes.remove(self)
@@ -171,6 +177,7 @@ class Blobs:
         return BlobsStats(self._holdings.stats(), self._fetcher.stats())
 
     async def _outlined(self, source: Any) -> tuple[Content, Outline]:
+        """Open or spool a source, and hash it. Return its content and its outline."""
         piece_bytes = self._settings.piece_bytes
         if isinstance(source, _LONE):
             file = await self._threads.run(FileContent.open, source)
@@ -203,7 +210,7 @@ class Blobs:
 
 
 async def _each(source: Any) -> AsyncIterator[Buffer]:
-    """The buffers of an iterable of either kind, which is closed in the end if it is a generator."""
+    """Yield the buffers of a sync or async iterable. Close the iterable at the end if it is a generator."""
     try:
         if isinstance(source, AsyncIterable):
             async for part in source:

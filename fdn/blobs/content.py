@@ -1,8 +1,8 @@
-"""The storage of a held blob's bytes: an existing file, or memory.
+"""The storage of a held blob's bytes: an existing file, a temporary file, or memory.
 
-A file is read by `pread`, one piece at a time, and never mapped: a mapped file that another program truncates kills the
-process that reads it (SIGBUS), and mapped pages count as memory of the process. What is read comes from the page cache
-anyway. All functions here block; they run on threads.
+A file is read by `pread`, one chunk at a time, and never mapped. A mapped file that another program truncates kills its
+reader (SIGBUS), and mapped pages count as memory of the process. Reads come from the page cache anyway. All functions
+here block; they run on threads.
 """
 
 import os
@@ -22,7 +22,7 @@ class Content(Protocol):
     """The bytes of one blob.
 
     Attributes:
-        memory: Bytes of memory that it holds.
+        memory: The bytes of memory that the content occupies.
         blocks: Whether reading may wait for a disk.
     """
 
@@ -30,10 +30,10 @@ class Content(Protocol):
     blocks: bool
 
     def read(self, offset: int, length: int) -> Buffer:
-        """Exactly these bytes.
+        """Return exactly `length` bytes from `offset`.
 
         Raises:
-            Conflict: They are not what they were any more.
+            Conflict: The file has changed since the blob was created.
         """
 
     def close(self) -> None: ...
@@ -49,7 +49,7 @@ class MemoryContent:
         self.memory = self._view.nbytes
 
     def outline(self, piece_bytes: int) -> Outline:
-        """Its digests."""
+        """Hash the content, and return its outline."""
         hasher = OutlineHasher(piece_bytes)
         for offset in range(0, len(self._view), _PART):
             hasher.update(self._view[offset : offset + _PART])
@@ -66,8 +66,8 @@ class FileContent:
     """An open file. A change shows in its size or modification time, or when a fetching node verifies it.
 
     Args:
-        file: Open for reading; it is closed with the content.
-        name: For errors.
+        file: A file that is open for reading. It is closed with the content.
+        name: The file's name in error messages.
     """
 
     memory = 0
@@ -80,8 +80,10 @@ class FileContent:
 
     @classmethod
     def open(cls, path: str | os.PathLike[str]) -> "FileContent":
-        """Raises:
-        OSError: It cannot be read.
+        """Open the regular file at `path`.
+
+        Raises:
+            OSError: The path is no regular file, or cannot be read.
         """
         name = os.fspath(path)
         if not Path(name).is_file():  # opening a pipe would wait for its writer
@@ -89,10 +91,10 @@ class FileContent:
         return cls(Path(name).open("rb"), name)
 
     def outline(self, piece_bytes: int) -> Outline:
-        """Its digests.
+        """Hash the file, and return its outline.
 
         Raises:
-            Conflict: It changed while it was read.
+            Conflict: The file changed while it was read.
         """
         hasher = OutlineHasher(piece_bytes)
         for part in self._parts():
@@ -138,28 +140,30 @@ class FileContent:
 
 
 class Spool:
-    """Takes bytes as they come into a file without a name, which the system reclaims with the process.
+    """Writes and hashes a stream of buffers into an unnamed temporary file, which the system reclaims with the process.
 
     Args:
-        folder: Where; empty takes the system's folder for temporary files.
+        folder: The folder of the file; empty for the system's folder for temporary files.
     """
 
     def __init__(self, folder: str, piece_bytes: int) -> None:
-        import tempfile  # late: it brings archives and compression into a program's start
+        import tempfile  # imported late, because it would add archive and compression modules to a program's start
 
-        # No name, no context: it lives as long as the blob that is made of it.
+        # No `with` block: the file lives as long as the blob that is made of it.
         self._file = tempfile.TemporaryFile(dir=folder or None, prefix="fdn-blob-")  # noqa: SIM115
         self._hasher = OutlineHasher(piece_bytes, self._file.write)
 
     def write(self, data: Buffer) -> None:
-        """Raises:
-        OSError: The disk is full.
-        ValueError: It is too large.
+        """Append and hash a buffer.
+
+        Raises:
+            OSError: The disk is full.
+            ValueError: The blob would have too many chunks.
         """
         self._hasher.update(data)
 
     def finish(self) -> tuple[FileContent, Outline]:
-        """What came, as content."""
+        """Return the written bytes as content, and their outline."""
         self._file.flush()
         return FileContent(self._file, "a blob's temporary file"), self._hasher.finish()
 

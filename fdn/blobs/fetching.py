@@ -1,9 +1,9 @@
-"""Fetching a blob: piece by piece from its holders, with a bounded window of requests.
+"""The download of a blob: chunk by chunk from its holders, with a bounded window of requests.
 
-Every piece is checked when it comes. A holder that does not answer is left for the next one and tried again after a
-pause, for as long as `blobs.patience_s` since anything came: that bridges a lost link. A holder that no longer holds
-the blob, or sends what does not match, is not asked again. When all have failed, the members are asked for further
-holders.
+Every chunk is verified on arrival. If a holder does not reply, the download fails over to the next one, and retries the
+first after a backoff. It fails once nothing has arrived for `blobs.patience_s`, so it survives a short loss of a link.
+A holder that has released the blob, or sends corrupt data, gets no further request. When all holders have failed, the
+members are queried for further holders.
 """
 
 import asyncio
@@ -26,36 +26,37 @@ from fdn.values.backoff import Backoff
 
 __all__ = ("Ask", "BlobFetch", "FetchStats", "Fetcher")
 
-Ask = Callable[[str, str, Any, float, Any], Awaitable[Any]]  # node, request, payload, seconds, type of the result
+# node, request name, payload, timeout in seconds, type of the result
+Ask = Callable[[str, str, Any, float, Any], Awaitable[Any]]
 _FINAL: Final = (
     NotFound,
     Conflict,
     Corrupt,
     Denied,
     BadRequest,
-)  # this holder will not give it, however often it is asked
+)  # a retry at the same holder cannot succeed after these errors
 _BACKOFF: Final = Backoff(0.05, 2.0, jitter=0.5)  # after every holder has failed once
-_ASKED_MAX: Final = 32  # members asked whether they hold a blob
+_ASKED_MAX: Final = 32  # members that one search for holders queries
 _LOOK_EVERY_S: Final = 1.0
-_LOOK_S_MAX: Final = 2.0  # for their answers
+_LOOK_S_MAX: Final = 2.0  # the timeout for the replies of that search
 
 
 @dataclass(frozen=True, slots=True)
 class FetchStats:
     """Counters since the start."""
 
-    pieces: int  # valid pieces received
+    pieces: int  # valid chunks received
     bytes: int
     retried: int  # requests retried, at any holder
-    corrupt: int  # answers that failed verification
+    corrupt: int  # replies that failed verification
 
 
 class Fetcher:
-    """What all transfers of one node share.
+    """The dependencies and counters that all downloads of one node share, and the search for holders.
 
     Args:
-        ask: Calls `fdn.blob.*` on a node.
-        others: Ids of the members that can be reached now.
+        ask: Sends a `fdn.blob.*` request to a node.
+        others: Returns the ids of the members that can be reached now.
         pause: Sleeps for the given seconds.
     """
 
@@ -80,7 +81,7 @@ class Fetcher:
         return FetchStats(self.pieces, self.bytes, self.retried, self.corrupt)
 
     async def locate(self, reference: Reference, asked: Collection[str]) -> list[str]:
-        """Members that hold it, of at most `_ASKED_MAX` that were not in `asked`."""
+        """Query at most `_ASKED_MAX` members that are not in `asked`, and return those that hold the blob."""
         members = [node for node in self._others() if node not in asked][:_ASKED_MAX]
         answers = await asyncio.gather(*(self._holds(node, reference) for node in members))
         return [node for node, holds in zip(members, answers, strict=True) if holds]
@@ -96,7 +97,7 @@ class Fetcher:
 
 
 class BlobFetch:
-    """One blob on its way. It may be left and gone on with, at any piece."""
+    """The download of one blob. It can stop at any chunk, and resume there."""
 
     def __init__(self, fetcher: Fetcher, reference: Reference) -> None:
         self._fetcher = fetcher
@@ -104,15 +105,11 @@ class BlobFetch:
         self._holders = list(reference.holders)
         self._given_up: set[str] = set()
         self._looked_at = -_LOOK_EVERY_S
-        self._looking = asyncio.Lock()  # all requests under way lose a holder together
+        self._looking = asyncio.Lock()  # one search at a time, because all requests in flight lose a holder together
         self._came_at = fetcher.loop.time()
 
     async def outline(self) -> Outline:
-        """The digests, checked against the reference.
-
-        Raises:
-            As `pieces`.
-        """
+        """Fetch the chunk digests, and verify them against the reference. It raises the errors of `pieces`."""
         reference = self._reference
         count = reference.count
         while True:
@@ -131,13 +128,13 @@ class BlobFetch:
             await self._give_up(holder, mismatch)
 
     async def pieces(self, outline: Outline, first: int = 0) -> AsyncGenerator[Buffer, None]:
-        """The pieces in order, from `first` on, each checked. At most `blobs.window_pieces` are asked for ahead.
+        """Yield the verified chunks in order, from index `first` on, with at most `blobs.window_pieces` requests ahead.
 
         Raises:
-            NotFound: No node holds it any more.
+            NotFound: No node holds the blob any more.
             Unreachable: No holder could be reached for `blobs.patience_s`.
-            DeadlineExceeded: The scope's deadline has passed, or no holder answered in that time.
-            Corrupt: What every holder sent was not the blob.
+            DeadlineExceeded: The scope's deadline has passed, or no holder replied in that time.
+            Corrupt: Every holder sent wrong content.
         """
         window = self._fetcher.settings.window_pieces
         asked: collections.deque[asyncio.Task[Buffer]] = collections.deque()
@@ -165,7 +162,10 @@ class BlobFetch:
             await self._give_up(holder, self._mismatch(f"piece {index} from node {holder}"))
 
     async def _request(self, name: str, payload: msgspec.Struct, length: int) -> tuple[Buffer, str]:
-        """What the first holder that answers says, and which that was."""
+        """Send a request to one holder after another, until one replies with `length` bytes.
+
+        Return reply and holder.
+        """
         fetcher, settings = self._fetcher, self._fetcher.settings
         failures = 0
         while True:
@@ -187,7 +187,7 @@ class BlobFetch:
                 failures += 1
                 fetcher.retried += 1
                 self._pass_over(holder)
-                holders = len(self._holders) or 1  # none while another request looks for a new one
+                holders = len(self._holders) or 1  # the list is empty while another request searches for a new holder
                 if failures % holders == 0:
                     await self._look_further()
                     await fetcher.pause(_BACKOFF.pause_s(failures // holders + 1, fetcher.rng.random()))
@@ -198,15 +198,15 @@ class BlobFetch:
         return self._holders[0]
 
     def _pass_over(self, holder: str) -> None:
-        # All requests under way fail together; the first of them puts the holder last, the others find it done.
+        # All requests in flight fail together. Only the first of them moves the holder to the end.
         if len(self._holders) > 1 and self._holders[0] == holder:
             self._holders.append(self._holders.pop(0))
 
     async def _give_up(self, holder: str, error: Error) -> None:
-        """Ask this holder no more.
+        """Stop using this holder, and search for another if none is left.
 
         Raises:
-            Error: This one, if there is no other.
+            Error: `error` itself, if no other holder is found.
         """
         self._fetcher.retried += 1
         self._given_up.add(holder)
@@ -223,13 +223,14 @@ class BlobFetch:
             )
 
     async def _look_further(self) -> None:
-        """Ask the members for further holders, unless that was just done."""
+        """Query the members for further holders, unless that was just done."""
         fetcher = self._fetcher
         async with self._looking:
             if fetcher.loop.time() - self._looked_at >= _LOOK_EVERY_S:
                 known = {*self._holders, *self._given_up}
                 found = await fetcher.locate(self._reference, known)
-                self._holders[:0] = [node for node in found if node not in self._given_up]  # these answer
+                # first, because they have just replied
+                self._holders[:0] = [node for node in found if node not in self._given_up]
                 self._looked_at = fetcher.loop.time()
 
     def _mismatch(self, what: str) -> Corrupt:

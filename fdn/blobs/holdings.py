@@ -1,7 +1,7 @@
 """The blobs that this node holds, and the system service `fdn.blob` that serves them.
 
-A blob is held from when it is made until it is released as often as it was made, or until the node stops. Readers do
-not count as holders: releasing a blob ends the transfers of other nodes, and they report that.
+Held blobs are reference-counted. A blob stays until it is released as often as it was created, or until the node stops.
+Readers do not count: releasing a blob ends the downloads of other nodes, and they report that.
 """
 
 from typing import Any, Final
@@ -28,20 +28,20 @@ __all__ = (
     "blob_requests",
 )
 
-READ_BYTES_MAX: Final = 8 * 1024 * 1024  # in one answer
-OUTLINE_PIECES_MAX: Final = 16384  # digests in one answer: 512 KiB
-_CONCURRENCY: Final = 16  # requests at work at once; more wait, and then hear Overloaded, and come again
+READ_BYTES_MAX: Final = 8 * 1024 * 1024  # in one reply
+OUTLINE_PIECES_MAX: Final = 16384  # digests in one reply: 512 KiB
+_CONCURRENCY: Final = 16  # concurrent requests; further ones wait, or get `Overloaded` and retry
 _MAILBOX_MAX: Final = 1024
 
 
 class Stat(msgspec.Struct, frozen=True):
-    """`fdn.blob.stat`: is it held here?"""
+    """The request `fdn.blob.stat`, for the size, the chunk size and the outline's digest of a held blob."""
 
     id: bytes
 
 
 class OutlineOf(msgspec.Struct, frozen=True):
-    """`fdn.blob.outline`: the digests of `count` pieces from piece `first`."""
+    """The request `fdn.blob.outline`, for the digests of `count` chunks from index `first`."""
 
     id: bytes
     first: int = 0
@@ -49,7 +49,7 @@ class OutlineOf(msgspec.Struct, frozen=True):
 
 
 class BlobRead(msgspec.Struct, frozen=True):
-    """`fdn.blob.read`: bytes of it; at most `READ_BYTES_MAX`."""
+    """The request `fdn.blob.read`, for a range of at most `READ_BYTES_MAX` bytes."""
 
     id: bytes
     offset: int
@@ -68,7 +68,7 @@ class HoldingStats:
 
 
 def blob_requests(service: "BlobService") -> Service:
-    """The requests as the dispatcher serves them."""
+    """Return the system service `fdn.blob`, to register with the dispatcher."""
     return Service("fdn.blob", service, concurrency=_CONCURRENCY, mailbox_max=_MAILBOX_MAX, system=True)
 
 
@@ -76,8 +76,9 @@ class HeldBlob:
     """One held blob, and the counts that keep its content open.
 
     Attributes:
-        times: How often it is held.
-        readers: Reads under way: a descriptor closed under one could be another file's by then.
+        times: The number of holds.
+        readers: The reads in progress. The file must stay open for them, or its descriptor could be reused for another
+            file.
     """
 
     __slots__ = ("content", "outline", "readers", "times")
@@ -95,11 +96,11 @@ class HeldBlob:
 
 
 class Holdings:
-    """The blobs of one node.
+    """The reference-counted table of the blobs that one node holds.
 
     Args:
-        held_max: Blobs held at once.
-        memory_bytes_max: Bytes of those that lie in memory.
+        held_max: The limit on the number of held blobs.
+        memory_bytes_max: The limit on the bytes of the blobs that are held in memory.
     """
 
     def __init__(self, held_max: int, memory_bytes_max: int) -> None:
@@ -124,7 +125,7 @@ class Holdings:
             )
 
     def add(self, outline: Outline, content: Content) -> None:
-        """Hold it, once more if it is held already: then the content given now is closed.
+        """Hold a blob. If it is held already, count one more hold and close the duplicate `content`.
 
         Raises:
             Overloaded: See `check_room`; the content is closed then, too.
@@ -144,7 +145,7 @@ class Holdings:
         self._memory += content.memory
 
     def release(self, blob_id: bytes) -> None:
-        """Hold it once less. What is not held is no error: the node may have stopped."""
+        """Drop one hold on a blob. An unknown id is ignored, because the node may have stopped."""
         held = self._held.get(blob_id)
         if held is None:
             return
@@ -155,7 +156,7 @@ class Holdings:
             held.close_unused()
 
     def get(self, blob_id: bytes) -> HeldBlob | None:
-        """What is held under this id."""
+        """Return the held blob with this id, or None."""
         return self._held.get(blob_id)
 
     def clear(self) -> None:
@@ -177,7 +178,10 @@ class Holdings:
 
 
 class BlobService:
-    """`fdn.blob` of the wire specification, section 11: every public method is a request."""
+    """The handlers of `fdn.blob` (wire specification, section 11).
+
+    Each public method serves the request of its name.
+    """
 
     def __init__(self, holdings: Holdings, node_name: str, threads: Threads) -> None:
         self._holdings = holdings

@@ -1,9 +1,9 @@
-"""Resumable download of a blob into a file. Received pieces are kept in a partial file, and trusted only once verified.
+"""The partial file of a resumable blob download. Its chunks are trusted only once verified.
 
-The partial file is `NAME.<first 12 digits of the id>.part`: a name that holds the id is never another blob's, nor a
-user's own. A transfer begins by reading it and cutting it off at the first piece that is not what the outline says,
-so it may have been left behind by anything, a lost machine among them. At the end the whole is checked against the id,
-the file is synchronised and renamed over the target in one step.
+The file is `NAME.<first 12 digits of the id>.part`. The id in the name keeps it apart from other blobs' files and from
+the user's own. A download first reads the file, and truncates it at the first chunk that does not match the outline. So
+it can resume after any failure, including a crash of the machine. At the end, the whole content is checked against the
+id, and the file is fsynced and atomically renamed over the target.
 
 All functions here block; they run on threads.
 """
@@ -27,12 +27,12 @@ _OPEN_TRIES: Final = 8
 
 
 def part_path(target: Path, blob_id: bytes) -> Path:
-    """Where the partial file of this blob for this target is."""
+    """Return the path of the partial file for this blob and target."""
     return target.with_name(f"{target.name}.{blob_id.hex()[:_DIGITS]}.part")
 
 
 def wrong_reference(wanted: bytes, came: bytes) -> Corrupt:
-    """The pieces are those of the outline, and yet the whole has another id."""
+    """Return the error for content whose chunks match the outline, but whose digest is not the blob's id."""
     return Corrupt(
         f"the data received for blob {wanted.hex()} has the id {came.hex()}",
         hint="its reference names the pieces of another blob: ask its maker for a new one",
@@ -43,11 +43,11 @@ class PartFile:
     """One partial file, locked while it is open.
 
     Attributes:
-        pieces: How many pieces from the first are there and good.
+        pieces: The number of verified chunks at the start of the file.
 
     Raises:
-        Conflict: Another transfer writes it.
-        OSError: It cannot be written.
+        Conflict: Another download writes the file.
+        OSError: The file cannot be written.
     """
 
     def __init__(self, target: str | os.PathLike[str], outline: Outline) -> None:
@@ -55,7 +55,7 @@ class PartFile:
         self._path = part_path(self._target, outline.id)
         self._outline = outline
         self._whole = blake3.blake3()
-        self._lock = threading.Lock()  # closing must not overtake a write of a transfer that was given up
+        self._lock = threading.Lock()  # `close` must wait for a write that a cancelled download has left running
         self.pieces = 0
         self._file = self._open()
         try:
@@ -66,11 +66,11 @@ class PartFile:
 
     @property
     def size(self) -> int:
-        """Bytes that are there and good."""
+        """The bytes of the verified chunks."""
         return min(self.pieces * self._outline.piece_bytes, self._outline.size)
 
     def append(self, piece: Buffer) -> None:
-        """Write the next piece, which was checked against the outline.
+        """Write the next chunk, which the caller has checked against the outline.
 
         Raises:
             OSError: The disk is full.
@@ -81,11 +81,11 @@ class PartFile:
             self.pieces += 1
 
     def finish(self) -> None:
-        """Check the whole, and put it in the target's place.
+        """Verify the whole content, and rename the file over the target.
 
         Raises:
-            Corrupt: Its pieces are those of the outline, and yet the whole has another id: the reference is wrong.
-            OSError: It cannot be written.
+            Corrupt: The chunks match the outline, but the content has another id: the reference is wrong.
+            OSError: The file cannot be written.
         """
         with self._lock:
             self._file.flush()
@@ -99,11 +99,12 @@ class PartFile:
             sync_folder(self._target.parent)
 
     def close(self) -> None:
-        """Leave what has come for another time. Idempotent."""
+        """Close the file, and keep it for a later download. Idempotent."""
         with self._lock:
             self._file.close()
 
     def _open(self) -> BinaryIO:
+        """Open or create the partial file, and lock it exclusively."""
         for _ in range(_OPEN_TRIES):
             file = open(os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666), "r+b")  # noqa: SIM115
             try:
@@ -124,6 +125,7 @@ class PartFile:
         raise Conflict(f"{self._path} is being replaced repeatedly", hint="save under another name")
 
     def _check(self) -> None:
+        """Verify the existing chunks, and truncate the file after the last valid one in sequence."""
         outline = self._outline
         for index in range(outline.count):
             piece = self._file.read(outline.span(index)[1])

@@ -1,4 +1,4 @@
-"""Threads that wait for disks, so that the event loop does not."""
+"""A thread pool for the disk I/O of blobs, so that the event loop does not block."""
 
 import asyncio
 from collections.abc import Callable
@@ -12,13 +12,13 @@ _COUNT: Final = 4
 
 
 class Threads:
-    """A few threads of one node. They start when first used."""
+    """One node's thread pool for blobs. Its threads start when first used."""
 
     def __init__(self) -> None:
         self._executor = ThreadPoolExecutor(_COUNT, thread_name_prefix="fdn-blob")
 
     async def run(self, work: Callable[..., T], *arguments: Any) -> T:
-        """What `work` returns. Cancelling waits for it to end, and closes what it has opened."""
+        """Run `work` on a thread, and return its result. On cancellation, wait for it to end, and close its result."""
         future = asyncio.get_running_loop().run_in_executor(self._executor, work, *arguments)
         try:
             await asyncio.wait((future,))  # from Python 3.14, `shield` logs the error of work that nobody awaits
@@ -31,5 +31,5 @@ class Threads:
             raise
 
     def close(self) -> None:
-        """Take nothing more. What runs is not waited for."""
+        """Accept no further work, and cancel the queued work. Do not wait for running work."""
         self._executor.shutdown(wait=False, cancel_futures=True)

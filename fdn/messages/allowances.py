@@ -1,7 +1,8 @@
-"""The sending half of flow control for each target. Pure. Wire format: `docs/spec/0001-wire.md`, section 6.2.
+"""The sending half of per-receiver flow control. Pure. Wire format: `docs/spec/0001-wire.md`, section 6.2.
 
-A node names the receivers whose flows are full, and how many further messages each takes. Only senders to those
-receivers wait. They wait before they queue their message, so the messages of one task keep their order.
+A *receiver* is a call's target, or a subscription's pattern. A node sends a *notice* that names its full receivers,
+each with an *allowance*: the number of further messages that it accepts. Only senders to those receivers wait. They
+wait before they queue their message, so the messages of one task keep their order.
 """
 
 import itertools
@@ -13,7 +14,7 @@ from fdn.messages.subjects import Patterns, is_pattern
 __all__ = ("Allowances",)
 
 _VALID_S: Final = 10.0  # a node repeats its notice each second, so an older notice is void
-_TARGETS_MAX: Final = 4096  # whose receivers are remembered
+_TARGETS_MAX: Final = 4096  # targets whose full receivers are cached
 
 Wake = Callable[[], object]
 

@@ -1,8 +1,10 @@
-"""The large parts of a payload: taken out of a value before it is encoded, and put back when it is decoded.
+"""The large parts of a payload: extracted from a value before it is encoded, and put back when it is decoded.
 
-A part is a buffer (`bytes`, `bytearray`, `memoryview`, `array.array`) or a numpy array of `ATTACHED_BYTES_MIN` octets
-or more. Smaller ones stay in the MessagePack. What a receiver gets does not depend on the size: `bytes`, or whatever
-the annotation says; only `memoryview`, and arrays, are views of what was received, without a copy.
+A part is a buffer (`bytes`, `bytearray`, `memoryview`, `array.array`) or a numpy array of at least `ATTACHED_BYTES_MIN`
+bytes. It travels as an attachment (`fdn.transports.parcel`). Smaller ones stay in the MessagePack.
+
+The type that a receiver gets does not depend on the size: it is `bytes`, or the annotated type. Only a `memoryview` and
+an array are views of the received data, without a copy.
 """
 
 import array
@@ -27,9 +29,10 @@ from fdn.values.arrays import is_array, rebuild
 
 __all__ = ("TooLarge", "contiguous", "encode_rest", "on_ext", "on_ext_writable", "pack", "unpack", "with_own_buffers")
 
-_ATTACHMENTS_MAX: Final = 60  # of one payload; what is beyond stays inside. The wire allows 64.
-_LOOKED_AT_MAX: Final = 4096  # values of one payload looked at for parts, so that a million numbers cost no time
-_SEARCHED_MAX: Final = 128  # other values that `with_own_buffers` passes; unlike packing, it sees small results too
+_ATTACHMENTS_MAX: Final = 60  # for one payload; further parts stay in the MessagePack. The wire allows 64.
+# values of one payload that are searched for parts, so that a million numbers cost no time
+_LOOKED_AT_MAX: Final = 4096
+_SEARCHED_MAX: Final = 128  # the same limit for `with_own_buffers`; it is lower because that also runs on small results
 _plain = msgspec.msgpack.Decoder()
 _BUFFER_TYPES: Final = (memoryview, bytes, Any)
 _NOTHING: Final = claim(())
@@ -39,15 +42,15 @@ T = TypeVar("T")
 
 
 class TooLarge(Exception):
-    """Told by `encode_rest`: there is a part to be taken out, so `pack` is wanted."""
+    """Raised by `encode_rest` for a value with a large part, which the caller must encode with `pack` instead."""
 
 
 def encode_rest(value: Any) -> Any:
-    """What `msgspec` does not know itself, as something that it does.
+    """The `enc_hook` of the fast path: convert a value that msgspec does not know into one that it does.
 
     Raises:
-        TooLarge: It is large.
-        TypeError: It cannot be sent.
+        TooLarge: The value is an array that must become an attachment.
+        TypeError: The value cannot be sent.
     """
     if (is_array(value) or type(value) is array.array) and _size(value) >= ATTACHED_BYTES_MIN:
         raise TooLarge
@@ -57,10 +60,10 @@ def encode_rest(value: Any) -> Any:
 
 
 def pack(value: Any) -> msgspec.Raw | Parcel:
-    """Encode a value, its large parts beside it.
+    """Encode a value. Return a `Parcel` with its large parts as attachments, or plain MessagePack if it has none.
 
     Raises:
-        TypeError, ValueError, OverflowError, RecursionError: It holds something that cannot be sent.
+        TypeError, ValueError, OverflowError, RecursionError: The value holds something that cannot be sent.
     """
     packing = _Packing()
     if type(value) in _BUFFERS:
@@ -72,10 +75,10 @@ def pack(value: Any) -> msgspec.Raw | Parcel:
 
 
 def unpack(parcel: Parcel, decoder: "msgspec.msgpack.Decoder[T]") -> T:
-    """The value of a parcel, as the decoder's type.
+    """Decode a parcel as the decoder's type.
 
     Raises:
-        ValueError, TypeError, RecursionError: It is not what the type, or the specification, says.
+        ValueError, TypeError, RecursionError: The parcel does not match the type, or violates the specification.
     """
     kind: Any = decoder.type
     only = parcel.only
@@ -101,10 +104,10 @@ def unpack(parcel: Parcel, decoder: "msgspec.msgpack.Decoder[T]") -> T:
 
 
 def on_ext(code: int, data: memoryview, take: Callable[[int], Buffer] = _NOTHING) -> Any:
-    """The `ext_hook` of everything that decodes payloads: arrays, blobs, and what users give a meaning.
+    """The `ext_hook` of all payload decoders: decode arrays and blobs, and keep users' extension types as `Ext`.
 
     Raises:
-        ValueError: It is no array, or no blob's reference, that may be received.
+        ValueError: The extension is an invalid array or blob reference, or names a missing attachment.
     """
     if code == EXT_ARRAY:
         match _plain.decode(data):
@@ -137,7 +140,7 @@ def with_own_buffers(value: Any) -> Any:
 
 
 class _Packing:
-    """One value on its way into a parcel."""
+    """The extraction of one value's large parts. `attachments` collects them."""
 
     def __init__(self, attachments_max: int = _ATTACHMENTS_MAX) -> None:
         self._attachments_max = attachments_max
@@ -145,7 +148,7 @@ class _Packing:
         self._left = _LOOKED_AT_MAX
 
     def lighten(self, value: Any) -> Any:
-        """The same value with an extension in the place of each large buffer; what has none is not copied."""
+        """Return `value` with an extension in place of each large buffer. Containers without one are not copied."""
         self._left -= 1
         kind = type(value)
         if kind in _BUFFERS:
@@ -170,11 +173,11 @@ class _Packing:
         return value
 
     def encode_rest(self, value: Any) -> Any:
-        """As the function of this name, but takes large parts out."""
+        """Act as the module's `encode_rest`, but turn large arrays into attachments."""
         if is_array(value) and value.nbytes >= ATTACHED_BYTES_MIN and len(self.attachments) < self._attachments_max:
             return array_ext(value, self._attach)
         if is_array(value) or type(value) is array.array:
-            return to_encodable(value)  # a large one is taken out before, unless there are too many
+            return to_encodable(value)  # a large one was extracted earlier, unless there are too many attachments
         return encode_rest(value)
 
     def _lighten_items(self, value: Any, items: Iterable[tuple[Any, Any]]) -> Any:
@@ -207,7 +210,7 @@ class _Packing:
 
 
 class _Copying(_Packing):
-    """The search of `_Packing`, which leaves a copy in the place of each part."""
+    """The traversal of `_Packing`, which replaces each changeable buffer or array with a copy."""
 
     def __init__(self) -> None:
         self._left = _SEARCHED_MAX
@@ -230,7 +233,7 @@ def _size(value: Any) -> int:
 
 
 def _octets(value: Any) -> Buffer:
-    """A buffer octet by octet; a copy only where it is not contiguous."""
+    """Return a flat byte view of a buffer. Copy the buffer only if it is not contiguous."""
     if type(value) is bytes:
         return value
     view = memoryview(value)
@@ -239,5 +242,5 @@ def _octets(value: Any) -> Buffer:
 
 @functools.lru_cache(maxsize=1024)
 def _wants_views(kind: Any) -> bool:
-    """Whether a type says `memoryview` anywhere, and so asks for what was received, without a copy."""
+    """Return whether a type contains `memoryview`, which requests the received data without a copy."""
     return any(isinstance(it, msgspec.inspect.MemoryViewType) for it in types_in(describe(kind)))

@@ -16,10 +16,10 @@ Progress = Callable[[int, int], object]
 
 
 class BlobHome(Protocol):
-    """The blobs of one node, as a `Blob` needs them."""
+    """The interface through which a `Blob` fetches and releases its content. Each node has one implementation."""
 
     def knows(self, reference: Reference) -> bool:
-        """Whether this node sees one of the holders."""
+        """Return whether one of the blob's holders is a known member."""
 
     def pieces(self, reference: Reference) -> AsyncIterator[Buffer]: ...
 
@@ -36,7 +36,7 @@ _homes: "weakref.WeakKeyDictionary[AbstractEventLoop, list[BlobHome]]" = weakref
 
 
 def homes_of(loop: AbstractEventLoop) -> list[BlobHome]:
-    """The nodes that run on this loop; they put themselves in, and take themselves out."""
+    """Return the blob backends of the nodes on this loop. Each backend adds itself to the list, and removes itself."""
     return _homes.setdefault(loop, [])
 
 
@@ -63,7 +63,7 @@ class Blob:
     def __init__(self, reference: Reference, home: BlobHome | None = None, times: int = 0) -> None:
         self.reference = reference
         self._home = home
-        self._times = times  # how often its node holds it on our account
+        self._times = times  # the holds on the content that `release` must drop
 
     @property
     def id(self) -> str:

@@ -1,11 +1,11 @@
-"""The checksums of a blob: one digest of the whole content, and one of each piece.
+"""The checksums of a blob: one digest of the whole content, and one of each chunk.
 
-The content id is BLAKE3-256 of the whole, so that `b3sum FILE` names a blob too. It can only be checked at the end. So
-that a bad piece is found when it comes, there is a list of the pieces' digests, the *outline*; the outline's own digest
-travels with the blob's reference, so that a node that trusts the reference can check the list before the first piece.
-BLAKE3's tree would do without the list, but its inner nodes are not to be had from the library that we use.
+The content id is BLAKE3-256 of the whole, so that `b3sum FILE` names a blob too. That id can be checked only at the
+end. To detect a bad chunk on arrival, a blob has a hash list of its chunks, the *outline*. The outline's own digest
+travels in the blob's reference, so a node that trusts the reference can check the list before the first chunk. BLAKE3's
+tree could replace the list, but the `blake3` package does not expose its inner nodes.
 
-docs/spec/0001-wire.md, section 11.
+Wire format: docs/spec/0001-wire.md, section 11, which calls a chunk a *piece*.
 """
 
 from collections.abc import Callable
@@ -20,13 +20,13 @@ __all__ = ("DIGEST_BYTES", "PIECES_MAX", "PIECE_BYTES_MAX", "PIECE_BYTES_MIN", "
 DIGEST_BYTES: Final = 32
 PIECE_BYTES_MIN: Final = 64 * 1024
 PIECE_BYTES_MAX: Final = 8 * 1024 * 1024
-PIECES_MAX: Final = 1 << 20  # an outline of 32 MiB; with pieces of 1 MiB, a blob of 1 TiB
+PIECES_MAX: Final = 1 << 20  # an outline of 32 MiB; with chunks of 1 MiB, a blob of 1 TiB
 
 Buffer = bytes | bytearray | memoryview
 
 
 def digest(data: Buffer) -> bytes:
-    """BLAKE3-256."""
+    """Return the BLAKE3-256 digest of `data`."""
     hashed: bytes = blake3.blake3(data).digest()
     return hashed
 
@@ -36,10 +36,10 @@ class Outline:
     """The digests of one blob.
 
     Attributes:
-        id: BLAKE3-256 of the whole.
-        size: Bytes of the whole.
-        piece_bytes: Bytes of each piece but the last, which may be shorter.
-        pieces: The pieces' digests, one behind the other.
+        id: BLAKE3-256 of the whole content.
+        size: The bytes of the whole content.
+        piece_bytes: The bytes of each chunk but the last, which may be shorter.
+        pieces: The concatenated digests of the chunks.
     """
 
     id: bytes
@@ -49,31 +49,31 @@ class Outline:
 
     @property
     def digest(self) -> bytes:
-        """BLAKE3-256 of the list."""
+        """BLAKE3-256 of the concatenated chunk digests."""
         return digest(self.pieces)
 
     @property
     def count(self) -> int:
-        """Number of pieces; an empty blob has none."""
+        """The number of chunks; an empty blob has none."""
         return len(self.pieces) // DIGEST_BYTES
 
     def span(self, index: int) -> tuple[int, int]:
-        """Where a piece lies: offset and length."""
+        """Return the offset and the length of a chunk."""
         offset = index * self.piece_bytes
         return offset, min(self.piece_bytes, self.size - offset)
 
     def matches(self, index: int, data: Buffer) -> bool:
-        """Whether these are the bytes of that piece."""
+        """Return whether `data` has the length and the digest of the chunk at `index`."""
         at = index * DIGEST_BYTES
         return len(data) == self.span(index)[1] and digest(data) == self.pieces[at : at + DIGEST_BYTES]
 
 
 class OutlineHasher:
-    """Makes an outline from bytes as they come, in parts of any size.
+    """Computes an outline incrementally, from buffers of any size.
 
     Args:
         piece_bytes: See `Outline`.
-        on_bytes: Called with what was hashed, in order, so that one pass can write it too.
+        on_bytes: Called with the hashed bytes, in order, so that one pass can also write them.
     """
 
     def __init__(self, piece_bytes: int, on_bytes: Callable[[memoryview], object] = lambda part: None) -> None:
@@ -86,10 +86,10 @@ class OutlineHasher:
         self.size = 0
 
     def update(self, data: Buffer) -> None:
-        """Take the next bytes.
+        """Hash the next bytes.
 
         Raises:
-            ValueError: The blob would have more than `PIECES_MAX` pieces.
+            ValueError: The blob would have more than `PIECES_MAX` chunks.
         """
         rest = memoryview(data).cast("B")
         while rest:
@@ -103,7 +103,7 @@ class OutlineHasher:
                 self._end_piece()
 
     def finish(self) -> Outline:
-        """The outline of all that came."""
+        """Return the outline of all hashed bytes."""
         if self._in_piece:
             self._end_piece()
         return Outline(self._whole.digest(), self.size, self._piece_bytes, bytes(self._pieces))

@@ -19,10 +19,10 @@ class Reference(msgspec.Struct, frozen=True):
 
     Attributes:
         id: BLAKE3-256 of the content.
-        size: Bytes of the content.
-        piece: Bytes of each piece but the last.
-        outline: BLAKE3-256 of the pieces' digests, one behind the other.
-        holders: Node ids, the maker first.
+        size: The bytes of the content.
+        piece: The bytes of each chunk but the last.
+        outline: BLAKE3-256 of the concatenated chunk digests.
+        holders: The ids of the nodes that hold the content, its creator first.
     """
 
     id: _Digest
@@ -33,7 +33,7 @@ class Reference(msgspec.Struct, frozen=True):
 
     @property
     def count(self) -> int:
-        """Number of pieces."""
+        """The number of chunks."""
         return -(-self.size // self.piece)
 
 
@@ -42,15 +42,15 @@ _decoder = msgspec.msgpack.Decoder(Reference)
 
 
 def pack_reference(reference: Reference) -> bytes:
-    """Its data on the wire."""
+    """Encode a reference as the data of its extension."""
     return _encoder.encode(reference)
 
 
 def unpack_reference(data: bytes | memoryview) -> Reference:
-    """Read what a peer sent.
+    """Decode and validate a reference that a peer sent.
 
     Raises:
-        ValueError, RecursionError: It is none.
+        ValueError, RecursionError: The data is no valid reference.
     """
     reference = _decoder.decode(data)
     if reference.count > PIECES_MAX:

@@ -1,7 +1,8 @@
-"""Applies `msgspec.Meta` within an annotation that pydantic decodes, such as one with a union of models.
+"""Checks of `msgspec.Meta` bounds within an annotation that pydantic decodes, such as a union of models.
 
-Pydantic ignores `msgspec.Meta`. The outline of such an annotation describes only the way to each `Meta`. Every other
-part is a leaf, which pydantic validates and describes.
+Pydantic ignores `msgspec.Meta`, so `fdn.messages.completion` checks these bounds after pydantic's validation. The
+*outline* of such an annotation is a `msgspec.inspect` tree that describes only the path to each `Meta`. Every other
+part is a leaf, which pydantic validates and describes. `fdn.messages.models` defines stand-ins.
 """
 
 import dataclasses
@@ -76,6 +77,7 @@ def _parts(kind: Any, value: Any) -> Iterator[tuple[Any, kinds.Type, Any]]:
 
 
 def _outline(annotation: Any, seen: dict[Any, Any]) -> kinds.Type | None:
+    """Return the outline of an annotation, or None if it has no `Meta`. `seen` holds the records that are outlined."""
     if not _has_meta(annotation, set()):
         return None
     plain, metas = unwrapped(annotations.resolved(annotation, {}), _is_meta)
@@ -114,6 +116,7 @@ def _outermost(plain: Any, metas: tuple[Any, ...]) -> kinds.Type | None:
 
 
 def _record(plain: Any, hints: Mapping[str, Any], inner: Callable[[Any], kinds.Type], seen: dict[Any, Any]) -> Any:
+    """Return the outline of a dataclass, NamedTuple or TypedDict. `inner` outlines the type of each field."""
     cls = typing.get_origin(plain) or plain
     makers: dict[str, Any] = {}
     record: RecordType

@@ -1,7 +1,8 @@
-"""Finds the parts of a value that do not arrive equal. Only the sender can know them.
+"""Warnings about the parts of a value that serialization changes. Only the sender can detect them.
 
-An annotation that converts a value on purpose causes no finding, nor does a tuple or a set that arrives as a list.
-A finding names classes and fields. It never contains a value, or a key of a dict.
+Examples are a datetime that loses its offset, and an object that reaches an untyped receiver as a plain value. An
+annotation that converts a value on purpose causes no finding, nor does a tuple or a set that arrives as a list. A
+finding names classes and fields. It never contains a value, or a key of a dict.
 """
 
 import contextlib
@@ -31,7 +32,8 @@ __all__ = ("has_timestamp", "may_differ", "report_changes", "stored_changes")
 
 _TEXTS: Final = (decimal.Decimal, uuid.UUID, datetime.date, datetime.time, datetime.timedelta, pathlib.PurePath)
 _ITEMS_MAX: Final = 100  # of one container, whose items are mostly alike
-has_timestamp: Final = re.compile(rb"\xff(?<=[\xd6\xd7\x0c]\xff)").search  # the three forms of MessagePack
+# finds the three forms of a MessagePack timestamp
+has_timestamp: Final = re.compile(rb"\xff(?<=[\xd6\xd7\x0c]\xff)").search
 
 
 def may_differ(sent: Any, arrived: Any, packed: bytes) -> bool:
@@ -43,11 +45,11 @@ def may_differ(sent: Any, arrived: Any, packed: bytes) -> bool:
 
 
 def report_changes(warn: Warn, place: str, value: Any, kind: kinds.Type | None, *, is_reply: bool = False) -> None:
-    """Report the first finding of each kind.
+    """Warn of the first finding of each kind in `value`.
 
     Args:
         kind: The description of the receiver's annotation, or None if the sender does not know it.
-        is_reply: Whether a model's public form is meant.
+        is_reply: Whether the value is a reply. A model is then meant to arrive in its public form, and is not compared.
     """
     found: dict[str, tuple[WarningKind, str]] = {}
     with contextlib.suppress(Exception):  # the encoder reports a value that cannot be sent
@@ -98,6 +100,7 @@ def _fields_of(value: Any) -> Any:
 
 
 def _changes(value: Any, kind: Any, is_reply: bool) -> Iterator[tuple[WarningKind, str]]:
+    """Yield the warning and the detail of each change that `value` undergoes for a receiver of type `kind`."""
     kind = bare_type(kind)
     name = type(value).__name__
     fields = _fields_of(value)

@@ -1,7 +1,9 @@
-"""Does to a decoded value what msgspec leaves undone: it stores dataclasses' defaults, and checks constraints.
+"""Post-processing of decoded values: it stores dataclasses' defaults, and checks pydantic's constraints.
 
-msgspec leaves a default on the dataclass itself, and then encodes the instance without that field. The checks apply to
-new input only, so that stored values keep loading. A type that needs neither step has no completion, and costs nothing.
+A *completion* is a function, compiled from a type's description, that does these two steps. msgspec leaves a default on
+the dataclass itself, and then encodes the instance without that field. The checks apply to new input only, so that
+stored values keep loading. A type that needs neither step has no completion, and costs nothing.
+
 No validator outside a model changes a value; see `fdn.messages.validators`. A value that breaks a constraint still
 passes if a validator would repair it, so that fdn refuses nothing that pydantic accepts.
 """
@@ -54,7 +56,7 @@ class CompletingDecoder:
         self.type = decoder.type
         self.complete = complete
         self.models = models
-        self.is_judged = False  # whether `judged` can find anything
+        self.is_judged = False  # whether the type has checks whose findings `judged` could report
         decode = (models or decoder).decode
         self.decode: _Completion = decode if complete is _same else lambda data: complete(decode(data))
 
@@ -90,14 +92,16 @@ def judging(decoder: _D, warn: Warn, place: str) -> _D:
 
 
 class _Builder:
-    """Makes the completion of a description."""
+    """Compiles a type's description into its completion. With `is_new`, the completion also checks constraints."""
 
     def __init__(self, is_new: bool) -> None:
         self._is_new = is_new
-        self._dataclasses = 0  # the pydantic dataclasses around the current type, whose senders run its validators
+        # the depth of enclosing pydantic dataclasses, whose senders run the current type's validators
+        self._dataclasses = 0
         self._records: dict[int, _Completion] = {}
 
     def build(self, kind: Any) -> _Completion | None:
+        """Return the completion of a type, or None if its values need none."""
         if not any(map(self._has_work, types_in(kind))):
             return None
         match kind:
@@ -130,6 +134,7 @@ class _Builder:
         return (self._is_new and _is_checked(kind)) or bool(_defaults_of(kind))
 
     def _record(self, kind: RecordType) -> _Completion:
+        """Return the completion of a Struct, dataclass, TypedDict or NamedTuple."""
         is_class = isinstance(kind, kinds.StructType | kinds.DataclassType)
         if (known := self._records.get(id(kind))) is not None:
             return known
@@ -192,6 +197,7 @@ def _in_turn(first: _Completion | None, second: _Completion | None) -> _Completi
 
 
 def _at(place: Any, complete: _Completion, value: Any) -> Any:
+    """Complete one part of a container, and add its key or index to the path of a refusal."""
     try:
         return complete(value)
     except _Refusal as refusal:
@@ -280,7 +286,10 @@ def _constraints_of(kind: Constrained, base: Any) -> Callable[[Any], None]:
 
 
 def _presence_check_of(kind: Any) -> _Completion | None:
-    """Refuse an absent field of a pydantic dataclass whose `Field()` has no default. msgspec takes that for one."""
+    """Return a check that refuses an absent required field of a pydantic dataclass, or None if there is none.
+
+    msgspec mistakes a `Field()` without a default for the field's default, and so accepts the absence.
+    """
     required = {name: it for name, it in _markers_of(kind).items() if it.is_required()}
 
     def check(value: Any) -> Any:

@@ -1,12 +1,12 @@
 """A timing wheel that tracks thousands of deadlines with one timer.
 
-A timer of the loop for each call costs about 1 us and stays in the loop's heap until long after the answer has come.
-Nearly every deadline is never reached, so what matters is to set and to forget one quickly. Here they are put into
-buckets of a few milliseconds (a hashed timing wheel: Varghese and Lauck 1987, scheme 6), and one timer waits for the
-first bucket. A deadline is never early, and late by `TICK_S` at most.
+A loop timer for each call costs about 1 us, and stays in the loop's heap until long after the reply has arrived. Few
+deadlines are ever reached, so adding and removing one must be fast. Deadlines go into buckets of a few milliseconds (a
+hashed timing wheel: Varghese and Lauck 1987, scheme 6), and one timer waits for the first bucket. A deadline is never
+early, and late by `TICK_S` at most.
 
-Buckets that have become empty are swept out once there are more of them than of the others, so that memory follows the
-number of deadlines that are held.
+Empty buckets are swept whenever the number of buckets has doubled, so that memory follows the number of pending
+deadlines.
 """
 
 import asyncio
@@ -25,15 +25,15 @@ __all__ = ("TICKS_PER_S", "TICK_S", "Deadlines")
 T = TypeVar("T", bound="SupportsRichComparison")
 TICKS_PER_S: Final = 256.0  # a power of two: multiplying by it is exact
 TICK_S: Final = 1 / TICKS_PER_S
-_SWEEP_AT: Final = 1024  # buckets; fewer are not worth a look
+_SWEEP_AT: Final = 1024  # the least number of buckets at which empty ones are swept
 
 
 class Deadlines(Generic[T]):
-    """Things that have a deadline.
+    """A set of items, each with a deadline.
 
     Args:
-        expire: Called with each thing whose deadline has passed, which is then held no more. Must not raise.
-        loop: Whose time counts.
+        expire: Called with each item whose deadline has passed, after its removal. Must not raise.
+        loop: The event loop that provides the clock and the timer.
 
     Attributes:
         by_tick: The buckets, by the time multiplied by `TICKS_PER_S` and rounded down. A caller may add to a bucket.
@@ -43,25 +43,25 @@ class Deadlines(Generic[T]):
         self._expire = expire
         self._loop = loop
         self.by_tick: dict[int, set[T]] = {}
-        self._order: list[int] = []  # a heap of the keys of `_buckets`
+        self._order: list[int] = []  # a heap of the keys of `by_tick`
         self._sweep_at = _SWEEP_AT
         self._timer: asyncio.TimerHandle | None = None
         self._wakes_at = 0  # the bucket that `_timer` waits for
 
     def __len__(self) -> int:
-        """How many are held."""
+        """Return the number of pending items."""
         return sum(map(len, self.by_tick.values()))
 
     @property
     def buckets(self) -> int:
-        """How many buckets there are, the empty ones included."""
+        """The number of buckets, including empty ones."""
         return len(self.by_tick)
 
     def add(self, thing: T, at: float) -> set[T]:
-        """Hold `thing` until `at`, as loop time.
+        """Add an item that expires at the loop time `at`.
 
         Returns:
-            Where it is held: discard it from there to forget its deadline.
+            The item's bucket. Discard the item from that set to cancel its deadline.
         """
         key = math.floor(at * TICKS_PER_S)  # half the cost of `int`
         bucket = self.by_tick.get(key)
@@ -71,7 +71,7 @@ class Deadlines(Generic[T]):
         return bucket
 
     def close(self) -> None:
-        """Forget all of them."""
+        """Drop all items without expiring them, and cancel the timer."""
         self.by_tick.clear()
         self._order.clear()
         cancel(self._timer)
@@ -104,8 +104,8 @@ class Deadlines(Generic[T]):
         order = self._order
         while order and order[0] < now:
             due = self.by_tick.pop(heapq.heappop(order))
-            for thing in sorted(due):  # in an order that no address decides
-                if thing in due:  # to expire one may forget another
+            for thing in sorted(due):  # a set's order depends on memory addresses, and would not be reproducible
+                if thing in due:  # the expiry of one item may cancel another
                     due.remove(thing)
                     self._expire(thing)
         while order and not self.by_tick[order[0]]:

@@ -164,7 +164,7 @@ def type_at(kind: Any, place: Any) -> Any:
 
 
 def _constrained(kind: Any, annotation: Any, bound: Mapping[Any, Any], seen: dict[Any, RecordType]) -> Any:
-    """Return `kind` with the constraints of its annotation. `bound` has the arguments of its generic class."""
+    """Return `kind` with the constraints of its annotation. `bound` maps a generic class's parameters to types."""
     annotation, metadata = unwrapped(annotations.resolved(annotation, bound))
     inner = kind.type if isinstance(kind, kinds.Metadata) else kind
     arguments = [it for it in typing.get_args(annotation) if it is not msgspec.UnsetType]

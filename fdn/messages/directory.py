@@ -15,14 +15,14 @@ __all__ = ("Balance", "Directory", "Route")
 
 
 class Balance(Protocol):
-    """Whose turn it is, where that is more than to go round."""
+    """A load balancing policy that replaces a route's plain round-robin."""
 
     def next(self) -> str: ...
 
     def next_but(self, avoid: Collection[str]) -> str: ...
 
     def of_key(self, key: Key) -> str | None:
-        """The node for a call with this key; None leaves it to what holds for every key."""
+        """Return the node for a call with this key, or None to use the default, `node_of_key`."""
 
     @property
     def watch(self) -> "Callable[[str, asyncio.Future[Any]], None] | None":
@@ -30,15 +30,15 @@ class Balance(Protocol):
 
 
 class Route:
-    """The nodes that serve one target, taken in turn.
+    """The nodes that serve one target, and the choice among them: round-robin, unless a `Balance` is given.
 
     Attributes:
-        to: What goes on the wire.
-        nodes: Node ids, at least one: those that are well, or if there are none, those that may yet answer.
-        next: Returns the node whose turn it is.
-        only: The node, if there is but one; else empty.
+        to: The address in the envelope.
+        nodes: At least one node id: the healthy nodes, or if there are none, the nodes that may still reply.
+        next: Returns the node for the next call.
+        only: The node id if there is exactly one; else empty.
         watch: Called for each call; None if calls are not watched.
-        is_actor: Whether the target is an actor's method on every node, so that it never answers with a stream.
+        is_actor: Whether the target is an actor's method on every node, so that it never replies with a stream.
     """
 
     __slots__ = ("_balance", "is_actor", "next", "nodes", "only", "to", "watch")
@@ -53,11 +53,11 @@ class Route:
         self._balance = balance
 
     def of_key(self, key: Key) -> str:
-        """The node for a call with this key."""
+        """Return the node for a call with this key."""
         return (self._balance and self._balance.of_key(key)) or node_of_key(key, self.nodes)
 
     def next_but(self, avoid: Collection[str]) -> str:
-        """The node whose turn it is; one not in `avoid` if there is any."""
+        """Return the node for the next call, preferring one that is not in `avoid`."""
         if self._balance is not None:
             return self._balance.next_but(avoid)
         for _ in self.nodes:
@@ -71,33 +71,36 @@ class Directory(Protocol):
     """Resolves target names to the nodes that serve them.
 
     Attributes:
-        routes: Those that need not be looked up again; always the same mapping. What is not in it, `route` knows.
+        routes: The cached routes by target; always the same mapping object. Call `route` for a target that it lacks.
     """
 
     @property
     def routes(self) -> Mapping[str, Route]: ...
 
     def route(self, target: str) -> Route:
-        """Where a call to `target` may go.
+        """Return the route for a call to `target`.
 
         Raises:
-            NotFound: No member offers it.
-            Unreachable: None of those that do takes calls now; or the one that was asked for by name is not there.
+            NotFound: No member offers the target.
+            Unreachable: No member that offers it accepts calls now, or the node that the target names is absent.
         """
 
     def route_matching(self, target: str, match: str) -> Route:
-        """Where a call to `target` may go that is only for instances which match, such as `gpu & version>=1.2`.
+        """Return the route to the instances of `target` that best fit a match, such as `gpu & version>=1.2`.
 
-        Made once, and kept while those that offer `target` stay as they are. The nodes of the best matches only.
+        The route is cached until the instances that offer `target` change.
 
         Raises:
-            NotFound: No member offers it, or none that matches.
-            Unreachable: None of those that do takes calls now.
-            BadRequest: The match cannot be read, or the target names a node.
+            NotFound: No member offers the target, or no instance matches.
+            Unreachable: No matching instance accepts calls now.
+            BadRequest: The match cannot be parsed, or the target names a node.
         """
 
     def check_ready(self, target: str) -> None:
-        """Raise `Unreachable` if only this draining node serves the target, which it does for its own work alone."""
+        """Raise `Unreachable` if only this draining node serves the target.
+
+        A draining node serves only its own work.
+        """
 
     def service_of(self, target: str) -> str:
         """Return the service that has this method or function, or `target` itself if no member offers it."""

@@ -1,7 +1,7 @@
-"""Counts and logs the casts and events that a node has accepted and then drops. No caller waits to be told of them.
+"""A rate-limited log of the casts and events that a node has accepted and then drops, for which no caller waits.
 
-The first drop for each target is logged at once. Further drops for that target share one line in each interval.
-The module imports nothing heavy, and has no timer of its own, so clients use it too.
+The first drop for each target is logged at once. Further drops for that target share one line in each interval. The
+module imports nothing heavy, and has no timer of its own, so clients use it too.
 """
 
 from collections.abc import Callable
@@ -11,8 +11,8 @@ __all__ = ("EXPIRED", "DropLog")
 
 EXPIRED: Final = "the sender's fdn.deadline has passed"
 _INTERVAL_S: Final = 10.0
-_TARGETS_MAX: Final = 32  # that get lines of their own in one interval
-_CHARACTERS_MAX: Final = 200  # of a target, which a peer may have chosen
+_TARGETS_MAX: Final = 32  # targets that get lines of their own in one interval
+_CHARACTERS_MAX: Final = 200  # the logged length of a target, which a peer may have chosen
 _OTHER_TARGETS: Final = "further targets"
 
 
@@ -31,7 +31,8 @@ class DropLog:
         self.count = 0
         self._write = write
         self._flush_after = flush_after
-        self._unlogged: dict[tuple[str, str], tuple[int, str]] = {}  # the number and the last reason
+        # by kind and target: the number of unlogged drops, and the last reason
+        self._unlogged: dict[tuple[str, str], tuple[int, str]] = {}
 
     def report(self, kind: str, target: str, reason: object, count: int = 1) -> None:
         """Note that messages are lost.

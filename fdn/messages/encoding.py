@@ -86,5 +86,5 @@ def _field_to_encodable(value: Any) -> Any:
         return sys.modules["pydantic_core"].to_jsonable_python(value)
 
 
-encode_inline: Final = msgspec.msgpack.Encoder(enc_hook=to_encodable).encode  # in one piece, without attachments
+encode_inline: Final = msgspec.msgpack.Encoder(enc_hook=to_encodable).encode  # returns one buffer, without attachments
 encode_fields: Final = msgspec.msgpack.Encoder(enc_hook=_field_to_encodable).encode

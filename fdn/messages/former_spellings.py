@@ -1,8 +1,8 @@
-"""The spellings that the release 7d94a01a gave to a received dataclass.
+"""Compatibility with the encodings that release 7d94a01a gave to a received dataclass.
 
-That release encoded such an instance without the fields that its sender had left to their defaults. Ids, unique keys
-and histories hold those spellings. Only the process that has decoded the instance knows its class, so that process
-describes the fields, and a comparison also tries the value without them.
+That release encoded such an instance without the fields that its sender had left to their defaults. Stored ids, unique
+keys and histories hold those legacy encodings, so a comparison also tries the value without these fields. Only the
+process that has decoded the instance knows its class, so that process describes the fields, as `FilledDefault`s.
 """
 
 import binascii
@@ -21,7 +21,7 @@ __all__ = ("FilledDefault", "classes_in", "filled_defaults", "former_spellings")
 
 
 class FilledDefault(msgspec.Struct, frozen=True, array_like=True):
-    """A field that a former spelling may lack.
+    """A field that a legacy encoding may lack.
 
     Attributes:
         fields: The checksum of the dataclass's field names. It identifies that class's maps among plain values.

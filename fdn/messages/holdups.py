@@ -1,7 +1,8 @@
-"""A *holdup* is a handler's run for which other messages wait. One that lasts is logged, and is a problem.
+"""Detection of head-of-line blocking. A *holdup* is a handler's run for which other messages wait.
 
-Receivers keep no clock for this, because that would cost each message. A watch asks each receiver for the run that
-blocks it, and notices when the answer stays the same. The module imports nothing heavy, so clients use it too.
+A holdup that lasts `LASTING_S` is logged, and reported as a problem. Receivers keep no clock for this, because that
+would slow every message. A watcher polls each receiver for the run that blocks it, and notices when that run stays the
+same. The module imports nothing heavy, so clients use it too.
 """
 
 from collections.abc import Callable
@@ -11,11 +12,11 @@ from fdn.values.units import format_duration
 
 __all__ = ("HOLDUP", "LASTING_S", "MARK", "MARKS", "Holdup", "HoldupClock", "describe")
 
-LASTING_S: Final = 20.0  # after which a holdup is reported
+LASTING_S: Final = 20.0  # the duration from which a holdup is reported
 # Between a node and its client. Wire format: spec 0001, section 6.3.
-MARKS: Final = "marks"  # the feature of clients that answer the next two
+MARKS: Final = "marks"  # the feature of clients that reply to `MARK` and `HOLDUP`
 MARK: Final = "fdn.mark"  # the `to` of a CORE that the client returns when it has taken the earlier messages
-HOLDUP: Final = "fdn.holdup"  # the `to` of a CORE that asks for a holdup, and of its answer
+HOLDUP: Final = "fdn.holdup"  # the `to` of a CORE that requests a client's holdup, and of its reply
 
 
 class Holdup(NamedTuple):
@@ -35,7 +36,7 @@ class Holdup(NamedTuple):
 
 
 class HoldupClock:
-    """Measures the holdups of one receiver, from one look to the next."""
+    """Measures the duration of one receiver's holdups across polls."""
 
     def __init__(self) -> None:
         self._run: object = None
@@ -43,7 +44,7 @@ class HoldupClock:
         self._is_logged = False
 
     def measure(self, holdup: Holdup | None, now: float) -> float:
-        """Return the seconds since the first look at this holdup, or 0 without a holdup."""
+        """Return the seconds since this holdup was first polled, at least its `known_s`; 0 without a holdup."""
         if holdup is None or holdup.run != self._run:
             self._run = None if holdup is None else holdup.run
             self._since = now
@@ -51,7 +52,7 @@ class HoldupClock:
         return 0.0 if holdup is None else max(now - self._since, holdup.known_s)
 
     def is_news(self, held_s: float) -> bool:
-        """Return True once for each holdup that lasts."""
+        """Return True once for each holdup, when it has lasted `LASTING_S`."""
         is_news = held_s >= LASTING_S and not self._is_logged
         self._is_logged |= is_news
         return is_news

@@ -129,7 +129,10 @@ class FunctionRun(msgspec.Struct, frozen=True, dict=True):
         return type(self), msgspec.structs.astuple(self), notes or None
 
     def _note(self, **notes: Any) -> Self:
-        """Add the sources of the properties. The first note of a name stays, because the outer caller knows best."""
+        """Store the values behind the properties.
+
+        An existing value stays, because the outer caller's takes precedence.
+        """
         vars(self).update(notes | vars(self))
         return self
 
@@ -178,7 +181,7 @@ def sees_messages(interceptor: Interceptor) -> bool:
 
 
 def compose_send(interceptors: Sequence[Interceptor], last: Send) -> Send:
-    """The chain, first interceptor outermost; `last` itself if there are none."""
+    """Return `last` wrapped in each interceptor's `on_send`, the first interceptor outermost."""
     chain = last
     for interceptor in reversed(interceptors):
         chain = _around_send(interceptor, chain)
@@ -197,7 +200,7 @@ def compose_one_way(
 
 
 def compose_dispatch(interceptors: Sequence[Interceptor], last: Dispatch) -> Dispatch:
-    """The chain, first interceptor outermost; `last` itself if there are none."""
+    """Return `last` wrapped in each interceptor's `on_dispatch`, the first interceptor outermost."""
     chain = last
     for interceptor in reversed(interceptors):
         chain = _around_dispatch(interceptor, chain)

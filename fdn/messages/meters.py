@@ -1,7 +1,8 @@
-"""The node's own record of every message: count, errors and durations by activity and target.
+"""A node's built-in message metrics: counts, errors and durations by activity and target.
 
-The `Recorder` is an observer. The busiest paths skip `begin` and `end`, and call a `Meter` once with a clock reading
-that they already have. Writers run on the user's loop; any thread may read.
+An activity is a kind of message and its direction, such as `call.in`. The `Recorder` is an observer. The busiest paths
+skip `begin` and `end`, and call a `Meter` once with a clock reading that they already have. In a *flood* of fast
+messages, only one in 64 is timed. Writers run on the user's loop; any thread may read.
 """
 
 import asyncio
@@ -116,7 +117,7 @@ class Meter(HistogramMetric):
             self.count_error("DeadlineExceeded")
 
     def failed_again(self, kind: str) -> None:
-        """Count a message that fdn has refused like the last one, without a span of its own."""
+        """Count a message that fdn has refused like the previous one, without a span of its own."""
         self.observe(0.0)
         self.count_error(kind)
         if (group := self._spans.groups.get(group_key(kind, self.target))) is not None:
@@ -134,9 +135,9 @@ class Meter(HistogramMetric):
         self.count_error(kind)
         if self.activity in ("call.in", "cast.in"):
             is_fault = judge_fault(error)
-        else:  # a caller takes the verdict that has come with the answer
+        else:  # a caller uses the verdict that arrived with the reply
             is_fault = self.activity == "call.out" and isinstance(error, Error) and bool(error._is_handlers_fault)
-        if is_fault and kind in self.errors:  # `OTHER` counts in any case
+        if is_fault and kind in self.errors:  # errors under `OTHER` count in any case
             self.handler_faults[kind] = self.handler_faults.get(kind, 0) + 1
 
     def errors_in_share(self) -> dict[str, int]:
@@ -174,8 +175,10 @@ class Meter(HistogramMetric):
             self.count_error(kind, times)
 
     def _take_pending(self) -> None:
+        """Fold pending samples and untimed messages into the histogram, and update the slow-span threshold."""
         super()._take_pending()
-        if self._was_slow and self._folded.count >= _P99_SAMPLES_MIN:  # spare the ring the calls that it would dismiss
+        # follow the p99, so that `on_long` gets fewer spans to reject
+        if self._was_slow and self._folded.count >= _P99_SAMPLES_MIN:
             self._slow_s = max(self._spans.slow_min_s, 0.99 * (self._folded.quantile(0.99) or 0.0))
             self._was_slow = self._slow_s > self._spans.slow_min_s
         if messages := self.untimed - self._booked:
@@ -219,7 +222,7 @@ class MeterTable:
     Attributes:
         known: A cache of `table[target]`, which hot paths try first. A meter is valid until the next look-up.
         meters: Every meter by its target.
-        declared: The patterns of subscriptions. They have room in a full table.
+        declared: The patterns of subscriptions. They get meters of their own even in a full table.
     """
 
     def __init__(self, activity: Activity, targets_max: int, now: Callable[[], float], spans: SpanRing) -> None:
@@ -243,7 +246,8 @@ class MeterTable:
             if not name.isprintable():
                 name = "".join(it if it.isprintable() or "\ud800" <= it <= "\udfff" else ascii(it)[1:-1] for it in name)
             meter = self.meters.get(name) or self.meters.get(self.fold(name)) or self._add(name)
-            room = (4 if meter.target == name else 2) * self._targets_max + 64  # ids leave room for later names
+            # subjects with ids may fill only half the cache, which leaves space for later names
+            room = (4 if meter.target == name else 2) * self._targets_max + 64
             if meter.target != name and self._activity == "event.in" and name.isprintable():
                 meter = cast(Meter, FoldedSubject(meter, name))
             if len(self.known) < room and len(whole) <= _TARGET_CHARACTERS_MAX:
@@ -251,18 +255,19 @@ class MeterTable:
         return meter
 
     def declare(self, pattern: str) -> None:
-        """Reserve room for a subscription's pattern, unless the pattern may hold an id."""
+        """Reserve a meter for a subscription's pattern, unless the pattern may hold an id."""
         if len(self.declared) < self._targets_max and self.fold(pattern) == pattern and pattern.isprintable():
             self.declared[pattern] = None
 
     def fold(self, name: str) -> str:
-        """Return the target under which a name without a meter of its own counts. Any thread may ask."""
+        """Return the target under which a name without a meter of its own counts. Any thread may call it."""
         return name if self._shapes is None or self._is_named(name) else self._shapes.fold(name)
 
     def _is_named(self, name: str) -> bool:
         return name in self.declared and not has_digit(name)
 
     def _add(self, name: str) -> Meter:
+        """Return the meter for a new name, after learning subject shapes and applying the limit on targets."""
         if name == OTHER or not name.isprintable():
             name = "(invalid)"
         elif self._shapes is not None and not self._is_full and not self._is_named(name):
@@ -290,6 +295,7 @@ class MeterTable:
             self.known.clear()
 
     def _overflow(self, name: str) -> str:
+        """Return the target for a new name in a full table: a declared pattern that covers the name, or `OTHER`."""
         if not self._is_full and self._targets_max:
             _log.warning("metrics.targets_max is reached: further targets of %s count as %s", self._activity, OTHER)
         self._is_full = True
@@ -378,7 +384,7 @@ class Recorder(Observer):
 
 
 class RunTimer:
-    """Times the casts of one run that an `async def` handler finishes without waiting."""
+    """Times the casts of one run (a RUN envelope) that an `async def` handler finishes without waiting."""
 
     __slots__ = ("_began", "_left", "_messages", "_meter", "_now")
 

@@ -1,7 +1,8 @@
-"""Decodes the types with pydantic's classes, whose input msgspec cannot read alone.
+"""A decoder for types that contain pydantic's classes, whose input msgspec cannot read alone.
 
-A typed decoder sees neither the marks of unset fields nor the aliases of a pydantic dataclass. Such input is decoded
-to plain values first, and then converted. All other input, and every other type, keeps msgspec's one pass.
+A typed decoder sees neither the marks of unset fields (`fdn.values.unset_marks`) nor the aliases of a pydantic
+dataclass. Such input is decoded to plain values first, and then converted. All other input, and every other type, keeps
+msgspec's one pass.
 """
 
 import contextlib
@@ -21,7 +22,7 @@ from fdn.warnings.values import CONSTRAINT_SKIPPED
 
 __all__ = ("BUILTINS", "ModelDecoder")
 
-# Text does not stand for these types. It does stand for a datetime without a time zone.
+# `msgspec.convert` must not accept text for these types. It must accept text for a datetime without a time zone.
 BUILTINS: Final = (bytes, bytearray, memoryview)
 
 
@@ -56,7 +57,7 @@ class ModelDecoder:
         except ValueError:
             if is_renamed:
                 raise
-        return decoder.decode(data)  # it also takes `msgspec.Raw`, and words the refusal
+        return decoder.decode(data)  # the typed decoder also accepts `msgspec.Raw`, and provides the error message
 
     def prepare(self, packed: Any, plain: Any) -> bool:
         """Give a plain value its marks, and its fields' own names. Return whether it had an alias."""

@@ -1,7 +1,11 @@
-"""Pydantic models in payloads and rows. fdn never imports pydantic: a program that has models has imported it.
+"""Pydantic models in payloads and key-value entries.
 
-A model travels as the map of its fields, so a Struct, a dataclass or a dict can receive it. The receiver's annotation
-runs the model's validators.
+fdn never imports pydantic: a program that has models has imported it. A model travels as the map of its fields, so a
+Struct, a dataclass or a dict can receive it. The receiver's annotation runs the model's validators. The keys of unset
+fields carry *marks* (`fdn.values.unset_marks`).
+
+msgspec refuses some annotations that pydantic can decode, such as a union of models. A *stand-in* class replaces such
+an annotation, so that msgspec passes the value to `load_model`.
 """
 
 import contextlib
@@ -60,7 +64,7 @@ class _StandIn(metaclass=_AcceptsAll):
     """Stands in for a type that pydantic can decode and msgspec cannot, such as a union of models."""
 
     original: ClassVar[Any]
-    may_have_bounds: ClassVar[bool]  # false for a leaf of an outline
+    may_have_bounds: ClassVar[bool]  # false for a leaf of an outline; see `fdn.messages.bounds`
 
 
 def is_model(kind: object) -> bool:
@@ -207,14 +211,20 @@ def _sees_model(schema: Mapping[str, Any]) -> bool:
 
 
 def _name_signs(model: Any) -> list[tuple[str, set[str]]]:
-    """Return the keys that show that a model with a borrowed name has travelled by names, each with all its names."""
+    """Return the keys that show that a model was sent by field names, each with the set of all its field names.
+
+    Only a model in which one field's alias is another field's name has such keys.
+    """
     fields = model.model_fields if is_model(model) else {}
     aliases = [it.validation_alias for it in fields.values()]
     return [(name, {*fields}) for name in fields if borrows_name(model, name) and name not in aliases]
 
 
 def _by_names_if_sent_so(run: Any, signs: list[tuple[str, set[str]]], value: Any, **options: Any) -> Any:
-    """Pydantic prefers an alias to a name, and so would give one field the value of another."""
+    """Validate without aliases if the value was sent by field names.
+
+    Pydantic prefers an alias to a name, and so would give one field the value of another.
+    """
     maps = schemas_in(value)
     if any(key in it and it.keys() <= names for it in maps for key, names in signs):
         return run(value, by_alias=False, **options)

@@ -12,7 +12,7 @@ __all__ = ("NameHints",)
 
 _NEIGHBOURS: Final = 3  # compared on each side, in each order
 _SIMILARITY_MIN: Final = 0.39
-_CHARACTERS_MAX: Final = 256  # of an unknown name, which a peer chooses
+_CHARACTERS_MAX: Final = 256  # the compared length of an unknown name, which a peer chooses
 
 
 class NameHints:

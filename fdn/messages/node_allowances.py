@@ -1,4 +1,7 @@
-"""A member's allowances from all nodes on one channel, and the wait for an allowance. See `allowances.py`."""
+"""A member's allowances from all nodes on one channel, and the wait for an allowance.
+
+An allowance is the number of further messages that a full receiver accepts; see `fdn.messages.allowances`.
+"""
 
 import asyncio
 import contextlib
@@ -28,14 +31,14 @@ _SLOW_SUBSCRIBER: Final = (
 
 
 class NodeAllowances:
-    """All methods belong to the data plane's loop.
+    """The allowances that other nodes have granted on one channel. Call all methods on the data plane's loop.
 
     Args:
         of_events: Whether the channel carries events, and not calls and casts.
 
     Attributes:
-        by_node: The allowances of the nodes that have a full receiver. It is empty as a rule, so test it first.
-        publish: Takes a fact when a node begins or ceases to send allowances.
+        by_node: The allowances of the nodes that have a full receiver. It is usually empty, so test it first.
+        publish: Called with a fact when a node begins or ceases to send allowances.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, *, of_events: bool) -> None:
@@ -45,9 +48,9 @@ class NodeAllowances:
         self.publish: Callable[[Fact], None] = lambda fact: None
 
     def on_notice(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """Take a member's CORE with allowances."""
+        """Apply the allowances in a member's CORE message. Ignore a client's."""
         if not origin.is_client:
-            with contextlib.suppress(ValueError, RecursionError):  # the sender repeats its notice
+            with contextlib.suppress(ValueError, RecursionError):  # the sender resends its notice
                 self.put(origin.peer, _notices.decode(envelope.body))
 
     def put(self, node: str, notice: dict[str, int]) -> None:

@@ -68,6 +68,8 @@ class Observer:
 
 
 class _Several(Observer):
+    """A composite observer. Its token is the list of its observers' tokens."""
+
     def __init__(self, observers: Sequence[Observer]) -> None:
         self._observers = tuple(observers)
 

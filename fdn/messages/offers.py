@@ -1,4 +1,7 @@
-"""The offers record: what one node serves, and which events it wants. Gossiped whole, one versioned record a node."""
+"""The offers record: the services that one node offers, and the events that it subscribes to.
+
+Each node gossips its offers whole, in its one versioned record.
+"""
 
 import functools
 from typing import Final
@@ -19,7 +22,7 @@ __all__ = (
 )
 
 
-_CUT: Final = 1000  # further than any cluster
+_CUT: Final = 1000  # added to the distance of a route whose link is down, so that it ranks last
 
 
 class Beyond(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -80,7 +83,7 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Interest(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The events that a subscriber on the node wants.
+    """One subscription on the node, as the node gossips it.
 
     Attributes:
         pattern: Subject, or pattern with `*` and `>`.
@@ -95,10 +98,10 @@ class Offers(msgspec.Struct, frozen=True, omit_defaults=True):
     """All services of one node, sorted by name, and its interests, sorted.
 
     Attributes:
-        services: Those that may be called.
-        interests: The events that it wants.
-        aside: Those that must not be: external ones, and those that are not ready. They have a place of their own
-            because versions before the registry call whatever is in `services`.
+        services: The services that may be called.
+        interests: The node's subscriptions.
+        aside: The services that must not be called: external ones, and those that are not ready. They have a field of
+            their own because versions before the registry call everything in `services`.
     """
 
     services: tuple[Offer, ...] = ()
@@ -132,22 +135,22 @@ _DECODED_MAX: Final = 16  # each new subject or load makes a new record, and not
 
 
 def encode_offers(offers: Offers) -> bytes:
-    """The record's bytes; equal offers give equal bytes."""
+    """Encode an offers record. Equal offers give equal bytes."""
     return _encoder.encode(offers)
 
 
 @functools.lru_cache(_DECODED_MAX)
 def decode_offers(encoded: bytes) -> Offers:
-    """The offers in a record; none when a peer of another version wrote something else."""
+    """Decode an offers record. Return empty offers if it is unreadable, such as one from another version."""
     try:
         return _decoder.decode(encoded)
     except (ValueError, RecursionError):
         return _NOTHING
 
 
-@functools.lru_cache(16)  # the registry and events both ask, for a record and for its predecessor
+@functools.lru_cache(16)  # the registry and events both call this, for a record and for its predecessor
 def sections(encoded: bytes) -> tuple[bytes, bytes]:
-    """The services and the interests of a record, still encoded, to see cheaply which of the two changed."""
+    """Return the encoded services and the encoded interests of a record, to see cheaply which of the two changed."""
     try:
         found = _sections_decoder.decode(encoded)
     except (ValueError, RecursionError):
@@ -156,7 +159,7 @@ def sections(encoded: bytes) -> tuple[bytes, bytes]:
 
 
 def decode_interests(encoded: bytes) -> tuple[Interest, ...]:
-    """The interests in the second result of `sections`; none if they cannot be read."""
+    """Decode the second result of `sections`. Return no interests if it is unreadable."""
     try:
         return _interests_decoder.decode(encoded)
     except (ValueError, RecursionError):
@@ -164,8 +167,9 @@ def decode_interests(encoded: bytes) -> tuple[Interest, ...]:
 
 
 def split_offers(encoded: bytes) -> list[bytes]:
-    """Return each service of a record, including those aside, still encoded, so that a reader can skip
-    unchanged ones.
+    """Return each service of a record, still encoded, so that a reader can skip unchanged ones.
+
+    The services in `aside` are included.
     """
     try:
         parts = _apart_decoder.decode(encoded)
@@ -175,7 +179,7 @@ def split_offers(encoded: bytes) -> list[bytes]:
 
 
 def decode_offer(encoded: bytes) -> Offer | None:
-    """One of `split_offers`; None if it cannot be read."""
+    """Decode one result of `split_offers`. Return None if it is unreadable."""
     try:
         return _offer_decoder.decode(encoded)
     except (ValueError, RecursionError):

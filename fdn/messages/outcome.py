@@ -6,8 +6,8 @@ __all__ = ("Outcome",)
 
 
 class Outcome(enum.Enum):
-    """What became of a message that was handed over."""
+    """Whether a node's service or subscription accepted a message."""
 
     ACCEPTED = "accepted"
-    REFUSED = "refused"  # no subscriber or service here wants it: it may go elsewhere
-    FULL = "full"  # not now: it is to come again
+    REFUSED = "refused"  # no subscriber or service here wants the message; it may go to another node
+    FULL = "full"  # the receiver has no capacity now; the message is to be offered again later

@@ -44,21 +44,25 @@ __all__ = (
 )
 
 _encoder = msgspec.msgpack.Encoder(enc_hook=encode_rest)
-PLAIN = msgspec.msgpack.Decoder(ext_hook=on_ext)  # of payloads that may be anything
-_outline = msgspec.msgpack.Decoder(dict[Any, msgspec.Raw] | list[msgspec.Raw])  # of several arguments
-# Types whose last value had large parts: looked through before anything of it is encoded, and so copied.
+PLAIN = msgspec.msgpack.Decoder(ext_hook=on_ext)  # decodes untyped payloads
+# splits a body into its arguments, still encoded
+_outline = msgspec.msgpack.Decoder(dict[Any, msgspec.Raw] | list[msgspec.Raw])
+# The types whose last value had large parts. Their values are searched for parts first, because encoding would copy the
+# parts.
 _bulky: set[type] = set()
 _BULKY_MAX = 1024
 _UNENCODABLE = (TypeError, OverflowError, ValueError, RecursionError, NotImplementedError)
 _NIL = 0xC0  # MessagePack's nil
 _STREAMS = (AsyncIterator, AsyncIterable)
-# What decoding raises for bytes that are not what the type says: `MsgspecError` is a ValueError, and so is bad UTF-8.
+# The errors of decoding bytes that do not match the type. `MsgspecError` is a ValueError, and so is bad UTF-8.
 MISFITS = (ValueError, RecursionError)
 
 
 def encode(value: object) -> Any:
-    """The body that carries `value`: bytes and None as they are, all else encoded now, so that later changes do not
-    show.
+    """Return the envelope body that carries `value`.
+
+    Bytes and None are not encoded. Other values are encoded now, so that later changes do not reach the receiver. Large
+    parts become the attachments of a `Parcel`.
 
     Raises:
         BadRequest: The value holds something that MessagePack does not know.
@@ -101,7 +105,7 @@ def _unsendable(value: object, error: Exception) -> BadRequest:
 
 
 def wire(body: Any) -> Body:
-    """A body from `encode` as the receiver will see it."""
+    """Convert a body from `encode` into the form in which a receiver gets it."""
     if type(body) is msgspec.Raw or type(body) is Parcel:
         return body
     if type(body) is bytes and len(body) >= ATTACHED_BYTES_MIN:
@@ -110,7 +114,7 @@ def wire(body: Any) -> Body:
 
 
 def arrive(envelope: Envelope) -> None:
-    """Give an envelope of ours that never leaves this node the form that it would have at the other side.
+    """Convert an envelope for a receiver on this node, in place, into the form that a remote receiver would get.
 
     An envelope with attachments gets a `meta`, as it would there, so code for messages without `meta` never meets
     attachments. It gets its own buffers, because its handler may keep them while the sender refills its memory.
@@ -122,7 +126,7 @@ def arrive(envelope: Envelope) -> None:
 
 
 def wire_size(body: Any) -> int:
-    """How many octets a body from `encode` takes on the wire."""
+    """Return the bytes that a body from `encode` takes on the wire."""
     if body is None:
         return 1
     size = len(body)
@@ -132,10 +136,10 @@ def wire_size(body: Any) -> int:
 
 
 def decode(body: Body, decoder: "msgspec.msgpack.Decoder[Any]" = PLAIN) -> Any:
-    """The value of a body, checked against the decoder's type.
+    """Decode a body, and validate it against the decoder's type.
 
     Raises:
-        BadRequest: It is not what the type says.
+        BadRequest: The body does not match the type.
     """
     try:
         return decoder.decode(body) if type(body) is not Parcel else open_parcel(body, decoder)
@@ -147,7 +151,7 @@ def open_parcel(parcel: Parcel, decoder: "msgspec.msgpack.Decoder[Any]") -> Any:
     """Return the value of a body with attachments, or the body itself if the decoder leaves it encoded.
 
     Raises:
-        ValueError, RecursionError: It is not what the type says.
+        ValueError, RecursionError: The body does not match the type.
     """
     if decoder.type is msgspec.Raw:
         return parcel
@@ -158,10 +162,10 @@ def open_parcel(parcel: Parcel, decoder: "msgspec.msgpack.Decoder[Any]") -> Any:
 
 
 def decoder_of(kind: Any, *, checks: bool = False) -> "msgspec.msgpack.Decoder[Any]":
-    """A decoder of payloads of this type. `checks` adds pydantic's constraints outside a model, for new input.
+    """Return a decoder for payloads of this type. `checks` adds pydantic's constraints outside a model, for new input.
 
     Raises:
-        TypeError: It cannot be decoded.
+        TypeError: The type cannot be decoded.
     """
     if kind is Any:
         return PLAIN
@@ -170,7 +174,7 @@ def decoder_of(kind: Any, *, checks: bool = False) -> "msgspec.msgpack.Decoder[A
 
 @functools.lru_cache(maxsize=1024)
 def decoder_for(returns: Any, *, checks: bool = False) -> "msgspec.msgpack.Decoder[Any]":
-    """The decoder of what a caller names as its `returns=`, kept for the next.
+    """Return the cached decoder for the type that a caller passes as `returns=`.
 
     Raises:
         BadRequest: MessagePack cannot hold such a type.
@@ -185,25 +189,28 @@ def decoder_for(returns: Any, *, checks: bool = False) -> "msgspec.msgpack.Decod
 
 def does_not_fit(error: Exception) -> BadRequest:
     """Convert a payload's decoding error into the error for its sender."""
-    if isinstance(refusal := error.__cause__, BadRequest) and "warning" in refusal.facts:  # by `strict`
+    # a warning that `strict` has turned into a refusal
+    if isinstance(refusal := error.__cause__, BadRequest) and "warning" in refusal.facts:
         return refusal
     return BadRequest(f"payload does not fit: {error}", hint="compare it with the handler's annotations")
 
 
 class Signature:
-    """How a handler takes its arguments.
+    """The mapping from a message's body to a handler's arguments.
 
-    One parameter: the body is its value. None: the body is nil. Several: the body is a map by name, or an array by
-    position. A parameter annotated `fdn.Context` takes no part, nor does one annotated `AsyncIterator[T]`: it is given
-    the request stream. `checks` is that of `decoder_of`, and `warn` gets the findings of validators.
+    With one parameter, the body is its value. With none, the body is nil. With several, the body is a map by name, or
+    an array by position. A parameter annotated `fdn.Context` does not count. Nor does one annotated `AsyncIterator[T]`,
+    which gets the request stream.
+
+    `checks` is that of `decoder_of`, and `warn` gets the findings of validators.
 
     Attributes:
-        context_name: The parameter that wants the `Context`, or None.
-        stream_name: The parameter that wants the request stream, or None.
-        stream_decoder: For its items.
-        names: Of the parameters that the body gives.
-        single: The decoder when the body is the one argument and always given: the hot path calls it directly.
-        obstacle: The reason why no payload can ever fit, or None.
+        context_name: The parameter that gets the `Context`, or None.
+        stream_name: The parameter that gets the request stream, or None.
+        stream_decoder: The decoder for the items of the request stream.
+        names: The names of the parameters that the body provides.
+        single: The decoder if the body is the one required argument, else None. The hot path calls it directly.
+        obstacle: The error to raise if no payload can ever match the parameters, or None.
     """
 
     def __init__(
@@ -251,10 +258,10 @@ class Signature:
         self.obstacle = obstacle_of(name, required | {self.stream_name or "": item})
 
     def arguments(self, body: Body) -> tuple[Any, ...]:
-        """The positional arguments for one call.
+        """Decode a body into the positional arguments for one call.
 
         Raises:
-            BadRequest: The body does not fit.
+            BadRequest: The body does not match the parameters.
         """
         view = memoryview(body if type(body) is not Parcel else body.body)
         is_nil = len(view) == 1 and view[0] == _NIL
@@ -276,9 +283,9 @@ class Signature:
         return tuple([getattr(values, name) for name in self.names])
 
     def report_unknown(self, on_unknown: Callable[[str], None]) -> None:
-        """Let `arguments` describe unknown arguments to `on_unknown`, which may raise.
+        """Make `arguments` report unknown arguments to `on_unknown`, which may raise.
 
-        A body without any is still decoded once, by a decoder that forbids them.
+        A body without unknown arguments is still decoded only once, by a decoder that forbids them.
         """
         self._on_unknown = on_unknown
         if self._by_name is not None and self._by_position is not None:
@@ -295,7 +302,7 @@ class Signature:
         return ", ".join(repr(name) for name in given if name not in self.names)
 
     def adapt(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """`function`, or one around it, that takes the arguments by position and the context by keyword."""
+        """Return `function`, wrapped if necessary to take the arguments by position and the context by keyword."""
         if not self._by_keyword:
             return function
         names = self.names
@@ -328,7 +335,10 @@ def signature_of(
 
 
 def obstacle_of(name: str, required: Mapping[str, Any]) -> ConfigError | None:
-    """Return the error of a handler whose required parameters, given with their types, no payload can fit."""
+    """Return the error for a handler with a required parameter that cannot be decoded, or None.
+
+    `required` maps the names of the required parameters to their types.
+    """
     for parameter, kind in required.items():
         if (foreign := undecodable_class(kind)) is not None:
             return ConfigError(
@@ -341,13 +351,14 @@ def obstacle_of(name: str, required: Mapping[str, Any]) -> ConfigError | None:
 
 def is_async_handler(function: Callable[..., Any]) -> bool:
     """Whether a handler is an `async def`, or has the mark that mocks and adapters set for asyncio."""
-    if inspect.isfunction(function) and function.__code__.co_flags & inspect.CO_COROUTINE:  # asked for each step
+    # a fast path, because this runs for each step
+    if inspect.isfunction(function) and function.__code__.co_flags & inspect.CO_COROUTINE:
         return True
     return inspect.iscoroutinefunction(function) or type(getattr(function, "_is_coroutine", None)) is object
 
 
 def _needs_keywords(parameters: Mapping[str, inspect.Parameter], asides: Collection[str | None]) -> bool:
-    """Whether a parameter can be given by keyword only, or stands behind one of those that always are."""
+    """Return whether a payload parameter is keyword-only, or follows the context or the stream, which go by keyword."""
     kinds = [parameter.kind for parameter in parameters.values() if parameter.name not in asides]
     for name in asides:
         if name is not None and parameters[name].kind is inspect.Parameter.POSITIONAL_ONLY:
@@ -357,10 +368,12 @@ def _needs_keywords(parameters: Mapping[str, inspect.Parameter], asides: Collect
 
 
 def _closed(struct: Any) -> Any:
+    """Return a subclass of a Struct that forbids unknown fields."""
     return msgspec.defstruct(struct.__name__, (), bases=(struct,), forbid_unknown_fields=True)
 
 
 def _struct(name: str, taken: list[inspect.Parameter], hints: Mapping[str, Any], array_like: bool) -> Any:
+    """Return a Struct class with one field for each parameter in `taken`."""
     fields: list[Any] = []
     for parameter in taken:
         hint = decodable(hints.get(parameter.name, Any))

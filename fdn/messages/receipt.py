@@ -1,4 +1,4 @@
-"""The receipt of an at-least-once message: it accompanies the message to its handler, and reports the end."""
+"""The receipt of an at-least-once message: it accompanies the message to its handler, and reports ack or nack."""
 
 from collections.abc import Callable, Mapping
 from typing import Any, Final

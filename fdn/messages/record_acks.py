@@ -1,11 +1,13 @@
-"""Confirms that members have this node's offers record: both sides of `fdn.node.knows`, on the control plane's loop.
+"""Confirmation that members have this node's offers record: both sides of the request `fdn.node.knows`.
 
-What a node says of itself travels as its record, pushed to all. A node that needs confirmation asks each living member,
-which answers once it holds that version of the record *and* its user's loop has taken it over: an event that is
-published there from then on finds its way. A member whose loop is stuck does not answer, and so is not aware.
+A node gossips its record to all members. A node that needs confirmation sends the request to each live member. The
+member replies once it holds that version of the record *and* its user's loop has applied it. From then on, an event
+that is published there reaches this node. A member whose loop is stuck does not confirm.
 
-Where links are few and members many, asking all would mean to dial them all: the neighbours are asked. The record has
-then left us on every way that there is, and the others hold it some hops later.
+In a large cluster with few links, a request to every member would dial them all, so only the neighbours get it. The
+record has then left on every link of this node, and reaches the other members some hops later.
+
+All code runs on the control plane's loop.
 """
 
 import asyncio
@@ -27,17 +29,17 @@ KNOWS: Final = "fdn.node.knows"
 # Beside the offers, the record holds the node's state, and each part's bytes with their name and framing.
 _PARTS_BYTES_MAX: Final = sum(each.record_bytes_max + len(each.name) + 4 for each in PARTS if each.record_bytes_max)
 OFFERS_BYTES_MAX: Final = RecordsSettings().record_bytes_max - 256 - _PARTS_BYTES_MAX
-_PATIENCE_S: Final = 0.5  # for one question
+_PATIENCE_S: Final = 0.5  # the timeout of one request
 _WAITING_MAX: Final = 128  # requesters that wait here at once
 _PATIENCE_MS_MAX: Final = 10_000
 
 
 class RecordAcks:
-    """Asks members to confirm this node's record, and answers their requests.
+    """Requests confirmation of this node's record from members, and replies to their requests.
 
     Args:
-        control: Whose loop this runs on.
-        caught_up: Returns when the user's loop has taken over all views that it was handed before.
+        control: The control plane, on whose loop this object runs.
+        caught_up: Returns when the user's loop has applied all membership views that it was handed before.
     """
 
     def __init__(
@@ -52,13 +54,14 @@ class RecordAcks:
         self._waiting = 0
 
     async def wait_told(self, timeout_s: float, *, is_start: bool = False) -> tuple[str, ...]:
-        """Return when all asked members have applied our record as it is now, or the time is up.
+        """Wait until the chosen members have applied this node's current record, or the timeout passes.
 
         Args:
-            is_start: In a crowd, only the neighbours are asked then. Otherwise every joiner would dial every other.
+            is_start: Whether the node is starting. In a join storm, only the neighbours then get the request. Otherwise
+                every joiner would dial every other.
 
         Returns:
-            The names of those that have not.
+            The names of the members that have not confirmed.
         """
         ends_at = self._loop.time() + timeout_s
         told = {node: start_task(self._told(node, ends_at), self._loop) for node in sorted(self._asked(is_start))}
@@ -66,7 +69,7 @@ class RecordAcks:
             async with asyncio.timeout_at(ends_at):
                 await self._until_all(told)
         except TimeoutError:
-            pass  # those that are left are named
+            pass  # the result names the members that have not confirmed
         finally:
             for task in told.values():
                 task.cancel()
@@ -74,7 +77,7 @@ class RecordAcks:
         return tuple(sorted(members[node].name for node, task in told.items() if node in members and not _yes(task)))
 
     async def answer(self, payload: Any) -> bool:
-        """`fdn.node.knows`: whether we hold this version of a node's record; waits for it a little, if it must."""
+        """Serve `fdn.node.knows`: return whether this node applies a record's version before the timeout."""
         match payload:
             case [str(node), [int(generation), int(counter)], int(patience_ms)]:
                 wanted = (generation, counter)
@@ -95,6 +98,7 @@ class RecordAcks:
         return True
 
     def _asked(self, is_start: bool) -> set[str]:
+        """Return the members that must confirm: all live ones, or the neighbours in a large cluster or join storm."""
         view = self._control.view()
         living = _living(view)
         if len(living) <= view.direct_max and not (is_start and self._control.is_crowded()):
@@ -102,7 +106,7 @@ class RecordAcks:
         return {node for node in living if view.members[node].neighbour}
 
     async def _until_all(self, told: "dict[str, asyncio.Task[bool]]") -> None:
-        """Return when all have answered, but for those that have died or left meanwhile, which are taken out."""
+        """Wait until all tasks are done. Cancel and remove the task of each member that dies or leaves meanwhile."""
         while waiting := [task for task in told.values() if not task.done()]:
             change = self._control.next_view()
             either: list[asyncio.Future[Any]] = [*waiting, change]
@@ -112,7 +116,10 @@ class RecordAcks:
                 told.pop(node).cancel()
 
     async def _told(self, node: str, ends_at: float) -> bool:
-        """Ask again and again: a question or its answer may be lost with the link that it travels on."""
+        """Return whether a member confirms before `ends_at`.
+
+        Retry, because a request or reply may be lost with its link.
+        """
         me = self._control.node
         while (left_s := ends_at - self._loop.time()) > 0:
             patience_s = min(left_s, _PATIENCE_S)
@@ -125,7 +132,7 @@ class RecordAcks:
             except Unreachable:
                 await asyncio.wait([self._control.next_view()], timeout=patience_s)  # there may be a link by then
             except Error:
-                return False  # it is older than this request, or overloaded
+                return False  # the member's version lacks this request, or the member is overloaded
         return False
 
 

@@ -1,7 +1,7 @@
-"""Logs failures for which no caller waits, and the exceptions of handlers.
+"""A rate-limited log of handlers' exceptions, and of other failures for which no caller waits.
 
 The first failure of each kind is logged at once with `exc_info`, from which Sentry and JSON formatters take the type
-and the frames. Repeats are counted, and reported once a second and when the node stops.
+and the frames. Further failures of that kind are counted, and reported once a second and when the node stops.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ __all__ = ("FailureLog", "flush_failure_logs")
 _logger = logging.getLogger("fdn.messaging.reporting")
 _INTERVAL_S: Final = 1.0
 _KINDS_MAX: Final = 32  # in one interval; further kinds are counted together
-_FRAMES_MAX: Final = 8  # the innermost ones tell two failures apart
+_FRAMES_MAX: Final = 8  # the innermost frames that distinguish two kinds of failure
 _CHARACTERS_MAX: Final = 1000
 _holding: "weakref.WeakSet[FailureLog]" = weakref.WeakSet()
 
@@ -38,7 +38,8 @@ class FailureLog:
     """Logs each kind of failure, and a flood of one kind as one line a second. A kind is a type and a line of code.
 
     Args:
-        sentence: Takes the number of failures, the target of the last one, and its error.
+        sentence: A `%` format for the log line. It takes the number of failures, the target of the last one, and its
+            error.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, sentence: str) -> None:
@@ -81,7 +82,7 @@ class FailureLog:
 
 
 def flush_failure_logs(loop: asyncio.AbstractEventLoop) -> None:
-    """Log what the logs of this loop hold back, on that loop."""
+    """Flush every `FailureLog` of this loop. Call it on that loop."""
     with contextlib.suppress(RuntimeError):  # a node on another thread has changed the set
         for log in [each for each in _holding if each._loop is loop]:
             log.flush()

@@ -1,4 +1,4 @@
-"""The `retries=` argument of handlers: its check, and the pauses between the runs. Clients import this module, too."""
+"""The `retries=` argument of handlers: its validation, and the backoff between attempts. Clients import it too."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -33,5 +33,5 @@ def subscription_retries(retries: int | None, handler: object, durable: str = ""
 
 
 def rerun_pauses(retries: int) -> Iterator[float]:
-    """The seconds to wait before each retry: 0.1, doubling up to 5."""
+    """Return the seconds to wait before each retry: 0.1, doubling up to 5."""
     return map(_BACKOFF.pause_s, range(1, retries + 1))

@@ -49,7 +49,11 @@ def encode_row(value: Any, kind: Any, warn: Warn | None = None) -> bytes:
 
 
 def row_decoder(kind: Any) -> Callable[[str, bytes], Any]:
-    """Return the function that decodes a key's value as `kind`. Both raise `BadRequest`."""
+    """Return the function that decodes a key's value as `kind`.
+
+    Raises:
+        BadRequest: `kind` cannot be decoded. The returned function raises it for a value that does not match `kind`.
+    """
     decode = _decoder(kind)
 
     def decode_row(key: str, data: bytes) -> Any:
@@ -91,7 +95,7 @@ def _to_encodable(value: Any) -> Any:
 
 
 def _check_finite(value: Any) -> None:
-    """JSON writes NaN and infinity as null, which an optional field would accept."""
+    """Raise `ValueError` for NaN and infinity. JSON writes them as null, which an optional field would accept."""
     if isinstance(value, float) and not math.isfinite(value):
         raise ValueError(f"it holds {value}")
     if isinstance(value, dict | list | tuple):

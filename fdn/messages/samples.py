@@ -1,7 +1,7 @@
-"""Chooses the messages that `fdn.messages.changes` inspects: the first ones to each target.
+"""The sampling of payloads for `fdn.messages.changes`, which inspects only the first messages to each target.
 
-A walk through each payload would slow every call. A settled target costs its sender one look into a set, and a
-program with only plain payloads imports no more than this module.
+A walk through each payload would slow every call. After its samples, a target is *settled*, and costs its sender one
+set lookup. A program with only plain payloads imports no more than this module.
 """
 
 import itertools
@@ -16,7 +16,7 @@ __all__ = ("PayloadSamples",)
 
 _SAMPLES: Final = 16
 _TARGETS_MAX: Final = 4096
-_VALUES_MAX: Final = 256  # of one payload, after which it counts as plain
+_VALUES_MAX: Final = 256  # the values of one payload that are checked; the rest counts as plain
 
 
 class PayloadSamples:

@@ -14,25 +14,25 @@ T = TypeVar("T")
 
 
 class Settled(asyncio.Future[T]):
-    """A future that is done, taken wherever asyncio takes a coroutine as well (`create_task`, a `TaskGroup`)."""
+    """A completed future that also passes as a coroutine, such as in `create_task` or a `TaskGroup`."""
 
     def send(self, value: Any) -> NoReturn:
-        """What a task does with a coroutine: it has ended."""
+        """Implement the coroutine protocol: finish at once with the result."""
         raise StopIteration(self.result())
 
     def throw(self, error: BaseException, *_: Any) -> NoReturn:
-        """A task that was cancelled before its first step."""
+        """Implement the coroutine protocol: raise `error`, as for a task that is cancelled before its first step."""
         raise error
 
     def close(self) -> None:
-        """There is nothing to close."""
+        """Implement the coroutine protocol: do nothing."""
 
 
 collections.abc.Coroutine.register(Settled)
 
 
 def settled(result: T, loop: asyncio.AbstractEventLoop) -> Settled[T]:
-    """Gives `result` as often as it is awaited, on `loop`."""
+    """Return a future on `loop` that gives `result` each time it is awaited."""
     done: Settled[T] = Settled(loop=loop)
     done.set_result(result)
     return done

@@ -56,6 +56,7 @@ async def _send_and_wait(send: Callable[..., Awaitable[T]], to: str, parcel: Par
 
 
 async def _after(sent: Awaitable[T], departures: list[asyncio.Future[None]], size: int) -> T:
+    """Await a send, and then wait for the parcel to leave its queues, at most for the time that a slow link needs."""
     result = await sent
     if departures:
         await asyncio.wait(departures, timeout=size / _SLOW_BYTES_PER_S)

@@ -1,7 +1,8 @@
-"""The ring of a node's recent spans, its error groups, and the symptoms that make a trace worth keeping.
+"""The ring buffer of a node's recent spans, its error groups, and the symptoms that make a trace worth keeping.
 
-Recording is one append, and spans leave the node only after a symptom: retroactive sampling, as in Hindsight (NSDI
-2023). The user's loop writes. The control plane reads copies, which the interpreter makes atomically.
+A *symptom* is a slow span, a failure, or a call of `keep_trace`. Recording is one append, and spans leave the node only
+after a symptom: retroactive sampling, as in Hindsight (NSDI 2023). The user's loop writes. The control plane reads
+copies, which the interpreter makes atomically.
 """
 
 import asyncio
@@ -27,8 +28,8 @@ _DEADLINE_SLACK_S: Final = 0.001
 _QUOTA_S: Final = 60.0
 _QUOTAS_MAX: Final = 4096
 _SAMPLES_MIN: Final = 100  # fewer samples have no p99
-_HEADERS_BYTES_MAX: Final = 16 << 20  # in the whole ring
-_SWEEP_BYTES: Final = _HEADERS_BYTES_MAX // 4  # of new headers between two sweeps
+_HEADERS_BYTES_MAX: Final = 16 << 20  # for the headers in the whole ring
+_SWEEP_BYTES: Final = _HEADERS_BYTES_MAX // 4  # the bytes of new headers between two sweeps
 _HEADER_OVERHEAD_BYTES: Final = 130  # two strings, and their place in a dict
 _rings: "weakref.WeakSet[SpanRing]" = weakref.WeakSet()
 
@@ -93,7 +94,7 @@ def trace_id_of(entry: RingEntry) -> bytes:
 
 
 class SpanRing:
-    """What one node records for tracing. The arguments are the settings of the section `traces`.
+    """One node's recent spans, error groups and symptoms. The arguments are the settings of the section `traces`.
 
     Attributes:
         entries: The recent spans, in the order of their ends.
@@ -116,7 +117,8 @@ class SpanRing:
         self.skipped = 0
         self._per_method = kept_per_method
         self._groups_max = groups_max
-        self._quotas: dict[str, tuple[float, float]] = {}  # when the token bucket is full again, and the slowest call
+        # by kind: when its token bucket is full again, and the seconds of its slowest call
+        self._quotas: dict[str, tuple[float, float]] = {}
         self._p99s: dict[Any, tuple[float, float]] = {}  # by meter: the value, and when it expires
         self._unswept_bytes = 0
         _rings.add(self)
@@ -136,7 +138,7 @@ class SpanRing:
             excess -= size
 
     def on_long(self, entry: RingEntry) -> None:
-        """Judge a span that took longer than `slow_min_s` against its method's p99."""
+        """Report a span that took longer than `slow_min_s` as a symptom, if it also reaches its method's p99."""
         meter, seconds = entry[0].meter, entry[2]
         now = entry[1] + seconds
         p99_s, expires_at = self._p99s.get(meter, (0.0, 0.0))

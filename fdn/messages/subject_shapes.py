@@ -1,7 +1,8 @@
-"""Finds the ids in subjects, so that `user.4711.seen` and `user.4712.seen` count together as `user.*.seen`. Pure.
+"""Detection of the ids in subjects, which limits the cardinality of metrics. Pure.
 
-A token that looks like an id folds at once. Any other token folds when many subjects differ only there: a few dozen
-for tokens with a digit, and a full table for words.
+`user.4711.seen` and `user.4712.seen` *fold* into one *shape*, `user.*.seen`, and count together. A token that looks
+like an id folds at once. Any other token folds when many subjects, a *family*, differ only there. A token with a digit
+needs a few dozen such subjects. A word folds only once the table of meters is full.
 """
 
 import collections

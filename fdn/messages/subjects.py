@@ -23,10 +23,10 @@ _SYSTEM: Final = "fdn"
 
 
 def valid_subject(subject: str) -> str:
-    """`subject`, if users may publish to it.
+    """Return `subject` if users may publish to it.
 
     Raises:
-        BadRequest: It is not a subject, or it is the system's.
+        BadRequest: It is not a subject, or it is reserved for the system.
     """
     if len(subject) > _CHARACTERS_MAX or not _SUBJECT.fullmatch(subject) or not _has_utf8(subject):
         raise BadRequest(
@@ -39,10 +39,10 @@ def valid_subject(subject: str) -> str:
 
 
 def valid_pattern(pattern: str) -> str:
-    """`pattern`, if users may subscribe to it.
+    """Return `pattern` if users may subscribe to it.
 
     Raises:
-        ConfigError: It is not a pattern, or it is the system's.
+        ConfigError: It is not a pattern, or it is reserved for the system.
     """
     if not is_pattern(pattern):
         raise ConfigError(
@@ -69,10 +69,10 @@ def valid_event_id(id: object) -> str:
 
 
 def valid_queue(queue: str) -> str:
-    """`queue`, if a group may have this name; empty is no group.
+    """Return `queue` if it is a valid name of a queue group. An empty name means no group.
 
     Raises:
-        ConfigError: It may not.
+        ConfigError: The name is invalid.
     """
     if queue and not _QUEUE.fullmatch(queue):
         raise ConfigError(f"queue={queue!r}", hint="use 1 to 100 of A-Z a-z 0-9 . _ -")
@@ -80,7 +80,7 @@ def valid_queue(queue: str) -> str:
 
 
 def is_pattern(pattern: str) -> bool:
-    """Whether this is a subject or pattern, be it a user's or the system's."""
+    """Return whether a text is a valid subject or pattern, including the system's."""
     return len(pattern) <= _CHARACTERS_MAX and _PATTERN.fullmatch(pattern) is not None and _has_utf8(pattern)
 
 
@@ -94,7 +94,7 @@ def _is_system(name: str) -> bool:
 
 
 class _Branch(Generic[T]):
-    """The patterns that have the same tokens up to here."""
+    """A node of the trie: the patterns that share the tokens up to here."""
 
     __slots__ = ("any", "ends", "named", "rest")
 
@@ -102,29 +102,29 @@ class _Branch(Generic[T]):
         self.named: dict[str, _Branch[T]] = {}  # by the next token
         self.any: _Branch[T] | None = None  # `*` follows
         self.ends: list[T] = []  # values of patterns that end here
-        self.rest: list[T] = []  # ... that end with `>` here
+        self.rest: list[T] = []  # values of patterns that end with `>` here
 
     @property
     def empty(self) -> bool:
         return not (self.named or self.any or self.ends or self.rest)
 
     def under(self, token: str) -> "list[_Branch[T]]":
-        """Return the branches that a token or a wildcard may go on with."""
+        """Return the child branches that overlap with a token or a wildcard."""
         named = self.named.values() if token in ("*", ">") else (self.named.get(token),)
         return [it for it in (*named, self.any) if it is not None]
 
 
 class Patterns(Generic[T]):
-    """Values by pattern, found by subject.
+    """A multimap from patterns to values, which is searched by subject.
 
-    A trie of tokens: the cost of a look-up is that of the patterns that share tokens with the subject, not of all.
+    It is a trie of tokens, so a look-up visits only the patterns that share tokens with the subject.
     """
 
     def __init__(self) -> None:
         self._root: _Branch[T] = _Branch()
 
     def add(self, pattern: str, value: T) -> None:
-        """Enter a value under a pattern, which must be one (`is_pattern`)."""
+        """Add a value under a pattern, which must satisfy `is_pattern`."""
         branch = self._root
         *tokens, last = pattern.split(".")
         for token in tokens if last == ">" else [*tokens, last]:
@@ -136,7 +136,7 @@ class Patterns(Generic[T]):
         (branch.rest if last == ">" else branch.ends).append(value)
 
     def discard(self, pattern: str, value: T) -> None:
-        """Take out a value that was entered under this pattern; nothing if it was not."""
+        """Remove a value that was added under this pattern, if it is present."""
         path: list[tuple[_Branch[T], str]] = []
         branch = self._root
         *tokens, last = pattern.split(".")
@@ -150,7 +150,7 @@ class Patterns(Generic[T]):
         if value not in values:
             return
         values.remove(value)
-        for above, token in reversed(path):  # or subjects that come and go would fill the memory
+        for above, token in reversed(path):  # prune empty branches, or short-lived patterns would fill the memory
             below = above.any if token == "*" else above.named[token]
             if below is None or not below.empty:
                 return
@@ -160,7 +160,7 @@ class Patterns(Generic[T]):
                 del above.named[token]
 
     def matching(self, subject: str) -> list[T]:
-        """The values of all patterns that match; one for each time that it was entered."""
+        """Return the values of all patterns that match a subject, once for each time that they were added."""
         found: list[T] = []
         reached = [self._root]
         wild = not _is_system(subject)

@@ -1,7 +1,8 @@
-"""Gives a received model the `model_fields_set` of its sender. `fdn.values.unset_marks` carries that set.
+"""Restores the sender's `model_fields_set` in a received pydantic model.
 
-No value changes. Validation omits an unset field only if the receiver's default equals the sent value, so the result
-of a default factory and the default of another version still arrive.
+The sender marks the keys of its unset fields (`fdn.values.unset_marks`). No value changes. Validation omits an unset
+field only if the receiver's default equals the sent value. So the result of a default factory, and the default of
+another version, still arrive.
 """
 
 import collections
@@ -125,9 +126,10 @@ def borrows_name(model: Any, name: str) -> bool:
 
 @functools.lru_cache(maxsize=1024)
 def _plain_defaults(model: Any) -> dict[str, Any]:
-    """Return the defaults as they arrive, by key. A `Literal` is left out, because a union may need it as a tag.
+    """Return a model's defaults by key, in the form that they have after decoding.
 
-    So is a field that would read another field's value in place of its default.
+    A `Literal` is left out, because a union may need it as a tag. So is a field that would read another field's value
+    in place of its default.
     """
     found = {}
     for key, (name, info) in fields_by_key(model).items():

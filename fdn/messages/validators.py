@@ -96,7 +96,11 @@ def parameter_judge(kind: Constrained, base: Any) -> Callable[[Any], None]:
 
 
 def dataclass_judge(annotation: Any) -> Callable[[Any], Any]:
-    """Return a function that notes the signs that no sender has validated an instance, and returns the instance."""
+    """Return a function that revalidates a pydantic dataclass instance, and returns the instance unchanged.
+
+    The function only notes a finding, if the validators would refuse or change the instance. Either suggests that its
+    sender did not validate it.
+    """
     validator = functools.cache(lambda: validator_of(annotation))
 
     def judge(value: Any) -> Any:

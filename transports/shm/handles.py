@@ -1,7 +1,7 @@
 """Handles: an attachment in shared memory is sent to a peer on the same host as a reference to its location.
 
-In the message, a handle takes the place of the attachment's frame, so that nothing else of the payload differs, and the
-same payload can go to one peer as handles and to another as frames. docs/spec/0001-wire.md, section 4.10.
+In the message, a handle replaces the attachment's frame, and the rest of the payload stays the same. So one payload can
+go to one peer as handles, and to another as frames. Wire format: docs/spec/0001-wire.md, section 4.10.
 """
 
 from collections.abc import Iterable, Sequence
@@ -22,7 +22,7 @@ __all__ = (
     "weight",
 )
 
-HANDLE_BYTES: Final = 64  # about; what one weighs in a queue
+HANDLE_BYTES: Final = 64  # the approximate size of an encoded handle, as a send queue counts it
 _WEIGHT: Final = 4
 _WEIGHT_BYTES_MAX: Final = 4 * 1024 * 1024
 _Fields = tuple[int, str, int, int]
@@ -31,16 +31,16 @@ _decoder = msgspec.msgpack.Decoder(_Fields)
 
 
 class Lender(Protocol):
-    """Holds segments while handles to them are on their way by one connection."""
+    """Keeps segments alive while handles to them are in flight on one connection."""
 
     def lend(self, segment: Segment) -> int: ...
 
     def end(self) -> None:
-        """The connection has ended."""
+        """Release all lent segments, because the connection has ended."""
 
 
 class SegmentHandle:
-    """An attachment in a segment, that waits to leave."""
+    """A queued outgoing attachment that lies in a segment."""
 
     __slots__ = ("length", "offset", "segment")
 
@@ -54,12 +54,13 @@ class SegmentHandle:
 
 
 class ReceivedHandle:
-    """A handle that has come, and is not mapped yet.
+    """A received handle that is not mapped yet.
 
     Attributes:
         token: The value to return to the sender once the handle is mapped.
-        name: Of the segment.
-        offset, length: The bytes meant.
+        name: The name of the segment.
+        offset: The start of the attachment in the segment.
+        length: The bytes of the attachment.
     """
 
     __slots__ = ("length", "name", "offset", "token")
@@ -75,7 +76,7 @@ class ReceivedHandle:
 
 
 def as_handles(attachments: Sequence[Any]) -> tuple[list[Any], list[int]]:
-    """The attachments with a `SegmentHandle` in place of those that lie in a segment, and their positions."""
+    """Return the attachments with a `SegmentHandle` in place of each that lies in a segment, and those indexes."""
     parts: list[Any] = []
     places: list[int] = []
     for place, part in enumerate(attachments):
@@ -89,7 +90,7 @@ def as_handles(attachments: Sequence[Any]) -> tuple[list[Any], list[int]]:
 
 
 def handle_frames(attachments: Iterable[Any], lender: Lender) -> list[Any]:
-    """The attachments as frames: the moment of departure, from which on the segments are lent."""
+    """Encode each handle as a frame, and lend its segment. Call it when the message leaves."""
     return [
         _encode((lender.lend(part.segment), part.segment.name, part.offset, part.length))
         if type(part) is SegmentHandle
@@ -99,7 +100,7 @@ def handle_frames(attachments: Iterable[Any], lender: Lender) -> list[Any]:
 
 
 def weight(attachments: Iterable[Any]) -> int:
-    """What the handles among them count for credit and in queues, in bytes, beside their frames.
+    """Return the bytes that the handles among `attachments` cost in credit and in queues, beside their frames.
 
     A handle counts a quarter of the bytes it refers to, because they exist once and fill no buffer. That is enough to
     block a sender before it fills more memory than will be reused.
@@ -112,10 +113,10 @@ def weight(attachments: Iterable[Any]) -> int:
 
 
 def read_handle(frame: Any) -> ReceivedHandle:
-    """What a peer sent in place of an attachment.
+    """Decode the handle that a peer sent in place of an attachment.
 
     Raises:
-        ValueError: It is no handle.
+        ValueError: The frame is no valid handle.
     """
     token, name, offset, length = _decoder.decode(frame)
     if not 0 <= token < 1 << 64 or not 0 <= offset < 1 << 63 or not 0 < length < 1 << 63:

@@ -19,10 +19,10 @@ FOLDER: Final = "/dev/shm"  # Linux; other systems have none, and share no memor
 _PREFIX: Final = "fdn-"
 _NAME: Final = re.compile(r"fdn-[0-9a-f]{32}")
 _TRIES: Final = 8
-_SWEPT_MAX: Final = 4096  # files looked at in one sweep
+_SWEPT_MAX: Final = 4096  # files checked in one sweep
 _FEW_FILES: Final = 64
-_REST_S: Final = 0.2  # for each file in use
-_rests_until: dict[str, float] = {}  # by folder
+_REST_S: Final = 0.2  # the cooldown after a long sweep, for each file in use
+_rests_until: dict[str, float] = {}  # the end of the cooldown, by folder
 
 
 def is_name(name: str) -> bool:
@@ -36,7 +36,9 @@ def new_name() -> str:
 
 
 def create(folder: str, wanted: str = "") -> tuple[int, str]:
-    """A new empty file, mode 0600, locked as used by this process: its descriptor and name, which is `wanted` if given.
+    """Create an empty file of mode 0600, with a shared lock.
+
+    Return its descriptor and name, which is `wanted` if given.
 
     Raises:
         OSError: There is no such folder, or it cannot be written.
@@ -59,11 +61,11 @@ def create(folder: str, wanted: str = "") -> tuple[int, str]:
 
 
 def open_shared(folder: str, name: str) -> int:
-    """Open a file that another process has made, for reading, locked as used by this process, too.
+    """Open another process's file for reading, and take a shared lock on it. Return the descriptor.
 
     Raises:
-        OSError: It is not there, no process uses it any more, or it is not a file of this user.
-        ValueError: It is no name.
+        OSError: The file is missing, is being removed as unused, or is not a regular file of this user.
+        ValueError: `name` is not a name that `create` makes.
     """
     if not is_name(name):
         raise ValueError(f"{name[:64]!r} is not the name of a file in shared memory")
@@ -81,10 +83,10 @@ def open_shared(folder: str, name: str) -> int:
 
 
 def remove_unused(folder: str, name: str, fd: int) -> bool:
-    """Remove the file if only `fd` uses it, and lock it exclusively then. If not, `fd` has no lock any more.
+    """Remove the file if only `fd` uses it. Return whether it was unused.
 
-    Of several processes that give it up at the same time, at least one finds itself the last: the system gives up the
-    old lock before it weighs the new.
+    On True, `fd` holds an exclusive lock. On False, it holds no lock any more. Of several processes that release the
+    file at the same time, at least one removes it. The kernel drops the shared lock before it tries the exclusive one.
     """
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -98,9 +100,10 @@ def remove_unused(folder: str, name: str, fd: int) -> bool:
 
 
 def sweep(folder: str) -> int:
-    """Remove the files of ours that no process uses: those of processes that were killed. Returns how many.
+    """Remove fdn's files that no process uses, which killed processes leave behind. Return their number.
 
-    Each node of a machine has a file, and each would open all of them. So a process rests after a long sweep.
+    Each node of a machine has a file, and each node's sweep opens all of them. So a long sweep starts a cooldown,
+    during which this function does nothing.
     """
     removed = looked_at = 0
     if is_resting(folder):

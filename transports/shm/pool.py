@@ -1,16 +1,16 @@
-"""All segments of one node: those that it made, those of others that it has mapped, and those on their way to peers.
+"""All shared memory segments of one node: its own, those that it has mapped, and those in flight to peers.
 
-**In flight.** A handle in a message is worth something only while the segment is there when it arrives. So the sender
-keeps a hold on the segment (`lend`) until the receiver has mapped it and says so (`returned`), or the connection that
-it travelled on has ended (`forget`). Receivers map when a message arrives, before it is dispatched. So a message that
-is dropped, or whose receiver crashes, leaves nothing behind.
+**In flight.** A handle is valid only if its segment still exists when the handle arrives. So the sender keeps a
+reference to the segment (`lend`) until the receiver confirms its mapping (`returned`), or the connection ends
+(`forget`). Receivers map a segment when its message arrives, before dispatch. So a message that is dropped, or whose
+receiver crashes, leaves nothing behind.
 
-**Spares.** Fresh pages, and even the first touch of old ones through a new mapping, cost several times what is
-written to them. So segments up to `spare_bytes_max` in all are kept, mapped, and used again, under a new name, once
-nothing here refers to one and no other process has a lock on it. All others end with their last reference.
+**Spares.** Fresh pages, and even the first touch of old pages through a new mapping, cost several times as much as
+writing to them. So segments of up to `spare_bytes_max` in total stay mapped. Such a *spare* is reused under a new name,
+once nothing here refers to it and no other process has a lock on it. All other segments end with their last reference.
 
-Making a segment may happen on any thread, and the end of one is wherever its last reference goes; all else belongs to
-one thread.
+Any thread may allocate a segment, and a segment ends on the thread that drops its last reference. Everything else
+belongs to one thread.
 """
 
 import os
@@ -53,10 +53,10 @@ class PoolStats:
 
 
 class Loan:
-    """One connection's way to lend segments to the peer at its other end, which is on this host.
+    """The `Lender` of one connection: it lends segments to the connection's peer, which is on this host.
 
     Attributes:
-        peer: Its node id.
+        peer: The peer's node id.
     """
 
     __slots__ = ("_pool", "peer")
@@ -70,7 +70,7 @@ class Loan:
         return self._pool.lend(segment, self)
 
     def end(self) -> None:
-        """The connection has ended."""
+        """Release all lent segments, because the connection has ended."""
         self._pool.forget(self)
 
 
@@ -78,10 +78,10 @@ class SegmentPool:
     """Allocates, lends and maps the shared memory segments of one node.
 
     Args:
-        bytes_max: Of segments made here.
-        segments_max: Made here or mapped, at once; each costs two descriptors.
-        spare_bytes_max: Of segments that are kept to be used again; and as many of other processes stay mapped.
-        folder: Where shared memory is.
+        bytes_max: The limit on the bytes of this node's own segments.
+        segments_max: The limit on own and mapped segments together. Each costs two descriptors.
+        spare_bytes_max: The limit on the bytes of spares, and separately on idle mappings of other processes' segments.
+        folder: The shared memory folder.
     """
 
     def __init__(self, bytes_max: int, segments_max: int, spare_bytes_max: int, folder: str = FOLDER) -> None:
@@ -92,20 +92,20 @@ class SegmentPool:
         self._making = threading.Lock()
         self._own: weakref.WeakSet[Segment] = weakref.WeakSet()
         self._mappings = Mappings(folder, spare_bytes_max, self._release)
-        self._kept: list[Segment] = []  # the oldest first; some of them in use
+        self._kept: list[Segment] = []  # the segments kept for reuse, oldest first; the unreferenced ones are spares
         self._lent: dict[int, tuple[Loan, Segment]] = {}
         self._next_token = 1
         self._passed = self._received = self._copied = self._refused = self._lost = self._swept = 0
 
-    # -- making
+    # -- allocation
 
     def allocate(self, size: int) -> Segment:
-        """Memory to be filled, at least `size` bytes; it holds anything at first. From any thread.
+        """Return a writable segment of at least `size` bytes, with undefined content. Any thread may call it.
 
-        Takes about a third of a second a GiB, unless a spare is used.
+        It takes about a third of a second a GiB, unless a spare is reused.
 
         Raises:
-            SegmentUnavailable: /dev/shm is full, or there is none, or a bound is reached.
+            SegmentUnavailable: /dev/shm is full or absent, or a limit is reached.
         """
         size = -(-size // _PAGE) * _PAGE
         with self._making:
@@ -114,10 +114,10 @@ class SegmentPool:
                 segment = self._made(size)
             return segment
 
-    # -- passing
+    # -- lending and receiving
 
     def lend(self, segment: Segment, loan: "Loan") -> int:
-        """Hold a segment while a handle to it is on its way; the number that names this hold."""
+        """Keep a segment alive while a handle to it is in flight. Return the token with which the peer releases it."""
         token = self._next_token
         self._next_token += 1
         self._lent[token] = (loan, segment)
@@ -125,8 +125,9 @@ class SegmentPool:
         return token
 
     def returned(self, token: int, peer: str) -> bool:
-        """Release a loan that the peer has mapped or never will. Return whether this peer held it: any peer can send
-        any number.
+        """Release a segment that the peer has mapped, or never will. Return whether the token was this peer's.
+
+        The peer is checked because any peer can send any token.
         """
         lent = self._lent.get(token)
         if lent is None or lent[0].peer != peer:
@@ -135,15 +136,15 @@ class SegmentPool:
         return True
 
     def forget(self, loan: "Loan") -> None:
-        """What was lent by way of this connection will not arrive any more."""
+        """Release the segments lent through a connection that has ended. Their handles will not arrive."""
         for token in [token for token, (by, _) in self._lent.items() if by is loan]:
             del self._lent[token]
 
     def receive(self, name: str, offset: int, length: int) -> memoryview:
-        """The bytes that a handle means, read only: a view of the segment, or a copy when too many are mapped.
+        """Return a handle's bytes, read-only: a view of the segment, or a copy if too many segments are mapped.
 
         Raises:
-            SegmentUnavailable: It is not there, or has no such bytes.
+            SegmentUnavailable: The segment is missing, or lacks these bytes.
         """
         try:
             if offset < 0 or length < 1:
@@ -156,22 +157,28 @@ class SegmentPool:
         return view
 
     def settle(self) -> None:
-        """Call this after the handlers of the buffers from `receive` have run."""
+        """Cache the new mappings that are unreferenced.
+
+        Call it after the handlers of the buffers from `receive` have run.
+        """
         self._mappings.settle()
 
     def tidy(self) -> None:
-        """To be called now and then: end mappings that are kept for memory which its maker has removed."""
+        """Drop the idle mappings whose files have been removed. Call it periodically."""
         self._mappings.end_resting(only_removed=True)
 
     # -- housekeeping
 
     @property
     def is_resting(self) -> bool:
-        """Whether a sweep would do nothing just now."""
+        """Whether `sweep` would do nothing, because a long sweep has just finished."""
         return is_resting(self._folder)
 
     def sweep(self) -> int:
-        """Remove what killed processes left behind. From any thread; blocks for a moment. Returns how many files."""
+        """Remove the files that killed processes left behind, and return their number.
+
+        It blocks; any thread may call it.
+        """
         removed = sweep(self._folder)
         self._swept += removed
         return removed
@@ -211,7 +218,9 @@ class SegmentPool:
         return [self._kept[at] for at in range(len(self._kept)) if _references(self._kept, at) <= _UNUSED]
 
     def _used_again(self, size: int) -> Segment | None:
-        # In the order of their last use: the one that is likeliest to be free is the first, and goes behind the others.
+        """Return a spare of a fitting size, renamed for reuse, or None."""
+        # The least recently used segment comes first, because it is the likeliest to be free. A reused one moves to the
+        # end.
         for at in range(len(self._kept)):
             if not size <= self._kept[at].nbytes <= size * _WASTE or _references(self._kept, at) > _UNUSED:
                 continue
@@ -221,7 +230,7 @@ class SegmentPool:
                 return spare
             if spare.is_lost:
                 self._forsake(spare)
-                break  # the places have changed; one that is made anew does as well
+                break  # the indexes have shifted, and a new segment serves as well
         return None
 
     def _made(self, size: int) -> Segment:
@@ -237,7 +246,7 @@ class SegmentPool:
         return segment
 
     def _make_room(self, size: int) -> bool:
-        """Whether a segment of this size may be kept, if spares give way to it."""
+        """Evict spares until a segment of this size can be kept for reuse. Return whether it can."""
         for spare in self._spares():
             if sum(kept.nbytes for kept in self._kept) + size <= self._spare_bytes_max:
                 break
@@ -245,6 +254,7 @@ class SegmentPool:
         return sum(kept.nbytes for kept in self._kept) + size <= self._spare_bytes_max
 
     def _check_room(self, size: int) -> None:
+        """Evict spares until a new segment of this size is within the limits, or raise `SegmentUnavailable`."""
         spares = self._spares()
         while spares and (
             sum(segment.nbytes for segment in self._own) + size > self._bytes_max
@@ -292,4 +302,4 @@ def _references(kept: list[Segment], at: int) -> int:
     return sys.getrefcount(kept[at])
 
 
-_UNUSED: Final = _references([Segment(-1, _PAGE)], 0)  # for one that only the list refers to
+_UNUSED: Final = _references([Segment(-1, _PAGE)], 0)  # the reference count of a segment that only its list refers to

@@ -13,10 +13,10 @@ __all__ = ("ProbeFile", "sees")
 
 
 class ProbeFile:
-    """The file of this process. It lives until `close`, or the end of the process.
+    """This process's probe file. It lives until `close`, or the end of the process.
 
     Attributes:
-        name: What to tell a peer; empty where there is no shared memory.
+        name: The file's name, to send to peers; empty where there is no shared memory.
     """
 
     def __init__(self, folder: str = FOLDER) -> None:
@@ -27,7 +27,7 @@ class ProbeFile:
         try:
             self._fd, self.name = create(folder)
         except OSError:
-            pass  # none: then nothing is shared
+            pass  # without shared memory, nothing is shared
 
     def restore(self) -> bool:
         """Create the file again if another program has removed it. Return whether it was restored."""
@@ -39,7 +39,7 @@ class ProbeFile:
         return False
 
     def close(self) -> None:
-        """Remove it. Idempotent; in a forked child, only the descriptor is closed."""
+        """Remove the file. Idempotent; in a forked child, only the descriptor is closed."""
         fd, self._fd = self._fd, -1
         if fd < 0:
             return
@@ -51,7 +51,7 @@ class ProbeFile:
 
 
 def sees(name: str, folder: str = FOLDER) -> bool:
-    """Whether the file that a peer named is here, and a living process's of our user."""
+    """Return whether the probe file that a peer named exists here, belongs to this user, and can be locked."""
     if not is_name(name):
         return False
     try:

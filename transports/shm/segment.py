@@ -1,11 +1,11 @@
 """A segment: memory that processes of one host can map together.
 
-The mapping is a Python buffer, and lives as long as anything in this process refers to it: an array, a slice, a message
-that waits to leave. When the last reference goes, so does the mapping, and with it this process's lock; the last
-process removes the file. A child of `fork` inherits mapping and lock, and neither removes nor reuses anything.
+The mapping is a Python buffer. It lives as long as anything in this process refers to it: an array, a slice, or a
+queued message. The last reference ends the mapping and this process's lock, and the last process removes the file. A
+child of `fork` inherits mapping and lock, and neither removes nor reuses anything.
 
-Memory is reserved when the segment is made (`posix_fallocate`): where /dev/shm is full that fails here, and no process
-is killed later because it touched a page that could not be had. For the same reason one with holes is not mapped.
+Memory is reserved when the segment is created (`posix_fallocate`). So a full /dev/shm fails the creation, and does not
+kill a process that later touches a missing page. For the same reason, a file with holes is not mapped.
 """
 
 import fcntl
@@ -35,13 +35,13 @@ Retire = Callable[[int, str, int], None]
 
 
 class Segment(mmap.mmap):
-    """One mapping. Made by `make_segment` and `map_segment` only.
+    """One mapping. Only `make_segment` and `map_segment` create it.
 
     Attributes:
-        names: Of the file; the last is the one that it has.
-        nbytes: Its length.
+        names: Holds the file's current name last. It is a list so that the finalizer sees a rename.
+        nbytes: The length of the mapping.
         shared_fd: The descriptor that holds the lock.
-        own: Whether this process made it, and may write.
+        own: Whether this process created the segment, and may write to it.
     """
 
     names: list[str]
@@ -53,7 +53,7 @@ class Segment(mmap.mmap):
 
     @property
     def name(self) -> str:
-        """Of the file, as peers are told it."""
+        """The file's current name, which handles carry to peers."""
         return self.names[-1]
 
     @property
@@ -63,13 +63,13 @@ class Segment(mmap.mmap):
 
 
 def make_segment(folder: str, size: int, retire: Retire) -> Segment:
-    """A new segment of at least `size` bytes, to be written.
+    """Create a writable segment of at least `size` bytes.
 
     Args:
-        folder: Where shared memory is.
-        size: Bytes, at least 1.
-        retire: Called with descriptor, name and size when nothing in this process refers to it any more; from any
-            thread, at any time, in the process that made it only. `release_segment` is what it should do in the end.
+        folder: The shared memory folder.
+        size: The number of bytes, at least 1.
+        retire: Called with the descriptor, name and size once nothing in this process refers to the segment. It runs on
+            any thread and at any time, but never in a forked child. It must eventually call `release_segment`.
 
     Raises:
         SegmentUnavailable: There is no shared memory, or it is full.
@@ -87,10 +87,10 @@ def make_segment(folder: str, size: int, retire: Retire) -> Segment:
 
 
 def open_segment(folder: str, name: str) -> int:
-    """The descriptor of a segment that another process has made, locked as used by this one, too.
+    """Open another process's segment with a shared lock, and return its descriptor.
 
     Raises:
-        SegmentUnavailable: It is not there, or not of this user.
+        SegmentUnavailable: The segment is missing, or belongs to another user.
     """
     try:
         return open_shared(folder, name)
@@ -99,16 +99,16 @@ def open_segment(folder: str, name: str) -> int:
 
 
 def map_segment(fd: int, name: str, size: int, retire: Retire) -> Segment:
-    """A segment that another process has made, whole, to be read.
+    """Map the whole of another process's segment, read-only.
 
     Args:
-        fd: Of `open_segment`; the segment's from now on.
-        name: Of the file.
-        size: Bytes that it must have at least.
+        fd: The descriptor from `open_segment`. The segment takes ownership of it.
+        name: The file's name.
+        size: The least number of bytes that the segment must have.
         retire: See `make_segment`.
 
     Raises:
-        SegmentUnavailable: It is smaller, or has holes.
+        SegmentUnavailable: The file is smaller than `size`, or has holes.
     """
     try:
         found = os.fstat(fd)
@@ -130,7 +130,7 @@ def rename_unused(folder: str, segment: Segment) -> bool:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         try:
-            fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)  # trying has cost the lock
+            fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)  # the failed attempt has dropped the shared lock
         except BlockingIOError:
             pass  # its last reader is just removing it; the next try finds it without a name
         return False
@@ -141,11 +141,11 @@ def rename_unused(folder: str, segment: Segment) -> bool:
         return False  # its last reader removed it between our two locks, so no peer could open it
     segment.names[:] = [name]
     fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    return not segment.is_lost  # a sweep may have come between these two
+    return not segment.is_lost  # a sweep may have removed the file between the two locks
 
 
 def release_segment(folder: str, fd: int, name: str) -> None:
-    """Give up this process's part in a file; remove it if that was the last."""
+    """Close this process's descriptor of a segment, and remove the file if no other process uses it."""
     try:
         remove_unused(folder, name, fd)
     finally:
@@ -153,7 +153,7 @@ def release_segment(folder: str, fd: int, name: str) -> None:
 
 
 def segment_of(buffer: object) -> Segment | None:
-    """The segment that a buffer lies in, if it does."""
+    """Return the segment in which a buffer lies, or None."""
     owner = buffer
     for _ in range(_BASES_MAX):
         if owner is None or type(owner) is Segment:
@@ -173,7 +173,8 @@ def _mapped(fd: int, name: str, size: int, protection: int, retire: Retire) -> S
 
 
 def _ended(pid: int, retire: Retire, fd: int, names: list[str], size: int) -> None:
-    # The finalizer runs before the mapping ends: its own descriptor still holds the same lock, which is one for both.
+    # The finalizer runs before the mapping ends. The mapping's duplicate descriptor is still open, and shares its lock
+    # with `fd`.
     if os.getpid() == pid:
         retire(fd, names[-1], size)
     else:

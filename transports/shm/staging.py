@@ -1,7 +1,8 @@
 """Staging: a connection between two nodes of one host carries its large messages through shared memory.
 
 The sender copies a message into the connection's staging area, and sends only its position. The receiver hands out
-views of that memory, and flags the position when the last view is gone. A message that finds no room travels as frames.
+views of that memory, and flags the position when the last view is gone. A message that finds no free space travels as
+frames.
 
 The sender uses an area only after the receiver has mapped it and removed its name. So a sent message outlives its
 sender, and the kernel frees the memory however both processes end. Wire format: `docs/spec/0002-members.md`, Detours.
@@ -36,7 +37,7 @@ _SET: Final = b"\1"
 # A large buffer starts near a page boundary. AMD Zen 3 copies 13 times slower to a place just after that page offset.
 _START: Final = 2048
 _ALIGNMENT: Final = 64  # of each frame, for arrays and for fast copies
-_MESSAGE_BLOCKS_MAX: Final = _BLOCKS // 3  # one copy holds the loop for about 2 ms
+_MESSAGE_BLOCKS_MAX: Final = _BLOCKS // 3  # limits the time for which one copy blocks the loop to about 2 ms
 _IDLE_S: Final = 5.0
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -51,8 +52,8 @@ class StagingWriter:
         port: The port that the connection dialled. A listener behind a proxy has another port, and declines.
 
     Attributes:
-        is_staging: Whether the last message found room.
-        offer: The frame that tells the receiver of the area.
+        is_staging: Whether the last message found free space.
+        offer: The frame that announces the area to the receiver.
 
     Raises:
         OSError: Shared memory is absent or full, or the process has too many open files.
@@ -87,17 +88,20 @@ class StagingWriter:
         return bool(self._memory[0])
 
     def has_room(self, size: int) -> bool:
-        """Whether the next `stage` takes a batch frame and one attachment, of `size` bytes together."""
+        """Reserve blocks for the next `stage`: a batch frame and one attachment, `size` bytes together.
+
+        Return success.
+        """
         count = _blocks(size + 2 * _ALIGNMENT)
         first = self._find(count)
         self._promised = (first, count) if first > 0 else (-1, 0)
         return first > 0
 
     def stage(self, frames: Sequence[Buffer], joined: bool = False) -> bytes | None:
-        """Copy a message into the area. Return the frame that replaces it, or None if there is no room.
+        """Copy a message into the area. Return the frame that replaces it, or None if there is no free space.
 
         Args:
-            joined: Whether `frames` are the pieces of one frame.
+            joined: Whether `frames` are the fragments of one frame.
         """
         sizes = [sum(map(len, frames))] if joined else list(map(len, frames))
         count = _blocks(sum(sizes) + _ALIGNMENT * len(sizes))
@@ -121,7 +125,7 @@ class StagingWriter:
         return bytes((STAGED,)) + _encode((first, sizes))
 
     def close(self) -> None:
-        """Give the area up. Staged messages stay readable."""
+        """Release the area. Staged messages stay readable."""
         if self._pid != os.getpid():  # a forked child would erase its parent's messages
             return
         if self._timer is not None:
@@ -140,6 +144,7 @@ class StagingWriter:
         return first if first > 0 and self._back(first, count) else -1
 
     def _reclaim(self) -> None:
+        """Mark as free the blocks of each message that the receiver has flagged as released."""
         first = 0
         while (first := self._memory.find(_SET, first + 1, _BLOCKS)) > 0:
             self._memory[first] = 0
@@ -166,11 +171,13 @@ class StagingWriter:
         return True
 
     def _on_timer(self) -> None:
+        """Free the pages above the highest block that was used since the previous timer."""
         self._free_pages(self._used_blocks)
         self._used_blocks = 0
         self._timer = self._loop.call_later(_IDLE_S, self._on_timer) if self._backed.count(1) > 1 else None
 
     def _free_pages(self, start: int) -> None:
+        """Return the pages of the free blocks to the kernel, from block `start` on."""
         self._reclaim()
         self._promised = (-1, 0)
         for first, end in _gaps(self._taken, start):
@@ -195,7 +202,7 @@ class _StagedMessage(ctypes.Array):  # type: ignore[type-arg]
     _type_ = ctypes.c_ubyte
     _length_ = _AREA_BYTES
     __hash__ = object.__hash__  # a view is hashable only if its owner is
-    forks = 0  # of this process
+    forks = 0  # the number of forks of this process
     forks_before: int
     first: int
     reader: "StagingReader"
@@ -282,7 +289,7 @@ class StagingReader:
 
 
 def accept_offer(frame: Buffer, port: int, folder: str = FOLDER) -> StagingReader | None:
-    """Map the offered area and remove its name. Return None to decline: the sender then keeps to frames.
+    """Map the offered area and remove its name. Return None to decline: the sender then keeps sending frames.
 
     Raises:
         ValueError: The frame is no offer.

@@ -33,14 +33,14 @@ _FIXARRAY = 0x90
 _ARRAY16 = b"\xdc"
 _ARRAY32 = 0xDD  # would announce more than 65 535 envelopes, which no batch may hold
 
-# A few bytes of MessagePack can become a thousand times as much in Python objects (an array of empty arrays). Frames
-# up to this size can do little harm; in larger ones, where the body should be nearly everything, meta is weighed
+# A few bytes of MessagePack can become a thousand times as much in Python objects (an array of empty arrays). Frames up
+# to this size can do little harm. In larger frames, which should be nearly all body, the size of each `meta` is checked
 # before it is decoded.
 _TRUSTED_BYTES = 128 * 1024
 
 
 class _Received(Envelope, array_like=True, gc=False):
-    """The decoding twin of `Envelope`: ranges are checked, and the body stays encoded, a view into the frame."""
+    """The decoding variant of `Envelope`: ranges are checked, and the body stays encoded, a view into the frame."""
 
     to: Annotated[str, msgspec.Meta(max_length=TO_LENGTH_MAX)] = ""
     id: Annotated[int, msgspec.Meta(ge=0)] = 0
@@ -66,8 +66,8 @@ _envelopes = msgspec.msgpack.Decoder(_Received)
 _weighed = msgspec.msgpack.Decoder(_Weighed)
 
 _VERSION = bytes((WIRE_VERSION,))
-# All that msgspec raises for bytes that are not what the type says: UnicodeDecodeError is a ValueError, deep nesting
-# a RecursionError (raised before the stack is exhausted), an unhashable map key a TypeError.
+# Every error that msgspec raises for invalid input. UnicodeDecodeError is a ValueError, deep nesting is a
+# RecursionError (raised before the stack is exhausted), and an unhashable map key is a TypeError.
 _UNREADABLE = (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError)
 
 
@@ -92,16 +92,16 @@ def encode_envelope(envelope: Envelope) -> bytes:
     try:
         return _encoder.encode(envelope)
     except _UNREADABLE:
-        return _encoded(envelope)  # which raises the error for the sender
+        return _encoded(envelope)  # fails again, and raises `LocalProtocolError`
 
 
 def join_batch(packed: Sequence[bytes]) -> bytes:
-    """A batch frame of envelopes that are encoded already: at least one, at most 65 535."""
+    """Return the batch frame of envelopes that are already encoded: at least one, at most 65 535."""
     return b"".join((_header(len(packed)), *packed))
 
 
 def encode_pieces(envelopes: Sequence[Envelope]) -> list[bytes]:
-    """Return the frame of `encode_batch` in pieces, without copying large binary bodies."""
+    """Return the frame of `encode_batch` as fragments to concatenate, without copying large binary bodies."""
     pieces = [_header(len(envelopes))]
     for each in envelopes:
         body = each.body
@@ -118,19 +118,17 @@ def _header(count: int) -> bytes:
 
 
 def decode_batch(frame: bytes | memoryview) -> tuple[list[Envelope], int]:
-    """Decode one batch frame, whatever a peer put into it.
-
-    One envelope that cannot be read does not take the rest with it.
+    """Decode one batch frame from an untrusted peer. An unreadable envelope is skipped, and the others are kept.
 
     Args:
         frame: The whole frame. Bodies are views into it, so it stays alive as long as any of them.
 
     Returns:
-        The envelopes that could be read, at least one, and the number of those that could not.
+        The readable envelopes, at least one, and the number of unreadable ones.
 
     Raises:
-        UnknownWireVersion: The first octet is not 1.
-        MalformedBatch: It is no batch, or not one of its envelopes could be read.
+        UnknownWireVersion: The first byte is not 1.
+        MalformedBatch: The frame is no batch, or none of its envelopes is readable.
     """
     size = len(frame)
     if size < 2:
@@ -162,6 +160,7 @@ def _encoded(value: Envelope | Sequence[Envelope]) -> bytes:
 
 
 def _decode_singly(batch: bytes | memoryview, size: int) -> tuple[list[Envelope], int]:
+    """Decode the envelopes one by one, and skip those that are unreadable or have an oversized `meta`."""
     try:
         raws = _raw_batches.decode(batch)
     except _UNREADABLE as error:

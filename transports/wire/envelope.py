@@ -14,7 +14,7 @@ NIL = msgspec.Raw(b"\xc0")  # an absent body
 
 
 class Kind(enum.IntEnum):
-    """What an envelope is. Numbers are fixed for ever; a receiver ignores and counts those it does not know."""
+    """The message type of an envelope. The numbers never change; a receiver ignores and counts unknown ones."""
 
     HELLO = 1
     WELCOME = 2
@@ -78,13 +78,13 @@ class MetaKey(enum.IntEnum):
 class Envelope(msgspec.Struct, array_like=True, gc=False):
     """One message: `[kind, to, id, deadline_ms, meta, body]`; trailing fields may be absent, extra ones are ignored.
 
-    `body` is any MessagePack value. A decoded envelope holds it as `msgspec.Raw`, still encoded, a view into
-    the received frame; an outgoing one holds `bytes` (sent as a MessagePack bin), `None`, or a `Raw`.
+    `body` is any MessagePack value. A decoded envelope holds it as `msgspec.Raw`, still encoded, a view into the
+    received frame; an outgoing one holds `bytes` (sent as a MessagePack bin), `None`, or a `Raw`.
 
     Attributes:
         kind: A `Kind`, or a number that this version does not know.
-        to: Where it goes: `service.method`, `service@instance`, a subject, a stream id, or `fdn.*`.
-        id: Call or message id chosen by the sender, unsigned 64 bits; 0 when no answer is awaited.
+        to: The address: `service.method`, `service@instance`, a subject, a stream id, or `fdn.*`.
+        id: Call or message id chosen by the sender, unsigned 64 bits; 0 when no reply is awaited.
         deadline_ms: Milliseconds left when the batch was encoded; 0 means the receiver's default.
         meta: `None`, or a map with `MetaKey` keys.
         body: The payload.

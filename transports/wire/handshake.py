@@ -1,4 +1,4 @@
-"""The handshake: HELLO on every connection of every channel, answered by WELCOME or REFUSED on that connection.
+"""The handshake: a dialler sends HELLO on every connection, and the listener replies with WELCOME or REFUSED.
 
 Wire format: `docs/spec/0001-wire.md`, section 5. Bodies are MessagePack maps, so that fields can be added.
 """
@@ -66,7 +66,7 @@ class Identity(msgspec.Struct, frozen=True, omit_defaults=True):
     tags: Mapping[str, str] = {}
 
     def __post_init__(self) -> None:
-        # They stand in logs, in tables and in the names of records.
+        # Ids and names appear in logs, in tables and in the names of records.
         if not 0 < len(self.node.encode()) <= _ID_BYTES_MAX or not (self.node + self.name).isprintable():
             raise ValueError(f"a node id has 1 to {_ID_BYTES_MAX} octets, and ids and names no control characters")
 
@@ -109,7 +109,7 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The answer to an accepted HELLO; goes back on the same connection.
+    """The reply to an accepted HELLO, on the same connection.
 
     Attributes:
         version: The protocol version both speak from now on.
@@ -118,14 +118,14 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
         epoch: The dialler's link epoch, echoed.
         credit: (messages, bytes) that may be sent on this link epoch before the first CREDIT; (0, 0) is no limit.
         cluster_id: As in `Hello`.
-        features: What the responder speaks.
+        features: The optional parts of the protocol that the listener speaks.
         fingerprint: As in `Hello`.
         offers: As in `Hello`.
         bulk: Bytes of large messages that may be begun on this link epoch before the first CREDIT for them; 0 is no
             limit.
-        lanes: How many connections the responder admits side by side on this channel, from one dialler.
-        frame_bytes_max: The largest body that the responder takes in one frame; 0 if it does not say.
-        body_bytes_max: The largest body that the responder takes from a client in chunks; 0 if it takes none.
+        lanes: The number of parallel connections that the listener admits from one dialler on this channel.
+        frame_bytes_max: The largest body that the listener accepts in one frame; 0 if unspecified.
+        body_bytes_max: The largest body that the listener accepts from a client in chunks; 0 if it accepts none.
     """
 
     version: int
@@ -144,10 +144,10 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Refused(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The answer to a rejected HELLO. It gives the reason and names both sides.
+    """The reply to a rejected HELLO. It gives the reason and names both sides.
 
-    `name`, `cluster_id` and `restored_at` are the listener's, and are set only if the cluster ids differ.
-    `endpoint` comes with `ID_TAKEN`: the address at which the node id is in use.
+    `name`, `cluster_id` and `restored_at` are the listener's, and are set only if the cluster ids differ. `endpoint`
+    comes with `ID_TAKEN`: the address at which the node id is in use.
     """
 
     code: str

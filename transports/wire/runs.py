@@ -12,9 +12,9 @@ from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("EVENT_RUNS", "HEADER_RUNS", "RUN_BYTES_MAX", "bodies_of", "members", "split_run")
 
-EVENT_RUNS: Final = "event_runs"  # the feature of nodes and clients that take a RUN of EVENTs from each other
+EVENT_RUNS: Final = "event_runs"  # the feature of nodes and clients that accept a RUN of EVENTs from each other
 HEADER_RUNS: Final = "header_runs"  # the feature for a RUN of EVENTs that share their headers
-RUN_BYTES_MAX: Final = 128 * 1024  # few octets can become many objects, and a run is decoded as a whole
+RUN_BYTES_MAX: Final = 128 * 1024  # few bytes can become many objects, and a run is decoded as a whole
 _CAST: Final = int(Kind.CAST)
 _FIXARRAY, _ARRAY16 = 0x90, 0xDC
 _bodies = msgspec.msgpack.Decoder(list[msgspec.Raw])

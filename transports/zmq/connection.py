@@ -37,7 +37,7 @@ _HANDSHAKE_FAILURES = {
     int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): "the peer's ZMTP is incompatible",
 }
 _HUNG_UP = (zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, zmq.EVENT_DISCONNECTED)
-_NEVER_MS = 2**31 - 1  # the most that the option takes
+_NEVER_MS = 2**31 - 1  # the largest value that `RECONNECT_IVL` accepts
 
 
 class _State(enum.Enum):
@@ -50,14 +50,15 @@ class _State(enum.Enum):
 class ZmqConnection(Outbox):
     """See `fdn.transports.transport.Connection`.
 
-    Messages queued for a peer's earlier process must not reach the restarted peer, so libzmq must never dial again by
-    itself. `RECONNECT_IVL=-1` says so, but then libzmq (4.3.5) also throws away what it has received and we have not
-    read when the peer closes: last replies, a REFUSED, a BYE. So does `IMMEDIATE=1`. Instead it is told to wait 24
-    days, and the socket is closed at the first disconnect event. Frames are held back in the outbox, where they expire
-    and are counted, until the handshake is done.
+    Messages queued for a peer's earlier process must not reach the restarted peer, so libzmq must never reconnect by
+    itself. `RECONNECT_IVL=-1` and `IMMEDIATE=1` cannot be used for that. With either, libzmq (4.3.5) discards unread
+    messages when the peer closes: last replies, a REFUSED, a BYE. So the reconnect interval is 24 days, and the socket
+    is closed at the first disconnect event.
+
+    Until the handshake is done, messages stay in the send queue, where they can expire and are counted.
 
     Raises:
-        EndpointInvalid: libzmq will not dial it.
+        EndpointInvalid: libzmq refuses the endpoint, or no key of the peer is authorised.
     """
 
     def __init__(
@@ -83,19 +84,20 @@ class ZmqConnection(Outbox):
         self._on_event = on_event
         self._on_closed = on_closed
         self._intake = Intake(str(endpoint), receive, limits)
-        self._key: bytes | None = None  # which the listener has to hold
-        self._other_keys: list[bytes] = []  # under which it may listen, too
+        self._key: bytes | None = None  # the public key that the listener must hold
+        self._other_keys: list[bytes] = []  # the peer's further keys, which are tried next
         self._state = _State.DIALLING
         self._descriptor = -1
-        self._port = 0  # at this end
+        self._port = 0  # the local port
         self._tally = Tally(keys is not None, reactor.loop.time())
-        # Messages that met EAGAIN against the socket's word.
+        # Messages that met EAGAIN although the socket had reported that it was writable.
         self._held: deque[tuple[bytes, Sequence[Buffer]]] = deque()
         self._targets: list[Endpoint] = []
         self._task: asyncio.Task[None] | None = None
         self._socket = make_socket(context, zmq.DEALER, channel, endpoint, limits)
         self._socket.set(zmq.RECONNECT_IVL, _NEVER_MS)
-        # Our own timers tell "no answer" from "refused"; libzmq's would only say that it failed, at the same moment.
+        # Our own timers distinguish a timeout from a refusal. libzmq's would fire at the same moment, and report only a
+        # failure.
         self._socket.set(zmq.HANDSHAKE_IVL, 0)
         if keys is not None:
             self._socket.set(zmq.CURVE_PUBLICKEY, keys.public)
@@ -145,7 +147,10 @@ class ZmqConnection(Outbox):
         return {descriptor: tally.waiting(self._loop.time())}, 0
 
     def shut(self, descriptor: int) -> str:
-        """Close it, having brought too much. Called by another thread."""
+        """Shut the connection down for too much unread data, and return the peer's address.
+
+        Called by another thread.
+        """
         return shut(descriptor, self._port)
 
     def stats(self) -> ConnectionStats:
@@ -176,7 +181,10 @@ class ZmqConnection(Outbox):
         return isinstance(self._detour, StripeOutlet)
 
     def try_write(self, frame: bytes, attachments: Sequence[Buffer] = ()) -> bool:
-        """As a stripe: send a message of the main connection, unless the socket's queue is full."""
+        """Send a message for the main connection, of which this one is a stripe.
+
+        Return False if it cannot be written now.
+        """
         if self._held or self._state is not _State.CONNECTED:
             return False
         self._writable = self._write(frame, attachments)
@@ -240,7 +248,7 @@ class ZmqConnection(Outbox):
             return
         if self._held:
             held, self._held = self._held, deque()
-            for frame, attachments in held:  # those that meet EAGAIN once more are held once more, in order
+            for frame, attachments in held:  # a message that meets EAGAIN again is held again, in order
                 self._write(frame, attachments)
         if not self._held:
             self._resume()
@@ -285,6 +293,7 @@ class ZmqConnection(Outbox):
         self._socket.connect(target)
 
     def _on_monitor(self, event: int, value: int) -> None:
+        """Advance the connection's state machine on an event of the socket monitor."""
         match self._state:
             case _State.DIALLING if event == zmq.EVENT_CONNECTED:
                 self._state = _State.GREETING
@@ -320,7 +329,7 @@ class ZmqConnection(Outbox):
     def _restart_timer(self) -> None:
         self._timer.cancel()
         limit = self._limits.handshake_timeout_s
-        # The kernel accepts connections for a stopped process. A missing greeting means no answer, not a wrong answer.
+        # The kernel accepts connections for a stopped process. So a missing greeting is UNREACHABLE, and not FAILED.
         detail = f"accepted, but no greeting within handshake_timeout_s={limit:g}"
         self._timer = Patience(self._loop, limit, lambda: self._on_timeout(detail))
 
@@ -336,11 +345,11 @@ class ZmqConnection(Outbox):
             self._finish(EventKind.DENIED, "it hung up on every key that it is authorised to listen with")
 
     async def _explain(self) -> None:
-        """An attempt failed: find out why, then go on with the next address of the name, if there is one."""
+        """Diagnose a failed attempt, and then try the host name's next address, if there is one."""
         target = self._targets.pop(0)
         kind, detail = await probe(target)
         self._task = None
-        self._socket.disconnect(str(target))  # or frames would be dealt out to it too
+        self._socket.disconnect(str(target))  # or the DEALER would send frames to the failed address too
         if not self._targets:
             self._finish(kind, detail)
             return
@@ -350,7 +359,7 @@ class ZmqConnection(Outbox):
             self._finish(EventKind.UNREACHABLE, str(error))
 
     def _drain(self) -> None:
-        """Read what the peer sent before it closed (a BYE says why); as much as has come."""
+        """Read every message that arrived before the peer closed. A BYE among them gives the reason."""
         while self._state is _State.CONNECTED and self._pump.readable():
             self._read()
 
@@ -384,8 +393,8 @@ def _reason(event: int, value: int) -> str:
 
 
 def _ignore_event(event: ConnectionEvent) -> None:
-    """No event follows `close`."""
+    """Discard an event that follows `close`."""
 
 
 def _ignore_batch(batch: Batch) -> None:
-    """Nothing is handed up after `close`."""
+    """Discard a batch that follows `close`."""

@@ -1,4 +1,7 @@
-"""The listener's end of detours: turns staged and striped messages back into ordinary ones."""
+"""The listener's end of detours: it turns staged and striped messages back into ordinary ones.
+
+`fdn.transports.detours` defines the terms, and `fdn.transports.zmq.detour_outlets` is the dialler's end.
+"""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -21,18 +24,18 @@ _COPY_BYTES_MAX: Final = 32 * 1024  # a smaller batch frame is copied, so that a
 
 
 class DetourIntake:
-    """Detours of one listener.
+    """The staging areas and stripe groups of one listener.
 
     Args:
-        port: The listener's own.
-        held_bytes_max: Of all messages that wait for a slower stripe.
+        port: The listener's port.
+        held_bytes_max: The limit on the bytes of all messages that wait for a slower stripe.
         take: `Intake.take`. It also gets each invalid frame, which it counts as malformed.
         hang_up: Closes the connection with this routing id.
-        frame_bytes_max: The listener's own. Staging is declined if its batches would exceed it.
+        frame_bytes_max: The listener's frame limit. Staging is declined if a staged batch could exceed it.
 
     Attributes:
-        admitted: Routing ids that may offer a detour.
-        groups: By the routing id of each main connection and stripe.
+        admitted: The routing ids that may offer a detour.
+        groups: The stripe groups, by the routing id of each main connection and stripe.
     """
 
     def __init__(
@@ -60,7 +63,7 @@ class DetourIntake:
         """Handle a frame with a detour's mark, or any message of a striped connection."""
         group = self.groups.get(source)
         if group is not None:
-            if not frame or frame[0] != STRIPE_JOIN:  # a stripe repeats that until it has the answer
+            if not frame or frame[0] != STRIPE_JOIN:  # a stripe resends its join until it gets the ACK
                 self._merge(group, source, frame, attachments, key)
             return
         try:
@@ -114,7 +117,7 @@ class DetourIntake:
 
     def _join(self, source: bytes, secret: bytes, number: int) -> None:
         group = self._offers.get(secret)
-        if group is None:  # it may have overtaken the offer
+        if group is None:  # the join may have overtaken the offer
             self._listener.blame(source, 1)
             return
         group.join(source, number)
@@ -125,6 +128,10 @@ class DetourIntake:
     def _merge(
         self, group: StripeGroup, source: bytes, frame: Buffer, attachments: Sequence[memoryview], key: bytes | None
     ) -> None:
+        """Deliver a striped connection's messages in order.
+
+        Past the limit, close the group that holds the most bytes.
+        """
         self._holding.add(group)
         for message in group.put(source, frame, attachments):
             self._take(group.main, *message, key, int(group.is_wide))

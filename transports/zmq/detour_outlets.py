@@ -1,4 +1,7 @@
-"""The dialler's end of detours: replaces a large message with the small frame that stands for it."""
+"""The dialler's end of detours: it replaces a large message with a small placeholder frame.
+
+`fdn.transports.detours` defines the terms, and `fdn.transports.zmq.detour_intake` is the listener's end.
+"""
 
 import asyncio
 import contextlib
@@ -66,20 +69,20 @@ class StagingOutlet:
         return position
 
     def close(self, linger_s: float) -> None:
-        """Give the area up."""
+        """Release the staging area."""
         if self.area is not None:
             self.area.close()
 
 
 class StripeOutlet:
-    """Dials stripes with the first large message, and deals large messages out in turns.
+    """Dials stripes with the first large message, and distributes large messages over them round-robin.
 
     Args:
-        count: Connections in all, the main one included.
+        count: The number of connections, including the main one.
         write: Sends a frame on the main connection.
         on_lost: Called with the reason when a stripe in use ends. Its messages are lost, so the main connection must
             end too. A stripe that never joins is only left out.
-        is_wide: Whether the offer says that pieces of transfers cost half of their size in credit.
+        is_wide: Whether the offer says that chunks of transfers cost half of their size in credit.
     """
 
     area = None

@@ -22,21 +22,22 @@ from fdn.transports.zmq.unread import shut
 __all__ = ("Door",)
 
 _LOOKS: Final = 4
-_SPARE_DESCRIPTORS: Final = 16  # which no connection may keep, so that the stores can open their files
+# the last descriptors below the process's limit are refused, so that stores can open files
+_SPARE_DESCRIPTORS: Final = 16
 
 
 class Door:
     """The admission control of one listener.
 
     Args:
-        loop: For the time.
+        loop: The event loop that runs the checks.
         endpoint: Where the listener is bound.
-        limits: For `introduction_s`, `strangers_max` and `flood_per_s`.
+        limits: Provides `introduction_s`, `strangers_max` and `flood_per_s`.
         catch_up: Delivers all pending monitor events to `on_event`.
         is_full: Returns whether new connections must be refused.
 
     Attributes:
-        turned_away: Connections that were closed, since the start.
+        turned_away: The number of connections that were closed, since the start.
     """
 
     def __init__(
@@ -55,22 +56,22 @@ class Door:
         self._catch_up = catch_up
         self._is_full = is_full
         self._strangers: dict[int, int] = {}  # descriptor -> checks that found it unidentified; oldest first
-        self._descriptors: dict[bytes, int] = {}  # by routing id, of those that have introduced themselves
-        self._sources: dict[int, bytes] = {}  # the other way round
+        self._descriptors: dict[bytes, int] = {}  # routing id -> descriptor, of identified connections
+        self._sources: dict[int, bytes] = {}  # the inverse of `_descriptors`
         self._nameless: set[bytes] = set()  # routing ids of peers whose descriptor libzmq does not report
         self._timer: asyncio.TimerHandle | None = None
         self._flood_per_s = limits.flood_per_s
-        self._blamed: dict[bytes, int] = {}  # by routing id, in this second
+        self._blamed: dict[bytes, int] = {}  # unexpected messages in this second, by routing id
         self._second_ends = 0.0
         self.turned_away = 0
 
     @property
     def strangers(self) -> int:
-        """Connections that have not introduced themselves."""
+        """The number of connections that have not identified themselves."""
         return len(self._strangers)
 
     def on_event(self, event: int, descriptor: int) -> None:
-        """Take in what the listener's monitor tells."""
+        """Process an event of the listener's socket monitor: track, refuse or forget a connection."""
         if event == zmq.EVENT_ACCEPTED:
             if self._is_full() or 0 < resource.getrlimit(resource.RLIMIT_NOFILE)[0] - descriptor <= _SPARE_DESCRIPTORS:
                 self._shut(descriptor)
@@ -83,7 +84,7 @@ class Door:
             self._strangers.pop(descriptor, None)
             self._descriptors.pop(self._sources.pop(descriptor, b""), None)
             if not self._strangers:
-                self._nameless.clear()  # they were among them
+                self._nameless.clear()  # their connections were tracked as unidentified, so all of them have ended
 
     def admit(self, source: bytes, descriptor: int | None) -> None:
         """Keep a connection that has identified itself. Without a descriptor, it may be any unidentified connection."""
@@ -97,7 +98,7 @@ class Door:
         self._descriptors[source], self._sources[descriptor] = descriptor, source
 
     def descriptor(self, source: bytes) -> int | None:
-        """That of one that has introduced itself, if it is known."""
+        """Return the descriptor of an identified connection, or None if it is unknown."""
         return self._descriptors.get(source)
 
     def expel(self, source: bytes) -> None:
@@ -116,7 +117,7 @@ class Door:
             self._second_ends = now + 1
             self._blamed.clear()
         sum_ = self._blamed[source] = self._blamed.get(source, 0) + messages
-        return sum_ > self._flood_per_s >= sum_ - messages  # once: what it has sent already is still coming
+        return sum_ > self._flood_per_s >= sum_ - messages  # true only once, although queued messages keep arriving
 
     def hang_up(self, descriptor: int | None) -> str:
         """Close a connection at once. Return the peer's address as text, or nothing if it is unknown."""
@@ -126,19 +127,24 @@ class Door:
         return self._shut(descriptor)
 
     def close(self) -> None:
-        """Look no more. Idempotent."""
+        """Stop the periodic checks. Idempotent."""
         self._strangers.clear()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def _wait(self, descriptor: int) -> None:
+        """Track a connection as unidentified, and start its timeout."""
         self._strangers.pop(descriptor, None)
         self._strangers[descriptor] = 0
         if self._timer is None:
             self._timer = self._loop.call_later(self._pause_s, self._look)
 
     def _look(self) -> None:
+        """Close the connections that stayed unidentified for `introduction_s`.
+
+        None is closed while an identified peer has no descriptor, because any of the connections may be that peer's.
+        """
         # Count checks, not seconds: a stalled loop reads nothing, so no peer could identify itself meanwhile.
         self._timer = None
         for descriptor, looks in [] if self._nameless else list(self._strangers.items()):

@@ -7,6 +7,6 @@ __all__ = ("new_keypair",)
 
 
 def new_keypair() -> tuple[bytes, bytes]:
-    """A public key and its secret, 32 octets each, from the system's random source."""
+    """Return a new public key and its secret, 32 bytes each, from the system's random source."""
     public, secret = zmq.curve_keypair()
     return z85.decode(public), z85.decode(secret)

@@ -36,13 +36,13 @@ from fdn.transports.zmq.zap import USER_ID, guard
 __all__ = ("ZmqListener",)
 
 logger = logging.getLogger("transports.zmq.listener")
-_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)  # joining two flags takes as long as a send
+_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)  # combining two flags takes as long as a send
 _SENT, _GONE = SendOutcome.SENT, SendOutcome.GONE  # members of an enum are slow to look up
 _UNBIND_MS_MAX = 200
 _KEEPALIVE_S = 5
-_LARGE_BYTES = 64 * 1024  # of an answer: `answers_hwm` bounds smaller ones well enough
+_LARGE_BYTES = 64 * 1024  # replies from this size count against `answers_bytes_max`; `answers_hwm` bounds smaller ones
 _NO_KEY = "it has no key, or hung up"  # the side without a key may be the first to notice the mismatch
-_PACKED_WEIGHT = 1000  # malformed messages that a packed one counts as: it costs as much to find out
+_PACKED_WEIGHT = 1000  # a malformed compressed frame costs as much to detect as this many plain ones
 _HANDSHAKE_ERRORS = {
     int(zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH): _NO_KEY,
     int(zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC): OTHER_KEY,
@@ -78,8 +78,8 @@ class ZmqListener:
         self._socket = make_socket(context, zmq.ROUTER, channel, endpoint, limits)
         self._socket.set(zmq.SNDHWM, limits.answers_hwm)
         if channel.carries_payloads:
-            # Clients may bound what they have not read, and then a ping of ours could abort them (see `make_socket`).
-            # Only diallers ping. TCP detects a client's dead machine.
+            # Clients may limit their receive queues, and then a ping from this side could abort them (see
+            # `make_socket`). Only diallers ping. TCP detects a client's dead machine.
             self._socket.set(zmq.HEARTBEAT_IVL, 0)
             self._socket.set(zmq.TCP_KEEPALIVE, 1)
             self._socket.set(zmq.TCP_KEEPALIVE_IDLE, _KEEPALIVE_S)
@@ -89,7 +89,7 @@ class ZmqListener:
         self._socket.set(zmq.ROUTER_MANDATORY, 1)
         self._keys = keys
         self._door: Door | None = None
-        self._first: zmq.Frame | None = None  # of the message that is being received
+        self._first: zmq.Frame | None = None  # the batch frame of the message that is being received
         self._is_without_credit = not channel.carries_payloads
         self._floods = self._shut_unread = 0
         self._untaken = Untaken(limits.answers_bytes_max)
@@ -99,7 +99,7 @@ class ZmqListener:
         try:
             self._socket.bind(str(endpoint))
             self._endpoint = self._socket.get_string(zmq.LAST_ENDPOINT).rstrip("\0")
-            if endpoint.scheme == "ipc" and keys is None:  # the file's mode is all that keeps others out
+            if endpoint.scheme == "ipc" and keys is None:  # only the file's mode keeps other users out
                 os.chmod(self._endpoint.removeprefix("ipc://"), 0o600)
         except (zmq.ZMQError, OSError) as error:
             self._unwatch()
@@ -156,8 +156,9 @@ class ZmqListener:
         """See `Listener.blame`."""
         if self._door is not None and self._first is not None and self._door.blame(source, messages):
             where = self._door.hang_up(_descriptor(self._first))
-            self._floods += where != ""  # else it has gone by itself
-            if where and self._floods & (self._floods - 1) == 0:  # the first and each doubling: it may dial again
+            self._floods += where != ""  # otherwise the peer has already disconnected
+            # log the 1st, 2nd, 4th... time only, because the peer may redial
+            if where and self._floods & (self._floods - 1) == 0:
                 logger.warning(
                     "closed a connection from %s to %s: it floods this node (%d so far)",
                     where,
@@ -171,7 +172,7 @@ class ZmqListener:
         return self._tallies.look(found, was_empty)
 
     def shut(self, descriptor: int) -> str:
-        """Close a connection that has brought too much. Called by another thread."""
+        """Shut a connection down for too much unread data, and return the peer's address. Called by another thread."""
         other = shut(descriptor, self._port)
         self._shut_unread += other != ""
         return other
@@ -206,7 +207,7 @@ class ZmqListener:
         if (attachments or len(frame) >= _LARGE_BYTES) and not self._has_room(source, frame, attachments):
             return SendOutcome.FULL
         try:
-            # Whether the peer is there and has room is decided at the first part; the second cannot fail.
+            # The first frame fails if the peer is gone or its queue is full; the further frames cannot fail.
             self._socket.send(source, _MORE)
             if attachments:
                 send_message(self._socket, frame, attachments)
@@ -244,6 +245,7 @@ class ZmqListener:
     def _take(
         self, source: bytes, frame: bytes | memoryview, attachments: Sequence[memoryview], key: bytes | None = None
     ) -> None:
+        """Count a received message, pass it to the detours or the intake, and apply the flood limit."""
         tally = self._tallies.of(source) or self._begin(source)
         tally.on_read(frame, attachments)
         malformed = self._intake.malformed
@@ -256,7 +258,7 @@ class ZmqListener:
         elif self._intake.malformed != malformed:
             is_packed = len(frame) > 0 and frame[0] == PACKED
             self.blame(source, self._intake.malformed - malformed + is_packed * _PACKED_WEIGHT)
-        self._first = None  # or it would be held until the next one comes
+        self._first = None  # or the frame would stay in memory until the next message
 
     def _hang_up(self, source: bytes) -> None:
         if self._door is not None:
@@ -306,7 +308,7 @@ class ZmqListener:
 
 
 def _check_path(endpoint: Endpoint, with_keys: bool) -> None:
-    """Refuse a path that is in use: libzmq would unlink whatever lies there, another process's socket too."""
+    """Refuse an unsafe or used ipc path. libzmq would unlink any file there, even another process's socket."""
     path = endpoint.host
     if path.startswith("@") and not with_keys:
         raise EndpointInvalid(

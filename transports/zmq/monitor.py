@@ -1,4 +1,4 @@
-"""A socket monitor on the loop: what libzmq's I/O thread does with connections, as callbacks."""
+"""A ZeroMQ socket monitor that delivers libzmq's connection events as callbacks on the event loop."""
 
 import itertools
 import struct
@@ -22,16 +22,17 @@ _EVENTS = (
     | zmq.EVENT_DISCONNECTED
 )
 _HEAD = struct.Struct("=Hi")  # event, value
-_numbers = itertools.count()  # an address for each; pyzmq's default reuses that of a descriptor just closed
+# a unique address for each monitor; pyzmq's default reuses that of a descriptor just closed
+_numbers = itertools.count()
 
 
 class Monitor:
-    """Watches one socket.
+    """Reports the connection events of one socket.
 
     Args:
         reactor: The reactor of the socket.
-        socket: What to watch; must outlive the monitor.
-        channel: The socket's channel, for the turn it gets.
+        socket: The socket to watch. It must outlive the monitor.
+        channel: The socket's channel, which sets the monitor's priority in the reactor.
         on_event: Called with libzmq's number of the event and its value: a descriptor, an errno or a protocol error.
         more_events: Further events to report, as libzmq's mask.
 
@@ -39,7 +40,7 @@ class Monitor:
         endpoint: The address of the event that is being reported.
 
     Raises:
-        zmq.ZMQError: There are too many sockets. The one that was to be watched is closed.
+        zmq.ZMQError: There are too many sockets. `socket` is then closed.
     """
 
     def __init__(
@@ -67,7 +68,7 @@ class Monitor:
         self._open = True
 
     def catch_up(self) -> None:
-        """Tell at once of all that has happened so far."""
+        """Deliver all pending events now."""
         while self._open and self._pump.readable():
             self._read()
 
@@ -78,7 +79,7 @@ class Monitor:
             self._pump.close()
             self._watched.disable_monitor()
             self._socket.close(0)
-            self._on_event = lambda event, value: None  # the callback's owner refers to this object
+            self._on_event = lambda event, value: None  # breaks a reference cycle with the callback's owner
 
     def _read(self) -> None:
         try:

@@ -15,7 +15,7 @@ from fdn.transports.transport import EventKind
 
 __all__ = ("lacks_keys", "probe", "resolve")
 
-# The machine that answered has no such listener: the process is gone. ENOENT is an ipc path without a file.
+# The machine responded, and has no such listener: the process is gone. ENOENT is an ipc path without a file.
 _REFUSED = frozenset({errno.ECONNREFUSED, errno.ECONNRESET, errno.ENOENT})
 # RFC 23/ZMTP: a peer that has our signature and major version sends its whole greeting, which names its mechanism.
 _SIGNATURE = b"\xff" + bytes(8) + b"\x7f\x03"
@@ -23,10 +23,10 @@ _MECHANISM = slice(12, 17)
 
 
 async def probe(endpoint: Endpoint) -> tuple[EventKind, str]:
-    """Try a plain connection and say what became of it.
+    """Try a plain connection, and return the kind and the description of the failure. The caller sets the timeout.
 
-    Bounded by the caller. An attempt that succeeds closes at once: the listener came up a moment too late for us,
-    which is no evidence that it is gone.
+    A successful attempt is closed at once, and reported as UNREACHABLE. The listener started just after the failed
+    dial, which is no evidence that it is gone.
     """
     family, address = _address_of(endpoint)
     try:
@@ -39,7 +39,10 @@ async def probe(endpoint: Endpoint) -> tuple[EventKind, str]:
 
 
 async def lacks_keys(endpoint: Endpoint) -> bool:
-    """Whether a listener announces the NULL mechanism. libzmq reports that like a wrong key. Bounded by the caller."""
+    """Return whether a listener announces the NULL mechanism, which libzmq reports like a wrong key.
+
+    The caller sets the timeout.
+    """
     (family, address), loop, greeting = _address_of(endpoint), asyncio.get_running_loop(), b""
     with contextlib.suppress(OSError), sockets.socket(family, sockets.SOCK_STREAM | sockets.SOCK_NONBLOCK) as plain:
         await loop.sock_connect(plain, address)

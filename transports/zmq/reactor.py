@@ -1,19 +1,19 @@
 """ZeroMQ sockets on an asyncio loop, without a future for every message.
 
-`zmq.asyncio` costs about 30 us a message. Here the loop watches a socket's file descriptor and each wake-up drains the
-socket, up to a budget. Two things make this subtle:
+`zmq.asyncio` costs about 30 us a message. Here the loop watches a socket's file descriptor. Each wake-up gives the
+socket a *turn*, which drains it up to a budget.
 
-- The descriptor is edge-triggered: it says that *something happened*, once. Reading `ZMQ_EVENTS` consumes that, and so
-  does any send or receive. Code that touches the socket must read `ZMQ_EVENTS` afterwards and act on what it says, or
-  the socket stalls with messages inside: `SocketPump.turn` after every receive, `SocketPump.writable_after_send` after
-  every send.
-- With `Limits.spin_s` a reactor that has just sent or received polls the descriptors of its data sockets for that long,
-  before it lets the loop sleep. That saves wake-ups, and occupies a core.
-- A flood on one socket must not starve the others. A socket that has used up its budget goes to the back: the backlog
-  is worked off on later passes of the loop, coordination first, and events with half the time that data has.
-- Where passes are long, because many nodes share a loop or the machine is busy, a fixed budget would be a message or
-  two a pass, and what is said between nodes would wait for ever longer. So the time that a socket of the control plane
-  gets grows with how long it has waited for it; payloads have credit, which slows their senders.
+- The descriptor is edge-triggered: it signals a change once. Reading `ZMQ_EVENTS` consumes that signal, and so does any
+  send or receive. Code that touches the socket must read `ZMQ_EVENTS` afterwards and act on it, or the socket stalls
+  with messages inside. `SocketPump.turn` does so after every receive, and `SocketPump.writable_after_send` after every
+  send.
+- With `Limits.spin_s`, a reactor that has just sent or received polls its data sockets for that long, before it lets
+  the loop sleep. That saves wake-ups, and occupies a core.
+- A flood on one socket must not starve the others. A socket that has used up its budget joins the backlog, which later
+  passes of the loop serve. Coordination goes first, and events get half the time that data gets.
+- Passes are long when many nodes share a loop, or the machine is busy. A fixed budget would then allow a message or two
+  a pass, and control traffic would fall ever further behind. So the budget of a control-plane socket grows with the
+  time that it has waited. Payload channels have credit, which slows their senders.
 """
 
 import asyncio
@@ -33,12 +33,12 @@ _POLLIN = int(zmq.POLLIN)
 _POLLOUT = int(zmq.POLLOUT)
 _EVENTS = zmq.EVENTS
 _LOOKS_PER_PASS = 16
-_PASS_S = 0.04  # a backlog that had to wait longer for its next turn has that many times the budget
+_PASS_S = 0.04  # after a longer wait for its turn, a socket's budget is multiplied by the wait divided by this
 _TIMES_MAX = 25.0
 # Yield to the I/O threads and to other threads that wait for this core.
 _give_way: Callable[[], None] = getattr(os, "sched_yield", lambda: None)
 
-# (turn in a pass, share of `drain_s_max`)
+# (order within a pass, share of `drain_s_max`)
 _WEIGHTS = {
     Channel.COORDINATION: (0, 1.0),
     Channel.GOSSIP: (1, 1.0),
@@ -48,14 +48,14 @@ _WEIGHTS = {
 
 
 class Reactor:
-    """The sockets of one transport on one loop, and those of them that still have something to read.
+    """Schedules the sockets of one transport on one loop: the backlog of unread sockets, and busy polling.
 
     Args:
-        loop: The loop.
-        limits: For the budget of a turn, and `spin_s`.
+        loop: The event loop.
+        limits: Provides the budget of a turn, and `spin_s`.
 
     Attributes:
-        turns: How often one of them was read, at least 1.
+        turns: A counter of the turns of all sockets. It starts at 1.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, limits: Limits) -> None:
@@ -64,7 +64,7 @@ class Reactor:
         self.turns = 1
         self._backlog: set[SocketPump] = set()
         self._spin_s = limits.spin_s
-        self._spun: dict[int, SocketPump] = {}  # by descriptor
+        self._spun: dict[int, SocketPump] = {}  # the sockets that are busy-polled, by descriptor
         self._poller = select.poll() if limits.spin_s else None
         self._spin_until = 0.0
         self._spinning = False
@@ -85,12 +85,12 @@ class Reactor:
         return True
 
     def unwatch(self, pump: "SocketPump") -> None:
-        """Ask it no more. Idempotent."""
+        """Stop polling this socket while spinning. Idempotent."""
         if self._poller is not None and self._spun.pop(pump.fd, None) is not None:
             self._poller.unregister(pump.fd)
 
     def stir(self) -> None:
-        """Something was sent or received: an answer, or the next, may follow soon."""
+        """Start or extend the busy polling after a send or receive, because another message may follow soon."""
         self._spin_until = self.loop.time() + self._spin_s
         if not self._spinning:
             self._spinning = True
@@ -119,29 +119,30 @@ class Reactor:
             self._spinning = False
 
     def _turns(self) -> None:
+        """Give each socket of the backlog one turn, in the order of their channels."""
         waiting = sorted(self._backlog, key=_rank, reverse=True)
         self._backlog = set()
         try:
             while waiting:
                 waiting.pop().turn()
         finally:
-            for pump in waiting:  # after a bug in what one of them has read: their edges are consumed, too
+            for pump in waiting:  # left over after an exception; their edges are consumed, so they need another turn
                 self.again(pump)
 
 
 class SocketPump:
-    """One socket in a reactor.
+    """Reads one socket for a reactor, and reports when it is writable.
 
     Args:
         reactor: The reactor.
         socket: Must not be touched without reading its events afterwards; its descriptor is edge-triggered.
-        channel: Decides the turn and the time it gets.
+        channel: Sets the order and the time budget of the socket's turns.
         read: Receives one message, without blocking; called while there is one.
-        on_writable: Called whenever the socket would take a message.
+        on_writable: Called whenever the socket would accept a message.
 
     Attributes:
         fd: The socket's descriptor.
-        was_empty: Set when a turn ends with nothing left to read. Its reader resets it.
+        was_empty: Set when a turn ends with nothing left to read. The code that reads this flag resets it.
     """
 
     def __init__(
@@ -161,16 +162,16 @@ class SocketPump:
         self._now = reactor.loop.time
         self._messages_max = reactor.limits.drain_messages_max
         self._turn_s_max = reactor.limits.drain_s_max * share
-        self._left_at = 0.0  # when its last turn ended with something left to read; 0.0 if it did not
+        self._left_at = 0.0  # when the last turn ended with messages unread; 0.0 if it left none
         self.fd = self._get(zmq.FD)
         self._open = True
         self.was_empty = False
         self._stirs = reactor.watch(self)
         reactor.loop.add_reader(self.fd, self.turn)
-        reactor.again(self)  # what happened before we watched has left no edge
+        reactor.again(self)  # events from before the registration have left no edge
 
     def turn(self) -> None:
-        """Read what there is, up to the budget."""
+        """Read the waiting messages, up to the budget."""
         if not self._open:
             return
         events = self._get(_EVENTS)
@@ -210,13 +211,19 @@ class SocketPump:
             raise
 
     def _times(self) -> float:
-        """How many times the usual budget this turn has."""
+        """Return the factor on this turn's budget.
+
+        It exceeds 1 only for a control-plane socket that has waited long.
+        """
         if not self._left_at or self.carries_payloads:
             return 1.0
         return min(_TIMES_MAX, max(1.0, (self._now() - self._left_at) / _PASS_S))
 
     def writable_after_send(self) -> bool:
-        """Read the events after a send: whether another would be taken. What arrived meanwhile gets a turn."""
+        """Read the events after a send, and return whether the socket is writable.
+
+        Schedule a turn if a message waits.
+        """
         if self._stirs:
             self._reactor.stir()
         events = self._get(_EVENTS)
@@ -225,7 +232,7 @@ class SocketPump:
         return events & _POLLOUT != 0
 
     def readable(self) -> bool:
-        """Whether a message is there."""
+        """Return whether a message waits."""
         return bool(self._get(_EVENTS) & _POLLIN)
 
     def close(self) -> None:
@@ -234,7 +241,7 @@ class SocketPump:
             self._open = False
             self._reactor.unwatch(self)
             self._reactor.loop.remove_reader(self.fd)
-            self._read = self._on_writable = lambda: None  # the callbacks' owner refers to this object
+            self._read = self._on_writable = lambda: None  # breaks a reference cycle with the callbacks' owner
 
 
 def _rank(pump: SocketPump) -> int:

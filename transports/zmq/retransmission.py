@@ -1,6 +1,6 @@
-"""TCP's retransmission back-off: bounded where Linux allows that, and measured where it does not.
+"""TCP's retransmission backoff: bounded where Linux allows that, and measured where it does not.
 
-TCP doubles its pause after each lost retransmission. After a cut of 13 s, a connection stays silent for 12 s more.
+TCP doubles its delay after each lost retransmission. After a cut of 13 s, a connection stays silent for 12 s more.
 """
 
 import contextlib
@@ -20,16 +20,16 @@ _USER_TIMEOUT: Final = 18
 _RTO_MAX_MS: Final = 44  # since Linux 6.15
 _FIELDS: Final = struct.Struct("=2xBBB3xI56xI")  # tcpi_retransmits, _probes, _backoff, _rto and _rtt
 _PAUSE_MS_MIN: Final = 1000  # the lowest bound that Linux accepts
-_ROUND_TRIPS: Final = 50  # the bound leaves room for the queues of a long path
+_ROUND_TRIPS: Final = 50  # the bound is this many round trips, which allows for the queues of a long path
 
 
 def bound_backoff(descriptor: int, port: int, timeout_ms: int) -> None:
-    """Keep the pauses between the retransmissions of a new connection short.
+    """Keep the delays between the retransmissions of a new connection short.
 
     Args:
         descriptor: The connection's socket, which libzmq may have closed since.
         port: The listener's port. A socket that has this port at neither end is left alone.
-        timeout_ms: How long TCP goes on retransmitting. Shorter pauses must not make TCP give up sooner.
+        timeout_ms: How long TCP goes on retransmitting. Shorter delays must not make TCP give up sooner.
     """
     if sys.platform != "linux" or not port:
         return
@@ -42,7 +42,7 @@ def bound_backoff(descriptor: int, port: int, timeout_ms: int) -> None:
 
 
 def backoff_s(descriptor: int) -> float:
-    """TCP's current pause between retransmissions; 0 if TCP retransmits nothing, or the system does not tell."""
+    """Return TCP's current retransmission delay; 0 if TCP retransmits nothing, or the system does not report it."""
     if sys.platform != "linux" or descriptor < 0:
         return 0.0
     try:
@@ -52,7 +52,7 @@ def backoff_s(descriptor: int) -> float:
         return 0.0
     if retransmits:
         return rto_us / 1e6
-    # While its interface is down, TCP probes. A peer that only does not read answers each probe.
+    # While its interface is down, TCP sends probes. A live peer that merely does not read acknowledges each probe.
     return (rto_us << doublings) / 1e6 if probes > 1 else 0.0
 
 

@@ -13,13 +13,13 @@ from fdn.transports.parcel import Buffer
 
 __all__ = ("make_socket", "milliseconds", "read_message", "send_message")
 
-_ACCEPT_QUEUE = 4096  # a crowd dials its seed at once, and libzmq's 100 would drop most attempts
+_ACCEPT_QUEUE = 4096  # in a join storm all nodes dial their seed at once, and libzmq's 100 would drop most attempts
 
 # Below this a copy is cheaper than keeping libzmq's message alive.
 _COPY_BYTES_MAX = 32 * 1024
-# The copy threshold for sending. It is higher than for receiving, because a thread of pyzmq is woken for each buffer
-# that libzmq is done with, and takes the GIL. Measured: up to 256 KiB a copy carries 1.3 to 2 times as much, from 512
-# KiB on less.
+# The copy threshold for sending. It is higher than for receiving, because each buffer that libzmq is done with wakes a
+# thread of pyzmq, which takes the GIL. Measured: up to 256 KiB, copying gives 1.3 to 2 times the throughput; from 512
+# KiB on, it gives less.
 _COPY_SENT_BYTES_MAX = 256 * 1024
 
 RECEIVED_MEMORY.add(zmq.Frame)
@@ -28,7 +28,7 @@ RECEIVED_MEMORY.add(zmq.Frame)
 def make_socket(
     context: "zmq.Context[zmq.Socket[bytes]]", kind: int, channel: Channel, endpoint: Endpoint, limits: Limits
 ) -> "zmq.Socket[bytes]":
-    """A socket with the options that dialled and bound sockets share.
+    """Create a socket with the options that dialled and bound sockets share.
 
     `ROUTING_ID` and `ROUTER_HANDOVER` are never set: with them a second dialler could take the first one's replies.
     """
@@ -36,10 +36,10 @@ def make_socket(
     socket.set(zmq.LINGER, 0)
     socket.set(zmq.BACKLOG, _ACCEPT_QUEUE)
     socket.set(zmq.SNDHWM, limits.send_hwm)
-    # libzmq (4.3.5) aborts the whole process when it has stopped reading a connection because the queue behind it is
-    # full, that connection breaks, and a ping is due on it or lies in what was read: "Assertion failed: !_io_error". A
-    # busy handler and the death of its caller are enough. So no such queue is ever full: credit bounds what honest
-    # peers have under way, and a peer that sends without credit is disconnected.
+    # libzmq (4.3.5) can abort the whole process with "Assertion failed: !_io_error". That happens when a connection
+    # with a full receive queue breaks, while a ping is due on it or is among its unprocessed data. A busy handler and
+    # the death of its caller are enough. So the receive queue has no limit. Credit bounds what honest peers have in
+    # flight, and a peer that sends without credit is disconnected.
     socket.set(zmq.RCVHWM, 0)
     socket.set(zmq.MAXMSGSIZE, limits.frame_bytes_max)
     interval_s, timeout_s, ttl_s = _heartbeats(kind, channel, limits)
@@ -62,18 +62,19 @@ def _heartbeats(kind: int, channel: Channel, limits: Limits) -> tuple[float, flo
     if kind == zmq.DEALER:
         factor = limits.gossip_slowness if channel is Channel.GOSSIP else 1.0
         return factor * 2 * interval_s, factor * (timeout_s - interval_s), factor * (timeout_s + interval_s)
-    if channel is Channel.GOSSIP:  # it has no clients, so its pings only free descriptors
+    if channel is Channel.GOSSIP:  # gossip has no clients, so its listener pings only to free descriptors
         return limits.heartbeat_stalled_s, timeout_s, 0.0
     return interval_s, timeout_s, timeout_s
 
 
 def read_message(socket: "zmq.Socket[bytes]") -> tuple[bytes | memoryview, Sequence[memoryview], zmq.Frame]:
-    """Read the batch frame and what follows it, as buffers of libzmq's own memory where they are large.
+    """Read one message. Large frames are views of libzmq's memory, and not copies.
 
-    The last part of the answer is the batch frame as libzmq has it, which knows where it came from.
+    Returns:
+        The batch frame, its attachments, and the batch frame as a `zmq.Frame`, whose properties name its connection.
 
     Raises:
-        zmq.Again: There is none.
+        zmq.Again: No message waits.
     """
     first = socket.recv(zmq.NOBLOCK, copy=False)
     frame = first.bytes if len(first) <= _COPY_BYTES_MAX else first.buffer
@@ -83,19 +84,19 @@ def read_message(socket: "zmq.Socket[bytes]") -> tuple[bytes | memoryview, Seque
     more = True
     while more:
         part = socket.recv(zmq.NOBLOCK, copy=False)  # a message arrives whole or not at all
-        attachments.append(part.buffer.toreadonly())  # or it would count as borrowed when it is sent on
+        attachments.append(part.buffer.toreadonly())  # read-only, or it would count as borrowed when it is forwarded
         more = part.more
     return frame, attachments, first
 
 
 def send_message(socket: "zmq.Socket[bytes]", frame: bytes, attachments: Sequence[Buffer]) -> None:
-    """Send a batch frame and its attachments. libzmq reads large ones from where they are, unless they are borrowed.
+    """Send a batch frame and its attachments. Large attachments are not copied, unless they are borrowed.
 
     Raises:
-        zmq.Again: There is no room; nothing was sent.
+        zmq.Again: The socket's queue is full; nothing was sent.
     """
     socket.send(frame, zmq.NOBLOCK | zmq.SNDMORE)
-    for part in attachments[:-1]:  # whether there is room was decided by the first
+    for part in attachments[:-1]:  # only the first frame can find the queue full
         _send_part(socket, part, zmq.NOBLOCK | zmq.SNDMORE)
     _send_part(socket, attachments[-1], zmq.NOBLOCK)
 

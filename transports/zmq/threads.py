@@ -20,19 +20,19 @@ _numbers = itertools.count(1)
 
 
 def name_threads(context: "zmq.Context[zmq.Socket[bytes]]") -> int:
-    """Give the threads of a context a number of their own; to be called before its first socket. Returns it."""
+    """Put a unique number into the names of a context's threads, and return it. Call it before the first socket."""
     number = next(_numbers)
     context.set(zmq.THREAD_NAME_PREFIX, number)
     return number
 
 
 def io_threads(number: int) -> list[int]:
-    """The system's ids of the I/O threads with this number; none before the first socket, or without /proc."""
+    """Return the system's ids of the I/O threads with this number; none before the first socket, or without /proc."""
     found = []
     for task in _TASKS.iterdir() if _TASKS.is_dir() else ():
         try:
             name = (task / "comm").read_text(encoding="ascii", errors="replace").strip()
-        except OSError:  # it has just ended
+        except OSError:  # the thread has just ended
             continue
         if name.startswith(f"{number}/ZMQbg/IO/"):
             found.append(int(task.name))
@@ -43,8 +43,8 @@ def be_nice(number: int, nice: int, count: int) -> bool:
     """Set the nice value (1 to 19) of the I/O threads with this number.
 
     Returns:
-        Whether all `count` of them were there; each begins with the first socket, and gives itself its name some time
-        later, so it may have to be tried again.
+        Whether all `count` threads were found. A thread starts with the first socket and names itself some time later,
+        so the caller may have to retry.
     """
     threads = io_threads(number)
     for thread in threads:

@@ -25,8 +25,8 @@ __all__ = ("ZmqTransport",)
 
 logger = logging.getLogger("transports.zmq.transport")
 
-# Left on, a small message is a part of the buffer that it was read into, and holds all of it, 18 KiB, for as long as it
-# waits: a thousand calls that came one by one held 18 MiB. pyzmq has no name for this option of libzmq's.
+# With this option on, a small message keeps its whole read buffer of 18 KiB alive while it waits. A thousand calls that
+# arrived one by one held 18 MiB. pyzmq has no name for the option.
 _ZERO_COPY_RECV = 10
 _TERM_SLACK_S = 2.0
 
@@ -34,13 +34,13 @@ _TERM_SLACK_S = 2.0
 class ZmqTransport:
     """See `fdn.transports.transport.Transport`.
 
-    Each has a context of its own: two planes in one process share no I/O thread, so that bulk data in one never
+    Each transport has its own context. So two planes in one process share no I/O thread, and bulk data in one never
     delays the other.
 
     Args:
-        loop: Every call and callback belongs to it and its thread.
-        limits: Bounds.
-        io_threads: I/O threads of the context.
+        loop: The loop on whose thread every call and callback runs.
+        limits: The limits, or None for the defaults.
+        io_threads: The number of I/O threads of the context.
         keys: If given, every connection is encrypted, and only peers with an authorised key can connect.
     """
 
@@ -58,7 +58,8 @@ class ZmqTransport:
         self._context.set(zmq.MAX_SOCKETS, self._limits.sockets_max)
         self._context.set(_ZERO_COPY_RECV, 0)
         self._io_threads = io_threads
-        self._threads = name_threads(self._context) if self._limits.io_nice else 0  # until they are nice
+        # the number in the threads' names; 0 once their nice value is set
+        self._threads = name_threads(self._context) if self._limits.io_nice else 0
         self._keys = keys
         self._zap = None if keys is None else ZapHandler(self._context, self._reactor, keys)
         self._listeners: set[ZmqListener] = set()
@@ -75,8 +76,8 @@ class ZmqTransport:
 
         Raises:
             EndpointInUse: The port or path is taken.
-            EndpointInvalid: It cannot be parsed or bound.
-            NoSocket: There are too many.
+            EndpointInvalid: The endpoint cannot be parsed or bound.
+            NoSocket: The socket limit is reached.
             TransportClosed: After `close()`.
         """
         where = self._parse(endpoint)
@@ -104,8 +105,8 @@ class ZmqTransport:
         """See `Transport.dial`.
 
         Raises:
-            EndpointInvalid: It cannot be parsed or dialled.
-            NoSocket: There are too many.
+            EndpointInvalid: The endpoint cannot be parsed or dialled.
+            NoSocket: The socket limit is reached.
             TransportClosed: After `close()`.
         """
         where = self._parse(endpoint)
@@ -149,8 +150,9 @@ class ZmqTransport:
         for descriptor in self._unread.flooding(waiting, left):
             owner = owners[descriptor]
             other = owner.shut(descriptor)
-            self._floods += other != ""  # else it has gone by itself
-            if other and self._floods & (self._floods - 1) == 0:  # the first and each doubling: it may dial again
+            self._floods += other != ""  # otherwise the peer has already disconnected
+            # log the 1st, 2nd, 4th... time only, because the peer may redial
+            if other and self._floods & (self._floods - 1) == 0:
                 logger.warning(
                     "closed the connection between %s and %s: some %d MiB of it were not read yet, of %d MiB in all "
                     "(%d so far)",
@@ -162,13 +164,13 @@ class ZmqTransport:
                 )
 
     async def close(self) -> None:
-        """See `Transport.close`. Waits for connections that linger, no longer than they were given."""
+        """See `Transport.close`. It waits for lingering connections, at most for their `linger_s`."""
         if self._closing is None:
             self._closing = start_task(self._close(), self._loop)
         await asyncio.shield(self._closing)
 
     def _see_to_threads(self) -> None:
-        """They begin with the first socket."""
+        """Set the nice value of the I/O threads, if that is still due. They start only with the first socket."""
         if self._threads and be_nice(self._threads, self._limits.io_nice, self._io_threads):
             self._threads = 0
 
@@ -197,7 +199,7 @@ class ZmqTransport:
         if self._connections:  # some linger; each has a timer that ends it
             self._all_shut = asyncio.Event()
             await self._all_shut.wait()
-        # Termination waits for what lingers inside libzmq, so it must not run on the loop.
+        # Termination waits for the messages that linger inside libzmq, so it must not run on the loop.
         terminated = asyncio.Event()
         thread = threading.Thread(target=self._terminate, args=(terminated,), name="zmq-term", daemon=True)
         thread.start()

@@ -1,15 +1,17 @@
 """A limit on the memory of data that connections have received and the loop has not read yet.
 
-libzmq takes in whatever a peer sends, as fast as it can, and its queues can have no limit (see `make_socket`). Credit
-bounds what honest peers have under way. A hostile one sends more than is read: while the loop stands still or has a
-long way round; in a message that never ends, of which we see nothing; or over many connections, little by each.
+libzmq receives whatever a peer sends, as fast as it can, and its queues can have no limit (see `make_socket`). Credit
+bounds what honest peers have in flight. A hostile peer can send more than is read in three ways. It can send while the
+loop is stalled or slow. It can send one endless message, which the loop never sees. Or it can send a little on each of
+many connections.
 
-The kernel counts the octets that each TCP connection has received, and any thread can read that count. The transport
-counts the octets that it has read. The difference is in this process's memory. Past one limit for the whole transport,
+The kernel counts the bytes that each TCP connection has received, and any thread can read that count. The transport
+counts the bytes that it has read. The difference is in this process's memory. Past one limit for the whole transport,
 the connections that hold the most are closed. Their data stays until it is read, so closing frees nothing and only ends
-the growth. New connections are refused until there is room.
+the growth. New connections are refused while the limit is exceeded. The thread of `fdn.transports.zmq.watch` runs the
+checks.
 
-The limit works only for TCP on Linux: the kernel does not count the octets of ipc.
+The limit works only for TCP on Linux: the kernel does not count the bytes of ipc.
 """
 
 import collections
@@ -26,31 +28,31 @@ from fdn.transports.parcel import Buffer
 __all__ = ("Tallies", "Tally", "Traffic", "Unread", "borrowed", "brought", "resident", "shut", "tcp_info", "traffic")
 
 Traffic = Mapping[int, Mapping[int, tuple[str, int]]]
-"""Of this process's TCP connections: port at this end -> descriptor -> (address there, octets received so far)."""
+"""This process's TCP connections: local port -> descriptor -> (local address, bytes received so far)."""
 
 _DESCRIPTORS: Final = "/proc/self/fd"
 _PAGE_OCTETS: Final = os.sysconf("SC_PAGE_SIZE")
 _TCP_INFO: Final = getattr(socket, "TCP_INFO", 0)
 _RECEIVED: Final = struct.Struct("=128xQ")  # tcpi_bytes_received
-_CURVE_OCTETS: Final = 33  # that it adds to each frame
-_GREETING_OCTETS: Final = 4096  # of a ZMTP handshake, at most
-_PINGS_PER_S: Final = 128  # octets of heartbeats, at most; they never reach the reader
-_FRAME_MEMORY: Final = 128  # that libzmq takes for each, beside its octets
-_ENDED_MAX: Final = 1024  # connections that have ended, of which something may still be read
-_ENDED_S: Final = 300.0  # after which all of it has been read: the reading thread itself reports the ends
+_CURVE_OCTETS: Final = 33  # CURVE's overhead on each frame
+_GREETING_OCTETS: Final = 4096  # the most that a ZMTP handshake takes
+_PINGS_PER_S: Final = 128  # the most bytes of heartbeats in a second; they never reach the reader
+_FRAME_MEMORY: Final = 128  # libzmq's memory for each frame, beside its content
+_ENDED_MAX: Final = 1024  # ended connections that are remembered, because their data may still be unread
+_ENDED_S: Final = 300.0  # by then an ended connection's data has been read: the reading thread itself reports the ends
 _HASTE: Final = 4  # the closed connections hold this multiple of the excess, so growth ends a third above the limit
 
 
 class Tally:
-    """The received and read octets of one connection.
+    """The received and read bytes of one connection.
 
     Args:
-        with_keys: Whether it is encrypted.
+        with_keys: Whether the connection is encrypted.
         now: The time, in seconds.
 
     Attributes:
-        source: Its routing id; empty until something of it was read.
-        brought: Octets received, as of the last check.
+        source: The connection's routing id; empty until its first message is read.
+        brought: The bytes received, as of the last check.
         ended_at: When the connection ended, once it has.
     """
 
@@ -65,7 +67,7 @@ class Tally:
         self._frames = self._read = 0
 
     def on_read(self, frame: Buffer, attachments: Sequence[Buffer] = ()) -> None:
-        """A message was read."""
+        """Count a message that was read, with the overhead of ZMTP and CURVE on each frame."""
         size = len(frame) + self._around
         self._read += size + (2 if size < 256 else 9)
         self._frames += 1
@@ -84,9 +86,12 @@ class Tallies:
     """The tallies of one listener's connections. Any thread may call `look`; only the reading thread may call the rest.
 
     Args:
-        endpoint: Where it is bound.
-        with_keys: Whether they are encrypted.
-        now: Tells the time, in seconds.
+        endpoint: Where the listener is bound.
+        with_keys: Whether the connections are encrypted.
+        now: Returns the time, in seconds.
+
+    Attributes:
+        of: Returns the tally of a routing id, or None.
     """
 
     def __init__(self, endpoint: str, with_keys: bool, now: Callable[[], float]) -> None:
@@ -100,7 +105,10 @@ class Tallies:
         self.of = self._of.get
 
     def begin(self, source: bytes, descriptor: int | None) -> Tally:
-        """The first message of a connection was read."""
+        """Link a routing id to its connection's tally, and return the tally.
+
+        Call it for the first message that is read.
+        """
         tally = None if descriptor is None else self._open.get(descriptor)
         if tally is None or tally.source:
             tally = Tally(self._with_keys, self._now())
@@ -113,7 +121,7 @@ class Tallies:
         return tally
 
     def on_ended(self, descriptor: int) -> None:
-        """A connection has ended. What it has brought can still be read."""
+        """Note that a connection has ended. Its received data can still be read."""
         tally = self._open.pop(descriptor, None)
         if tally is not None:
             now = tally.ended_at = self._now()
@@ -122,11 +130,11 @@ class Tallies:
                 self._of.pop(self._ended.popleft().source, None)
 
     def look(self, found: Traffic, was_empty: bool) -> tuple[dict[int, int], int]:
-        """What waits of each connection, by descriptor, and of all those that have ended.
+        """Return the unread bytes of each open connection by descriptor, and the sum for all ended connections.
 
         Args:
-            found: What all connections have brought.
-            was_empty: Whether nothing at all waited at some time since the last look.
+            found: The received bytes of all connections of the process.
+            was_empty: Whether the socket was drained at some time since the previous call.
         """
         now = self._now()
         here = {at: octets for at, (host, octets) in found.get(self._where.port, {}).items() if self._is_here(host)}
@@ -135,7 +143,7 @@ class Tallies:
             tally.brought = octets
         open_ = tuple(self._open.items())
         ended = [*tuple(self._ended), *(tally for descriptor, tally in open_ if descriptor not in here)]
-        if was_empty:  # a message that was not whole when its connection ended is never read
+        if was_empty:  # a message that was incomplete when its connection ended is never read
             for tally in ended:
                 tally.brought = 0
         waiting = {at: tally.waiting(now) for at, tally in open_ if at in here and self._is_known(tally)}
@@ -145,7 +153,10 @@ class Tallies:
         return tally.source != b"" or not self._is_blind
 
     def _is_here(self, host: str) -> bool:
-        """Whether a connection to this address is ours; another listener may have the same port at another."""
+        """Return whether this local address is the listener's.
+
+        Another listener may have the same port on another address.
+        """
         return host == self._where.host or self._where.is_wildcard or self._where.is_ipv6
 
 
@@ -185,24 +196,24 @@ class Unread:
 
 
 def traffic() -> Traffic:
-    """Look at all connections of this process that have brought anything."""
+    """Return the received bytes of every TCP connection of this process that has received any."""
     found: dict[int, dict[int, tuple[str, int]]] = {}
     with contextlib.suppress(OSError):  # no /proc
         for name in os.listdir(_DESCRIPTORS):
-            # Others are no sockets, or not connected, or closed since.
+            # Skip descriptors that are no sockets, are not connected, or have been closed since.
             with contextlib.suppress(OSError), borrowed(int(name)) as connection:
                 received = _ask(connection, _RECEIVED)
-                if received:  # those that listen receive nothing
+                if received:  # listening sockets receive nothing
                     host, port, *_ = connection.getsockname()
                     found.setdefault(port, {})[int(name)] = host, received
     return found
 
 
 def shut(descriptor: int, here: object) -> str:
-    """End a connection of the listener at this port or path, as if its peer had closed it.
+    """Shut down a connection whose local port or path is `here`, as if its peer had closed it.
 
     Returns:
-        The address of the other end, for people; nothing if it is no connection of that listener, or has gone.
+        The peer's address as text. It is empty if the descriptor is closed, or has another local port or path.
     """
     try:
         with borrowed(descriptor) as connection:
@@ -216,7 +227,7 @@ def shut(descriptor: int, here: object) -> str:
 
 
 def brought(descriptor: int, there: int) -> tuple[int, int] | None:
-    """Of a connection to this port: (port at this end, octets received); None if there is none of that number."""
+    """Return the local port and received bytes of a connection to the remote port `there`; else None."""
     if descriptor < 0:
         return None
     try:
@@ -230,7 +241,7 @@ def brought(descriptor: int, there: int) -> tuple[int, int] | None:
 
 
 def tcp_info(descriptor: int, field: struct.Struct) -> int | None:
-    """One number of what the system knows of a TCP connection; None if it is none, or not known here."""
+    """Return one field of a connection's `TCP_INFO`; None if it is no TCP connection, or the system lacks the field."""
     try:
         with borrowed(descriptor) as connection:
             return _ask(connection, field)
@@ -253,7 +264,7 @@ def borrowed(descriptor: int) -> Iterator[socket.socket]:
     """Wrap a descriptor that other code owns in a socket object, and leave it open.
 
     Raises:
-        OSError: It is none, or was closed.
+        OSError: The descriptor is no socket, or was closed.
     """
     connection = socket.socket(fileno=descriptor)
     try:
@@ -263,7 +274,7 @@ def borrowed(descriptor: int) -> Iterator[socket.socket]:
 
 
 def resident() -> int:
-    """Octets of memory that this process has; 0 if the system does not tell."""
+    """Return the resident memory of this process in bytes; 0 if the system does not report it."""
     try:
         with open("/proc/self/statm", "rb", buffering=0) as file:
             return int(file.read(128).split()[1]) * _PAGE_OCTETS

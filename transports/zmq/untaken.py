@@ -1,7 +1,7 @@
-"""A byte limit on the answers that diallers have not received yet.
+"""A byte limit on the replies that diallers have not received yet.
 
-The socket limits only the number of messages that wait for one dialler (`Limits.answers_hwm`). With answers of many
-MiB, that allows any amount of memory. libzmq does not report how much waits. The kernel counts the octets that the peer
+The socket limits only the number of messages that wait for one dialler (`Limits.answers_hwm`). With replies of many
+MiB, that allows any amount of memory. libzmq does not report how much waits. The kernel counts the bytes that the peer
 has acknowledged, so an occasional check gives the amount.
 """
 
@@ -17,7 +17,7 @@ _KEPT_MAX: Final = 8192
 
 
 class Untaken:
-    """The unreceived answers of one listener.
+    """The bytes of one listener's replies that each dialler has not acknowledged yet.
 
     Args:
         bytes_max: The limit for each dialler.
@@ -25,10 +25,12 @@ class Untaken:
 
     def __init__(self, bytes_max: int) -> None:
         self._max = bytes_max
-        self._marks: dict[bytes, tuple[int, int]] = {}  # by routing id: octets sent since, and what was acknowledged
+        # by routing id: the backlog at the last check plus the bytes sent since, and the acknowledged bytes at that
+        # check
+        self._marks: dict[bytes, tuple[int, int]] = {}
 
     def admits(self, source: bytes, size: int, descriptor: int | None) -> bool:
-        """Return whether this many more octets may be sent to the dialler. If so, count them as sent."""
+        """Return whether `size` more bytes may be sent to the dialler. If so, count them as sent."""
         if descriptor is None:
             return True
         mark = self._marks.get(source)
@@ -39,7 +41,7 @@ class Untaken:
         if acked is None:
             return True
         waiting = 0 if mark is None else max(0, mark[0] - (acked - mark[1]))
-        fits = waiting + size <= self._max or waiting <= self._max < size  # one larger answer passes
+        fits = waiting + size <= self._max or waiting <= self._max < size  # one reply above the limit passes
         if len(self._marks) >= _KEPT_MAX:
             self._marks.clear()
         self._marks[source] = waiting + size * fits, acked

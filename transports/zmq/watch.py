@@ -1,4 +1,4 @@
-"""A watchdog thread, one per process, that enforces the limit on unread data.
+"""A watchdog thread, one per process, that enforces the limit on unread data (`fdn.transports.zmq.unread`).
 
 The event loops cannot do this. The limit matters most while they are stalled or slow, and they never see a message that
 does not end.
@@ -20,22 +20,20 @@ __all__ = ("TransportWatch", "Watched", "watch")
 
 logger = logging.getLogger("transports.zmq.watch")
 _PAUSE_S: Final = 0.1
-_STEP_BYTES: Final = 8 * 2**20  # of growth, after which connections are looked at
+_STEP_BYTES: Final = 8 * 2**20  # the growth of resident memory after which the connections are checked
 _STEP_CPU_S: Final = 0.004  # about the processor time that receiving `_STEP_BYTES` takes
-_SHARE: Final = 20  # of the time that may go into looking
+_SHARE: Final = 20  # after a check, the watchdog waits this multiple of the check's duration
 
 
 class Watched(Protocol):
-    """A transport."""
+    """A transport whose unread data the watchdog checks."""
 
     @property
     def is_full(self) -> bool:
-        """Whether more waits to be read than should."""
+        """Whether the unread data exceeds the limit."""
 
     def relieve(self, found: Traffic) -> None:
-        """Close the connections that flood this transport, given the traffic of the process. Called by
-        another thread.
-        """
+        """Close the connections that flood this transport, given the process's traffic. Called by another thread."""
 
 
 class TransportWatch:
@@ -47,13 +45,14 @@ class TransportWatch:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._watched: weakref.WeakSet[Watched] = weakref.WeakSet()  # it may be forgotten without a word
+        # weak, because a transport may be dropped without `close`
+        self._watched: weakref.WeakSet[Watched] = weakref.WeakSet()
         self.thread: threading.Thread | None = None
-        self._had = 0  # memory at the last look
+        self._had = 0  # resident memory at the last check, or the lowest value since
         self._not_before = 0.0
 
     def add(self, watched: Watched) -> None:
-        """Look at this one from now on."""
+        """Watch a transport, and start the thread if it is not running."""
         with self._lock:
             self._watched.add(watched)
             if self.thread is None:
@@ -62,12 +61,12 @@ class TransportWatch:
                 self.thread.start()
 
     def discard(self, watched: Watched) -> None:
-        """Look at it no more. Idempotent."""
+        """Stop watching a transport. Idempotent."""
         with self._lock:
             self._watched.discard(watched)
 
     def look(self) -> None:
-        """Look once."""
+        """Check all connections, if memory has grown by `_STEP_BYTES` or a transport is over its limit."""
         has, began = resident(), time.monotonic()
         self._had = min(self._had, has)
         with self._lock:
@@ -82,6 +81,10 @@ class TransportWatch:
         self._not_before = ended + _SHARE * (ended - began)
 
     def _run(self) -> None:
+        """Check periodically until no transport is left.
+
+        Skip a check if the process used too little CPU to receive much.
+        """
         looked_at_s = before_s = used_s = 0.0  # in processor time
         while True:
             is_idle = 0 < used_s - before_s < _STEP_CPU_S

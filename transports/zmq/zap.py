@@ -1,7 +1,7 @@
-"""Authentication of diallers: the ZAP handler (RFC 27) that libzmq asks at each CURVE handshake.
+"""Authentication of diallers: the ZAP handler (RFC 27) that libzmq queries at each CURVE handshake.
 
-Every peer without CURVE and an authorised key is refused. libzmq asks only at the handshake, so the owner of the
-session must handle a key that is revoked later.
+Every peer without CURVE and an authorised key is refused. libzmq queries the handler only at the handshake, so the
+owner of the session must handle a key that is revoked later.
 """
 
 from typing import Final
@@ -14,20 +14,20 @@ from fdn.transports.zmq.reactor import Reactor, SocketPump
 
 __all__ = ("USER_ID", "ZapHandler", "guard")
 
-USER_ID: Final = "User-Id"  # the property of each message that has what we answered: the key in hexadecimal digits
+USER_ID: Final = "User-Id"  # the message property with the user id of the ZAP reply: the peer's key in hexadecimal
 _ENDPOINT: Final = "inproc://zeromq.zap.01"
 _DOMAIN: Final = b"fdn"
 
 
 def guard(socket: "zmq.Socket[bytes]", keys: Keys) -> None:
-    """Let a socket that is to be bound speak CURVE only. The context needs a `ZapHandler` first."""
+    """Make a socket accept only CURVE. Call it before binding; the context needs a `ZapHandler` first."""
     socket.set(zmq.CURVE_SERVER, 1)
     socket.set(zmq.CURVE_SECRETKEY, keys.secret)
     socket.set(zmq.ZAP_DOMAIN, _DOMAIN)
 
 
 class ZapHandler:
-    """Answers for every listener of one context."""
+    """Replies to the ZAP requests of all listeners of one context."""
 
     def __init__(self, context: "zmq.Context[zmq.Socket[bytes]]", reactor: Reactor, keys: Keys) -> None:
         self._keys = keys
@@ -37,7 +37,7 @@ class ZapHandler:
         self._pump = SocketPump(reactor, self._socket, Channel.COORDINATION, self._read)
 
     def close(self) -> None:
-        """Stop answering, so that no further peer is admitted."""
+        """Stop replying, so that no further peer is admitted."""
         self._pump.close()
         self._socket.close(0)
 
