@@ -1,21 +1,22 @@
-"""The Raft autopilot: it replaces dead voters with learners, keeps enough of both, and never risks the majority. Pure.
+"""The Raft autopilot: it replaces dead voters with learners, keeps enough of both, and protects the majority.
 
-It decides on the leader alone and proposes one change of members at a time; Raft makes it by joint consensus. The other
-members track health too, so that the next leader knows how long a member has been dead. Its rules are those of
-HashiCorp's autopilot, but for the swap: a dead voter goes and a learner comes in one change, so there is no moment with
-one vote less.
+The module is pure. Only the leader decides, and it proposes one membership change at a time; Raft applies the change by
+joint consensus. The other members track health too, so that the next leader knows how long a member has been dead. The
+rules are those of HashiCorp's autopilot, except for the swap: one change removes a dead voter and promotes a learner,
+so the group never has one vote less.
 
-- Nothing while a change is under way, and nothing that would leave less than a majority of healthy voters.
+- No change is proposed while another is in progress, or if the healthy voters would not be a majority afterwards.
 - Without a learner to replace it, a dead voter is removed only if that lowers the quorum.
-- At most a minority of the voters is taken out at a time, and never below `voters_min`.
-- Dead learners go before dead voters; a member that left goes at once, one that is dead after `dead_after_s`.
-- A learner becomes a voter when it has been in contact and close behind for `stable_s`.
+- One change removes at most a minority of the voters, and never leaves fewer than `voters_min`.
+- Dead learners are removed before dead voters. A member that has left is removed at once, and a dead member after
+  `dead_after_s`.
+- A learner becomes a voter when it has been healthy (in contact and nearly caught up) for `stable_s`.
 - A group below `voters_min` survives no failure. It takes that many voters as soon as they exist, without that wait.
-- The group grows only while all its voters live: three with a dead one and a learner become three, not four.
-- Of several, one in a failure zone that has the fewest voters comes first.
-- A witness votes beside an even number of voters with data, where it lets one more of them die.
+- The group grows only while all its voters are alive. With one of three voters dead, a learner replaces that voter.
+- Among several candidates, one in the failure zone with the fewest voters comes first.
+- A witness votes only beside an even number of voters with data, where it lets the group survive one more failure.
 - Volatile members never hold exactly half of the votes. That survives no more failures than one volatile voter fewer,
-  and their end would leave the stored log without a majority for good.
+  and their exit would leave the stored log without a majority for good.
 - A visitor loses its vote as soon as the other voters form a healthy group.
 """
 
@@ -39,13 +40,13 @@ class AutopilotSettings:
     """The target sizes and the delays of the autopilot.
 
     Attributes:
-        voters_target: Number of voters, if the cluster has enough members. Each costs a copy of the log and an fsync of
-            every write; 5 survive two deaths at a time.
-        voters_min: Dead voters are not taken out below this number: a voter that removed the second of two would decide
+        voters_target: Number of voters, if the cluster has enough members. Each costs a replica of the log and an fsync
+            of every write; 5 voters survive two failures at a time.
+        voters_min: Dead voters are not removed below this number: a voter that removed the second of two would decide
             alone.
         learners_target: Number of learners, which hold the log and do not vote.
-        dead_after_s: Time that a member must be dead before it is replaced. Shorter also replaces members that only
-            restart.
+        dead_after_s: Time that a member must be dead before it is replaced. A shorter time also replaces members that
+            only restart.
         stable_s: Time that a learner must be healthy before it votes.
         contact_max_s: Longest silence of a healthy member.
         behind_max: Most entries by which a healthy member's log may trail the leader's.
@@ -76,9 +77,9 @@ class Candidate:
     """A member of the cluster that may hold the log.
 
     Attributes:
-        alive: Whether membership believes it alive. A member that membership no longer lists is gone.
-        zone: What fails together: a rack, a data centre; empty if it does not matter.
-        is_witness: It would vote, and hold no data.
+        alive: Whether the membership protocol considers it alive. A member that is no longer listed has no `Candidate`.
+        zone: Its failure zone, such as a rack or a data centre; empty if zones do not matter.
+        is_witness: The member would vote, and hold no data.
         is_volatile: The member loses its log, and its identity, when its process ends.
         is_visitor: The member votes, but may end at any moment without a successor.
     """
@@ -92,7 +93,7 @@ class Candidate:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MembershipPlan:
-    """A change of members to ask Raft for, and why. `witnesses` are those of the new voters that shall hold no data."""
+    """A membership change to request from Raft, with its reason. `witnesses` are the new voters without data."""
 
     voters: frozenset[NodeId]
     learners: frozenset[NodeId]
@@ -101,9 +102,10 @@ class MembershipPlan:
 
 
 def reinforcements(voters: frozenset[NodeId], candidates: Mapping[NodeId, Candidate], count: int) -> frozenset[NodeId]:
-    """Return the members that bring `voters` to `count` at once; empty if too few are alive.
+    """Return the members that bring `voters` up to `count` at once; empty if too few are alive.
 
-    A stored log takes only stored members, because a volatile member may be a script that ends without notice.
+    A group with a log on disk takes only members with a disk, because a volatile member may be a script that ends
+    without notice.
     """
     is_volatile = all(node in candidates and candidates[node].is_volatile for node in voters)
     able = [node for node, it in candidates.items() if it.alive and not it.is_witness and node not in voters]
@@ -116,7 +118,7 @@ def reinforcements(voters: frozenset[NodeId], candidates: Mapping[NodeId, Candid
 def _spread(
     nodes: Iterable[NodeId], beside: frozenset[NodeId], count: int, candidates: Mapping[NodeId, Candidate]
 ) -> list[NodeId]:
-    """Choose up to `count` nodes, each from the zone that has the fewest."""
+    """Choose up to `count` of `nodes`, each from the zone with the fewest among `beside` and the earlier choices."""
     zones = collections.Counter(candidates[node].zone for node in beside if node in candidates)
     left, chosen = sorted(nodes), list[NodeId]()
     while left and len(chosen) < count:
@@ -138,19 +140,19 @@ class Autopilot:
         self._asked_at = -math.inf
 
     def decide(self, status: RaftStatus, candidates: Mapping[NodeId, Candidate], now: float) -> MembershipPlan | None:
-        """The next change, if there should be one. To be asked every second or so, on every member.
+        """Return the next membership change, or None. Call this about once a second, on every member.
 
         Args:
-            status: Of this node's core.
-            candidates: Every member of the cluster that may hold the log; one that has left is not among them.
+            status: The status of this node's Raft core.
+            candidates: Every member of the cluster that may hold the log, except members that have left.
             now: Monotonic seconds.
         """
-        if now - self._asked_at > _LOOKS_APART_MAX_S:  # they may have come and gone in between
+        if now - self._asked_at > _LOOKS_APART_MAX_S:  # dead members may have been alive in between
             self._dead_since.clear()
         self._asked_at = now
         if (
             status.term != self._term or status.role is not RaftRole.LEADER
-        ):  # the contacts of an earlier term or of another leader are unknown
+        ):  # contact times from an earlier term or another leader are unknown
             self._term = status.term
             self._well_since.clear()
         self._observe(status, candidates, now)
@@ -161,17 +163,17 @@ class Autopilot:
         return _Chooser(self._settings, status, candidates, self, now).choose()
 
     def give_up(self, node: NodeId) -> None:
-        """End the wait of `dead_after_s` for a member that is dead now."""
+        """Skip the wait of `dead_after_s` for a member that is dead now."""
         if node in self._dead_since:
             self._dead_since[node] -= self._settings.dead_after_s
 
     def well_for(self, node: NodeId, now: float) -> float:
-        """Seconds since which it has been in contact and close behind; minus one if it is not."""
+        """Return the seconds for which a member has been in contact and nearly caught up; -1 if it is not."""
         since = self._well_since.get(node)
         return -1.0 if since is None else now - since
 
     def dead_for(self, node: NodeId, now: float) -> float:
-        """Seconds since which membership has held it dead; minus one if it does not."""
+        """Return the seconds for which the membership protocol has considered a member dead; -1 if it does not."""
         since = self._dead_since.get(node)
         return -1.0 if since is None else now - since
 
@@ -200,14 +202,14 @@ class Autopilot:
             and candidate.alive
             and peer.contact_age_s <= self._settings.contact_max_s
             and (
-                node in status.configuration.witnesses  # it is asked for nothing while its vote is not needed
+                node in status.configuration.witnesses  # a witness is not replicated to while its vote is not needed
                 or status.last_index - peer.match_index <= self._settings.behind_max
             )
         )
 
 
 class _Chooser:
-    """One decision."""
+    """Plans one membership change from the current configuration and the members' health."""
 
     def __init__(
         self,
@@ -227,7 +229,7 @@ class _Chooser:
         self._learners = frozenset(status.configuration.learners)
 
     def choose(self) -> MembershipPlan | None:
-        """The first of these that is called for."""
+        """Return the change of the first rule that applies, or None."""
         if not self._is_majority(self._voters):
             return None  # nothing could be committed anyway
         return (
@@ -254,6 +256,7 @@ class _Chooser:
         )
 
     def _replace(self) -> MembershipPlan | None:
+        """Plan the removal of dead voters, and the promotion of ready learners in their place."""
         dead = sorted(
             (node for node in self._voters if self._is_gone(node)), key=lambda it: (not self._has_left(it), it)
         )
@@ -279,8 +282,9 @@ class _Chooser:
         return MembershipPlan(voters, self._learners - added, f"removing dead voters: {_named(taken)}{by}")
 
     def _promote(self) -> MembershipPlan | None:
+        """Plan the promotion of ready learners, and of a witness, towards `voters_target`."""
         if any(not self._is_alive(node) for node in self._voters):
-            return None  # a spare is for the dead one's place
+            return None  # keep the learners to replace the dead voter
         missing = self._settings.voters_target - len(self._voters)
         if missing <= 0:
             return None
@@ -293,13 +297,14 @@ class _Chooser:
             added -= self._surplus(self._voters | added, added)
         with_data = len(self._voters) + len(added) - len(self._configuration.witnesses)
         if with_data % 2:
-            witness = frozenset()  # it would not help: of three or four voters, one may die
+            witness = frozenset()  # a witness would not help: three and four voters both survive one failure
         if not added | witness:
             return None
         reason = f"{len(self._voters)} of {self._settings.voters_target} voters: promoting {_named(added | witness)}"
         return MembershipPlan(self._voters | added | witness, self._learners - added, reason, witness)
 
     def _demote(self) -> MembershipPlan | None:
+        """Plan the demotion of one volatile voter, if volatile members hold exactly half of the votes."""
         surplus = self._surplus(self._voters, self._voters)
         if not surplus or not all(map(self._is_alive, self._voters)) or not self._is_majority(self._voters - surplus):
             return None
@@ -307,19 +312,20 @@ class _Chooser:
         return MembershipPlan(self._voters - surplus, self._learners | surplus, reason)
 
     def _surplus(self, voters: frozenset[NodeId], among: frozenset[NodeId]) -> frozenset[NodeId]:
-        """One volatile member of `among`, if exactly half of `voters` are volatile. The leader is the last choice."""
+        """Return one volatile member of `among` if exactly half of `voters` are volatile. The leader is chosen last."""
         volatile = {node for node in voters if node in self._candidates and self._candidates[node].is_volatile}
         if 2 * len(volatile) != len(voters):
             return frozenset()
         return frozenset(sorted(volatile & among, key=lambda it: (it == self._leader, it))[:1])
 
     def _witness(self) -> frozenset[NodeId]:
-        """One that may become a witness, if there is none."""
+        """Return one live member that may become a witness; empty if the group has a witness already."""
         able = [node for node, it in self._candidates.items() if it.is_witness and it.alive]
         able = [node for node in able if node not in self._voters | self._learners]
         return frozenset(() if self._configuration.witnesses else sorted(able)[:1])
 
     def _recruit(self) -> MembershipPlan | None:
+        """Plan the addition of learners, until the group has `voters_target` plus `learners_target` members."""
         members = self._voters | self._learners
         missing = self._settings.voters_target + self._settings.learners_target - len(members)
         able = [node for node, it in self._candidates.items() if it.alive and not it.is_witness]
@@ -330,6 +336,7 @@ class _Chooser:
         return MembershipPlan(self._voters, self._learners | added, f"adding learners: {_named(added)}")
 
     def _spares(self, beside: frozenset[NodeId], count: int) -> list[NodeId]:
+        """Return up to `count` learners that have been healthy for `stable_s`, spread over the zones."""
         ready = [
             node
             for node in sorted(self._learners)
@@ -352,7 +359,7 @@ class _Chooser:
         return node not in self._candidates
 
     def _is_majority(self, voters: frozenset[NodeId]) -> bool:
-        """Whether a majority of these is well now."""
+        """Return whether a majority of `voters` is healthy now."""
         well = sum(self._autopilot.well_for(node, self._now) >= 0 for node in voters)
         return 2 * well > len(voters)
 

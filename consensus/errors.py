@@ -4,8 +4,8 @@ __all__ = ("RecoveryRefused", "RemoteProtocolError")
 
 
 class RecoveryRefused(Exception):
-    """A group cannot, or need not, be founded anew on these survivors. The text says why."""
+    """Recovery cannot, or need not, bootstrap a new group from these survivors. The message says why."""
 
 
 class RemoteProtocolError(Exception):
-    """A peer sent bytes that are no message of the protocol. Count it, report it, drop it."""
+    """A peer sent bytes that are not a valid message. The receiver should count, report and drop them."""

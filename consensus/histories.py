@@ -1,10 +1,14 @@
-"""Judges the logs of members whose disks may have gone back in time. Pure; running members and recovery both use it.
+"""Fork detection for Raft logs whose disks may have been rolled back, as by a restore from disk snapshots.
+
+The module is pure; running members and `fdn.consensus.recovery` both use it.
 
 Raft lets logs differ in an uncommitted tail, and repairs that by itself. A *fork* is a difference that Raft cannot
-produce. Members on different sides of a fork exchange no Raft message, and that alone protects acknowledged writes:
-a majority holds them, so the other side elects no leader. `gives_way` then names the side that discards its log.
+produce, and each side of a fork is a *history*. A *tenure* is the run of entries that one leader wrote; see
+`fdn.consensus.raft.lineage`.
 
-A clock alone never makes a running member discard a log, unless both sides have a leader.
+Members on different sides of a fork exchange no Raft message, and that alone protects acknowledged writes: a majority
+holds them, so the other side elects no leader. `gives_way` then names the side that discards its log. A clock alone
+never makes a running member discard a log, unless both sides have a leader.
 """
 
 import bisect
@@ -29,7 +33,7 @@ __all__ = (
 )
 
 NO_ENTRY: Final = (0, 0)
-_CLOCK_SLACK_MS: Final = 1000  # elections that are closer may have overlapped
+_CLOCK_SLACK_MS: Final = 1000  # elections that are closer in time may have overlapped
 
 Count = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 
@@ -89,6 +93,7 @@ def first_difference(one: LogSummary, other: LogSummary) -> int:
 
 
 def _contradictions(one: LogSummary, other: LogSummary) -> Iterator[int]:
+    """Yield the first index of each tenure of `one` that the log `other` contradicts."""
     for mine in set(one.lineage).difference(other.lineage):
         if other.lineage and mine.index <= other.last_entry[1]:
             is_reused = _reuses_term(mine, other.tenure_at(mine.index))
@@ -97,6 +102,7 @@ def _contradictions(one: LogSummary, other: LogSummary) -> Iterator[int]:
 
 
 def _reuses_term(one: Tenure, other: Tenure) -> bool:
+    """Return whether two different leaderships have the same term, which Raft alone cannot produce."""
     is_known = UNKNOWN not in (one.nonce, other.nonce)
     return is_known and one.term == other.term and (one.index, one.nonce) != (other.index, other.nonce)
 
@@ -106,7 +112,7 @@ def fork_of(one: LogSummary, other: LogSummary) -> int:
     forks = [_hidden_fork(one, other), _hidden_fork(other, one)]
     if index := first_difference(one, other):
         by_term = {it.term: it for it in other.lineage}
-        # Raft has one leader a term, and one committed entry an index. Every later leader holds that entry.
+        # Raft has one leader per term, and one committed entry per index. Every later leader holds that entry.
         if (
             any(_reuses_term(it, by_term.get(it.term, it)) for it in one.lineage)
             or min(one.committed, other.committed) >= index
@@ -118,7 +124,10 @@ def fork_of(one: LogSummary, other: LogSummary) -> int:
 
 
 def _hidden_fork(old: LogSummary, new: LogSummary) -> int:
-    """Find a fork inside a snapshot without a lineage: it covers a leadership that its member has never followed."""
+    """Return the index of a fork inside a snapshot of `old` that has no lineage; 0 if there is none.
+
+    The evidence is that the snapshot covers a tenure of `new` whose leader `old` has never followed.
+    """
     if old.has_followed or not old.lineage or old.lineage[0].nonce != UNKNOWN:
         return 0
     covered, acknowledged = old.lineage[0].index, new.acknowledged.get(old.node, NO_ENTRY)
@@ -129,9 +138,10 @@ def _hidden_fork(old: LogSummary, new: LogSummary) -> int:
 
 
 def distrusts(mine: LogSummary, candidate: LogSummary, everyone: Collection[LogSummary]) -> bool:
-    """Whether a voter refuses a candidate with a higher term, because its own tail was written later.
+    """Return whether a voter refuses a candidate with a higher term, because its own tail was written later.
 
-    A follower may not know that its tail is committed, so no fork is proven. It refuses while a majority may hold it.
+    A follower may not know that its tail is committed, so no fork is proven. The voter refuses as long as a majority
+    may hold that tail.
     """
     index = first_difference(mine, candidate)
     if not index or candidate.leader or candidate.last_entry < mine.last_entry or mine.lineage[-1].index < index:
@@ -141,11 +151,11 @@ def distrusts(mine: LogSummary, candidate: LogSummary, everyone: Collection[LogS
     return is_later and mine.is_majority(mine.voters - lacking)
 
 
-# -- which history goes on
+# -- which history survives
 
 
 def gives_way(mine: LogSummary, other: LogSummary, *, has_kept_lead: bool = False) -> bool:
-    """Whether a member discards its log for the history of another member. If neither does, both wait.
+    """Return whether a member discards its log for the history of another member. If neither does, both wait.
 
     A leader that was frozen during a restore still claims to lead. So a leader whose history may be the earlier one
     wins only with `has_kept_lead`: it has led for longer than it could without a majority.
@@ -168,11 +178,12 @@ def gives_way(mine: LogSummary, other: LogSummary, *, has_kept_lead: bool = Fals
 
 
 def _may_be_later(one: LogSummary, other: LogSummary, index: int, slack_ms: int = 0) -> bool:
+    """Return whether clocks or acknowledgements suggest that the history of `one` began after that of `other`."""
     return _began_later(one, other, slack_ms) or _has_left(one, other, index)
 
 
 def _has_missed_voters(lone: LogSummary, other: LogSummary, index: int) -> bool:
-    """Whether a history began without any vote, on a log that predates the other voters."""
+    """Return whether the history of `lone` began with a sole voter, on a log that predates the other voters."""
     began_alone = next((it.is_alone for it in lone.lineage if it.index >= index), False)
     return began_alone and len(lone.voters) == 1 and all(len(half) > 1 for half in other.halves)
 
@@ -182,7 +193,7 @@ def _began_later(one: LogSummary, other: LogSummary, slack_ms: int = 0) -> bool:
 
 
 def _has_left(member: LogSummary, former: LogSummary, index: int) -> bool:
-    """Whether `member` once acknowledged an entry of the other history. Its disk was then restored afterwards."""
+    """Return whether `member` once acknowledged an entry of the history of `former`, and was restored since."""
     entry = former.acknowledged.get(member.node, NO_ENTRY)
     is_past_difference = 0 < first_difference(member, former) <= entry[1]
     return entry[1] >= index and (is_past_difference or not member.holds(*entry))

@@ -1,12 +1,12 @@
-"""Recovery after the permanent loss of a majority: founds a new Raft group on the survivor with the longest log.
+"""Recovery after the permanent loss of a majority: bootstraps a new Raft group on the survivor with the newest log.
 
-Raft cannot tell a majority that is dead from one that is cut off and goes on elsewhere; only people can. So nothing
-here happens by itself. An operator stops every survivor, looks at what each holds (`survey`), and founds the new group
-on one of them (`choose`, then `SqliteStorage.refound`). The others join it without their logs.
+Raft cannot tell a dead majority from one that is partitioned away and still running; only an operator can. So nothing
+here is automatic. The operator stops every survivor, inspects each log (`survey`), and bootstraps the new group on one
+survivor (`choose`, then `SqliteStorage.refound`). The other survivors join it without their logs.
 
-What the dead had answered for and no survivor holds is lost. What the survivor holds counts from now on, also what was
-never committed: a write whose outcome its client never learned may turn out to have been done. The new group needs a
-new cluster id, so that no member of the old one that comes back is taken for one of the new.
+Acknowledged writes that no survivor holds are lost. The chosen log counts as committed in full, so a write whose
+outcome its client never learned may take effect. The new group needs a new cluster id, so that a returning member of
+the old group is not taken for a member of the new one.
 """
 
 from collections.abc import Iterable, Sequence
@@ -27,10 +27,10 @@ class Survivor:
     """The state of one survivor's log.
 
     Attributes:
-        last_term: Of its last entry.
-        last_index: Of its last entry.
-        configuration: The newest that it knows: whose group it was.
-        summary: What the node would tell the other members.
+        last_term: The term of its last entry.
+        last_index: The index of its last entry.
+        configuration: The newest configuration in its log.
+        summary: The summary that the node would send to the other members.
         may_vote: False if its log is below `Durable.floor`.
     """
 
@@ -47,7 +47,7 @@ class Survivor:
 
 
 def survey(node: NodeId, durable: Durable, summary: LogSummary | None = None) -> Survivor:
-    """What a node holds, given what its storage found."""
+    """Describe a survivor's log, given the state that its storage has read."""
     log = Log(durable.snapshot, durable.entries)
     index, term = durable.floor
     may_vote = log.last_index >= index and log.last_term >= term
@@ -61,7 +61,7 @@ def choose(survivors: Iterable[Survivor]) -> Survivor:
     """Return the survivor with the newest log, by the rules of the running members.
 
     Raises:
-        RecoveryRefused: None holds data, or they can elect a leader and need no recovery.
+        RecoveryRefused: No survivor holds data, or the survivors can elect a leader and need no recovery.
     """
     everyone = list(survivors)
     with_data = [it for it in everyone if it.has_data]

@@ -1,7 +1,7 @@
 """The replicated state machine: exactly-once sessions, a key-value store with revisions, and locks. Pure.
 
-`Machine` applies committed commands, one after the other, and every node that has applied the same ones holds the same
-bytes. `Leases` decides on the leader which sessions have been silent for too long; `History` feeds watches.
+`Machine` applies committed commands in order, and all nodes that have applied the same commands hold the same bytes.
+`Leases` decides on the leader which sessions have expired; `History` feeds watches.
 """
 
 from fdn.consensus.machine.commands import (

@@ -1,8 +1,8 @@
 """The commands in the Raft log, and their results.
 
-Both are MessagePack arrays that begin with a name and a version, as Raft's own messages are. Fields are only ever
-appended, with defaults. A command that a version does not know fails on every node alike, so a new one is sent only
-when all members know it.
+Both are MessagePack arrays that begin with a name and a version, like Raft's own messages. Fields are only ever
+appended, with defaults. An unknown command fails in the same way on every node of a version, so a new command is sent
+only when all members know it.
 """
 
 import enum
@@ -81,7 +81,7 @@ class Operator(enum.IntEnum):
     GREATER = 3
 
 
-ABSENT: Final = 0  # the revisions and version of a key that there is not
+ABSENT: Final = 0  # the revisions and the version of a missing key
 
 
 class Put(msgspec.Struct, frozen=True, array_like=True, tag=_name):
@@ -181,11 +181,11 @@ class Guard(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Txn(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """If all conditions hold, do these in their order, else those. All or nothing, and nothing in between.
+    """An atomic, isolated transaction: apply `then` in order if all of `when` hold, and `otherwise` if not.
 
     Attributes:
-        guards: If one of them is not held, nothing is done at all, and the answer is a `Failure`: a holder that lost
-            its lock without knowing writes nothing that it protected.
+        guards: Fencing conditions. If one fails, neither branch runs, and the result is a `Failure`. So a holder that
+            has lost its lock without knowing cannot write what the lock protects.
     """
 
     when: tuple[Compare, ...] = ()
@@ -212,16 +212,19 @@ Operation: TypeAlias = Txn | LineOperation | SkipRevisions | RefillQueue
 
 
 class OpenSession(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """Begin a session. Its number, the index of this command, is no secret; any caller that knows its handle acts for
-    it.
+    """Open a client session.
+
+    The session's number is the index of this command, and is public. Any caller that knows the session's handle can act
+    in the session.
 
     Attributes:
-        owner: A name for people.
-        ttl_s: How long it may be silent before it ends.
-        delay_s: The lock delay: how long its locks stay unavailable after it expires: time for what its owner had sent
-            off to arrive. Nothing is delayed when it is closed.
-        handle: A number of `HANDLE_BITS` that the owner draws, and the answer. Asked for twice, it is the same session.
-            0 for one that goes by its number, which any client can guess.
+        owner: A human-readable name.
+        ttl_s: How long the session may go without a renewal before it expires.
+        delay_s: The lock delay: how long the session's locks stay unavailable after it expires, so that its owner's
+            requests in flight can arrive. `CloseSession` causes no delay.
+        handle: A random number of `HANDLE_BITS` bits that the owner chooses; it is also the result. A retry with the
+            same handle returns the same session. With 0, the session's number is its handle, which any client can
+            guess.
     """
 
     owner: str
@@ -231,32 +234,32 @@ class OpenSession(msgspec.Struct, frozen=True, array_like=True, tag=_name):
 
 
 class CloseSession(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """End it: what is ephemeral of it goes. A session that there is not is closed already.
+    """Close a session, and remove its ephemeral keys and claims. Closing an unknown session does nothing.
 
     Attributes:
-        session: Its handle.
+        session: The session's handle.
     """
 
     session: int
 
 
 class ExpireSessions(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """The leader has found these silent for too long. Time enters the state in no other way.
+    """End the sessions whose leases have expired on the leader. Time affects the state in no other way.
 
     Attributes:
-        sessions: Their numbers.
+        sessions: The sessions' numbers.
     """
 
     sessions: tuple[LogIndex, ...]
 
 
 class Do(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """Carry out an operation once, however often it is asked for. Dissertation section 6.3.
+    """An operation in a session, which is applied once however often it is retried. Dissertation section 6.3.
 
     Attributes:
-        session: Its handle.
-        sequence: Of the request within its session, from 1.
-        acknowledged: Up to here the client has its answers, so they need not be kept.
+        session: The session's handle.
+        sequence: The number of the request within its session, from 1.
+        acknowledged: The client has received the results up to this sequence number, so they need not be cached.
     """
 
     session: int
@@ -272,15 +275,15 @@ class FailureCode(enum.Enum):
     """Why a command changed nothing."""
 
     MALFORMED = "malformed"
-    NO_SESSION = "no session"  # it has ended, and what was under way in it may or may not have been done
-    ANSWERED = "answered"  # its answer was acknowledged, and is forgotten
-    TOO_MUCH = "too much"  # one of the limits
+    NO_SESSION = "no session"  # the session has ended; its requests in flight may have been applied or not
+    ANSWERED = "answered"  # the request was applied, but its result is not cached
+    TOO_MUCH = "too much"  # a limit would be exceeded
     FENCED = "fenced"  # a guard is not held, or the session of a claim has ended
-    CONFLICT = "conflict"  # with what others have said before
+    CONFLICT = "conflict"  # the command contradicts the state that earlier commands have left
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """It was refused, on every node alike, and nothing was changed."""
+    """The result of a refused command. Every node refuses it alike, and nothing is changed."""
 
     code: FailureCode
     message: str
@@ -323,17 +326,17 @@ class KeyValue(Subscriptable, frozen=True, array_like=True):
 
 
 class CutRows(tuple[KeyValue, ...]):
-    """The first rows of a longer result. It is encoded as a plain tuple, so snapshots do not hold `total`.
+    """The first entries of a truncated result. It is encoded as a plain tuple, so snapshots do not hold `total`.
 
     Attributes:
-        total: Number of rows in the whole result.
+        total: Number of entries in the whole result.
     """
 
     total: int
 
     @classmethod
     def of(cls, rows: tuple[KeyValue, ...], total: int) -> tuple[KeyValue, ...]:
-        """Mark `rows` as cut if they are fewer than `total`."""
+        """Return `rows`, marked as truncated if they are fewer than `total`."""
         if total <= len(rows):
             return rows
         cut = cls(rows)
@@ -373,15 +376,15 @@ _decoder: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)
 
 
 def encode_command(command: Command) -> bytes:
-    """Its bytes, for `Propose`."""
+    """Encode a command as the data of a Raft `Proposal`."""
     return _encoder.encode(command)
 
 
 def decode_command(data: bytes) -> Command:
-    """The command.
+    """Decode the data of a log entry.
 
     Raises:
-        RemoteProtocolError: It is none that this version knows.
+        RemoteProtocolError: The data is not a command that this version knows.
     """
     try:
         return _decoder.decode(data)

@@ -1,10 +1,11 @@
 """The recent changes of keys, from which a watch can resume at a revision.
 
-It is this node's own and no part of the state: how far back it reaches may differ between nodes, and after a snapshot
-was loaded it begins there. A watcher that asks for older changes gets `Compacted`, and must read everything again.
+The history is local to this node, and is not part of the replicated state. Its length may differ between nodes, and it
+restarts when a snapshot is loaded. A watcher that requests older changes gets `Compacted`, and must read everything
+again.
 
 The history has two limits. Past its count, it forgets the oldest revision. Past its bytes, it forgets only the values
-of old changes, so only a watcher of those keys gets `Compacted`. A change counts for the value that it has replaced,
+of old changes, so only a watcher of those keys gets `Compacted`. The size of a change is that of the value it replaced,
 because the store holds every other value anyway.
 """
 
@@ -40,7 +41,7 @@ class KeyChange(Subscriptable, frozen=True, array_like=True):
 
 
 class Compacted(Exception):
-    """The changes asked for are not here any more.
+    """The requested changes are no longer in the history.
 
     Attributes:
         oldest: The first revision from which on all changes are known.
@@ -111,7 +112,7 @@ class History:
                 self._forget(self._changes.popleft())
 
     def reset(self, revision: int) -> None:
-        """Begin anew, because a state of this revision has replaced the former state."""
+        """Clear the history, because a snapshot at `revision` has replaced the state."""
         self._changes: collections.deque[_KeptChange] = collections.deque()
         self._latest: dict[str, _KeptChange] = {}
         self._classes = [_SizeClass() for _ in range(len(_CLASS_BOUNDS) + 1)]

@@ -1,9 +1,11 @@
 """Session leases. The leader alone decides that a session has expired, and the log then records it.
 
-Clocks of two machines are never compared. The leader counts from when it *heard* of a session, its owner from when it
-*sent*, which is earlier: so the owner gives up first. A new leader has heard of no session yet, and gives each its full
-time again. A session that the leader has begun to expire is not renewed any more: its owner must not be told that it
-lives while its end is on its way into the log.
+Clocks of two machines are never compared. The leader counts a lease from when it *received* the renewal, and the owner
+from when it *sent* it. So the owner's lease ends first. A new leader has received no renewal yet, and grants each
+session its full TTL again.
+
+Once the leader has begun to expire a session, it refuses renewals. The owner must not be told that the session is alive
+while `ExpireSessions` is being committed.
 """
 
 import heapq
@@ -21,43 +23,44 @@ class Leases:
     def __init__(self) -> None:
         self._ends: dict[LogIndex, float] = {}
         self._ttls: dict[LogIndex, float] = {}
-        self._heap: list[tuple[float, LogIndex]] = []  # may hold earlier ends than `_ends`: found when they come up
+        # may hold earlier deadlines than `_ends`; `expired` pushes those again
+        self._heap: list[tuple[float, LogIndex]] = []
         self._doomed: set[LogIndex] = set()
 
     def lead(self, sessions: Iterable[MachineSession], now: float) -> None:
-        """This node leads from now on."""
+        """Grant every session its full TTL, because this node has become the leader."""
         self.follow()
         for session in sessions:
             self.open(session.number, session.ttl_s, now)
 
     def follow(self) -> None:
-        """This node does not lead any more."""
+        """Drop all leases, because this node is no longer the leader."""
         self._ends.clear()
         self._ttls.clear()
         self._heap.clear()
         self._doomed.clear()
 
     def open(self, number: LogIndex, ttl_s: float, now: float) -> None:
-        """A session was opened."""
+        """Start the lease of a new session."""
         self._ttls[number] = ttl_s
         self._ends[number] = now + ttl_s
         heapq.heappush(self._heap, (now + ttl_s, number))
 
     def close(self, number: LogIndex) -> None:
-        """A session has ended. Idempotent."""
+        """Drop the lease of a session that has ended. Idempotent."""
         self._ends.pop(number, None)
         self._ttls.pop(number, None)
         self._doomed.discard(number)
 
     def renew(self, number: LogIndex, now: float) -> bool:
-        """Its owner was heard. False: it has ended, or will."""
+        """Extend a session's lease. Return False if the session has ended, or is being expired."""
         if number not in self._ends or number in self._doomed:
             return False
         self._ends[number] = max(self._ends[number], now + self._ttls[number])
         return True
 
     def expired(self, now: float) -> tuple[LogIndex, ...]:
-        """Those to be expired by the log now. Each is told once."""
+        """Return the sessions for which the leader must propose `ExpireSessions` now. Each is returned once."""
         found: list[LogIndex] = []
         while self._heap and self._heap[0][0] <= now:
             _, number = heapq.heappop(self._heap)
@@ -72,17 +75,17 @@ class Leases:
         return tuple(found)
 
     def undone(self, numbers: Iterable[LogIndex], again_at: float) -> None:
-        """Their expiry did not get into the log: they are due once more at that time."""
+        """Make sessions due again at `again_at`, because their expiry did not get into the log."""
         for number in numbers:
             if number in self._doomed:
                 self._doomed.discard(number)
                 heapq.heappush(self._heap, (again_at, number))
 
     def next_deadline(self) -> float | None:
-        """When to ask for `expired`; it may be too early."""
+        """Return when to call `expired` next, or None if nothing is scheduled. The time may be too early."""
         return self._heap[0][0] if self._heap else None
 
     def left_s(self, number: LogIndex, now: float) -> float | None:
-        """Seconds that a session has left, for people; None if it is not known here."""
+        """Return the remaining seconds of a session's lease, for display; None if this node has no such lease."""
         end = self._ends.get(number)
         return None if end is None else max(0.0, end - now)

@@ -1,4 +1,4 @@
-"""The bounds of a state machine. They decide what commands do, so all members of a group must have the same."""
+"""The limits of the state machine. They affect the results of commands, so all members must use the same limits."""
 
 import dataclasses
 
@@ -7,20 +7,20 @@ __all__ = ("MachineLimits",)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MachineLimits:
-    """What a command may not exceed; beyond each, it fails with `Failure` and changes nothing.
+    """The limits of commands. A command that exceeds one returns a `Failure`, and changes nothing.
 
     Attributes:
-        key_bytes_max: Octets of a key in UTF-8.
-        value_bytes_max: Octets of a value. Each is in the log, in every snapshot and in memory on every voter.
-        operations_max: Comparisons, and operations, of one transaction.
-        rows_max: Keys that one read returns; more are told by `KeyValue` rows being cut off, and read from the next.
-        bytes_max: Keys and values together.
-        lines_bytes_max: Of everything that waits, holds or lies in a queue, names included.
+        key_bytes_max: Bytes of a key in UTF-8.
+        value_bytes_max: Bytes of a value. Each value is in the log, in every snapshot and in memory on every voter.
+        operations_max: Comparisons of one transaction, and operations of each of its branches.
+        rows_max: Entries that one read returns. A longer result is truncated, and the caller continues at the next key.
+        bytes_max: Bytes of all keys and values together.
+        lines_bytes_max: Bytes of all waiters, holders and queue items, names included.
         sessions_max: Sessions that are open at a time.
-        window_max: Requests of one session whose answers it has not acknowledged; this many answers are kept for it.
-        answers_bytes_max: Keys and values in the answers that are kept for all sessions. Past that, only short answers
-            are: a client that retries because a longer one was lost is told only that it was carried out.
-        ttl_max_s: The longest a session may be silent.
+        window_max: Results that are cached for one session until it acknowledges them.
+        answers_bytes_max: Bytes of keys and values in the cached results of all sessions. Past it, only short results
+            are cached: a client that retries after losing a longer result learns only that its request was applied.
+        ttl_max_s: The longest TTL of a session.
     """
 
     key_bytes_max: int = 1024

@@ -35,13 +35,15 @@ from fdn.consensus.raft.messages import Entry, EntryKind
 __all__ = ("Machine", "MachineState", "read_state")
 
 _FORMAT: Final = 1
-_REVISION_MAX: Final = 2**52 - 2**48  # of a skip; session handles begin at 2**52
+_REVISION_MAX: Final = 2**52 - 2**48  # the highest target of `SkipRevisions`; session handles begin at 2**52
 _PIECE_BYTES: Final = 64 * 1024
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class _Head(msgspec.Struct, frozen=True, array_like=True):
+    """The first frame of a snapshot. It counts the frames that follow: sessions, wait queues, key-value entries."""
+
     format: int
     index: LogIndex
     sessions: int
@@ -61,7 +63,7 @@ _lines = msgspec.msgpack.Decoder(ClaimQueue)
 
 @dataclass(frozen=True, slots=True)
 class MachineState:
-    """What a snapshot holds."""
+    """The decoded content of a snapshot."""
 
     index: LogIndex
     sessions: list[MachineSession]
@@ -71,10 +73,10 @@ class MachineState:
 
 
 def read_state(pieces: Iterable[bytes], limits: MachineLimits) -> MachineState:
-    """Read a snapshot for `Machine.take`. It takes long if there is much, so do it on another thread.
+    """Decode a snapshot for `Machine.take`. A large snapshot takes long, so call this on another thread.
 
     Raises:
-        RemoteProtocolError: It is none that this version knows.
+        RemoteProtocolError: The snapshot is malformed, or has a format that this version does not know.
     """
     frames = _unframed(pieces)
     try:
@@ -100,14 +102,14 @@ class Machine:
     Args:
         limits: The same on every member.
         changes_max: How many changes are kept for watches.
-        on_session: Told of each session that is opened (with its ttl, seconds) or has ended (None).
-        on_line: See `ClaimTable`.
+        on_session: Called with a session's number and its TTL in seconds when it opens, and with None when it ends.
+        on_line: Called when a wait queue changes; see `ClaimTable`.
 
     Attributes:
         index: The revision of the state: the index of the last applied entry, plus `skipped`.
         skipped: The number of revisions that restores have left out.
-        history: What changed.
-        lines: Locks and all that is like them: to be read only.
+        history: The recent changes of keys.
+        lines: The wait queues of locks and similar primitives. Callers must not modify them.
     """
 
     def __init__(
@@ -128,7 +130,7 @@ class Machine:
 
     @property
     def sessions(self) -> MachineSessions:
-        """Those that are open: to be read only."""
+        """The open sessions. Callers must not modify them."""
         return self._sessions
 
     @property
@@ -137,15 +139,18 @@ class Machine:
         return self._store.size
 
     def get(self, wanted: Get) -> tuple[KeyValue, ...]:
-        """Read, without the log. How fresh that is depends on what Raft's `Read` said before."""
+        """Read the local state, without a log entry.
+
+        The read is linearizable only after Raft has confirmed a `Read`.
+        """
         return self._store.get(wanted)
 
     def rows(self) -> Iterator[KeyValue]:
-        """Return all rows as they are now, in the order of their keys. Later entries do not show."""
+        """Return all key-value entries as they are now, in key order. Later commands do not affect the iterator."""
         return self._store.dump()
 
     def apply(self, entry: Entry) -> Result:
-        """Carry out a committed entry; they come in order, without gaps.
+        """Apply a committed entry. Entries must come in order, without gaps.
 
         Returns:
             The result for the requester. An entry that is not a command has none.
@@ -178,10 +183,10 @@ class Machine:
         return result
 
     def dump(self) -> Iterator[bytes]:
-        """A snapshot of the state as it is now, in pieces: the same bytes wherever the same entries were applied.
+        """Return a snapshot of the current state, in chunks. Nodes that applied the same entries give the same bytes.
 
-        What is applied afterwards does not show: rows never change, they are replaced. Take the pieces on a thread: it
-        lasts if there is much. Answers are kept, and told, in the order in which the log gave them.
+        Later commands do not affect the snapshot, because key-value entries are replaced and never modified. Consume
+        the chunks on another thread: a large state takes long. Cached results are stored and encoded in log order.
         """
         head = _Head(_FORMAT, self.index, len(self._sessions), len(self._store), len(self.lines))
         if self.skipped:
@@ -190,15 +195,15 @@ class Machine:
         return _pieces(packed, self._store.dump())
 
     def load(self, pieces: Iterable[bytes]) -> None:
-        """Take over a snapshot.
+        """Decode a snapshot, and replace the state with it.
 
         Raises:
-            RemoteProtocolError: It is none that this version knows.
+            RemoteProtocolError: The snapshot is malformed, or has a format that this version does not know.
         """
         self.take(read_state(pieces, self._limits))
 
     def take(self, state: MachineState) -> None:
-        """Take over what `read_state` found, at once."""
+        """Replace the state in one step with the result of `read_state`."""
         self._sessions.load(state.sessions)
         self.lines.load(state.lines)
         self._store = state.store
@@ -206,6 +211,7 @@ class Machine:
         self.history.reset(state.index)
 
     def _do(self, command: Do) -> tuple[Result, list[KeyChange]]:
+        """Apply a session's request and cache its result. A duplicate gets the cached result."""
         session, answer = self._sessions.before(command)
         if session is None:
             return answer, []
@@ -246,7 +252,7 @@ class Machine:
         return int(self.index)
 
     def _end(self, sessions: Iterable[LogIndex], *, expired: bool) -> list[KeyChange]:
-        """They end together, so that nothing is handed from one of them to the next."""
+        """End several sessions in one step, so that no lock passes from one of them to another."""
         ended = [session for number in sessions if (session := self._sessions.close(number)) is not None]
         changes: list[KeyChange] = []
         for session in ended:
@@ -254,8 +260,8 @@ class Machine:
             changes += self._store.end_session(session.number, self.index)
         delayed = [session for session in ended if expired and session.delay_s]
         if delayed:
-            # Their locks pass to a session without an owner, which is never renewed. The leader expires it like any
-            # other.
+            # The lock delay: their locks pass to a placeholder session, which nobody can renew. The leader expires it
+            # like any other session.
             longest = max(session.delay_s for session in delayed)
             self._sessions.inherit(self.index, delayed[0].owner, longest)
             self._on_session(self.index, longest)
@@ -265,6 +271,7 @@ class Machine:
 
 
 def _pieces(packed: list[bytes], rows: Iterable[KeyValue]) -> Iterator[bytes]:
+    """Yield the length-prefixed frames of a snapshot, joined into chunks of about `_PIECE_BYTES`."""
     piece = bytearray()
     for frame in itertools.chain(map(_framed, packed), (_framed(_encode(row)) for row in rows)):
         piece += frame
@@ -279,7 +286,7 @@ def _framed(packed: bytes) -> bytes:
 
 
 def _unframed(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """The frames, however they were cut into pieces."""
+    """Yield the length-prefixed frames in a stream of chunks, wherever the chunks were split."""
     held = bytearray()
     for piece in pieces:
         held += piece

@@ -1,8 +1,7 @@
-"""Client sessions. They store each request's answer, so that a retried request runs only once. Dissertation section
-6.3.
+"""Client sessions. They cache each request's result, so that a retried request runs only once.
 
-A session's number is public: it shows in its keys and claims. Its owner uses an unguessable handle, so that no client
-can act in another's name, or end another's session.
+See dissertation section 6.3. A session's number is public: it shows in the session's keys and claims. The owner uses an
+unguessable handle, so that no client can act in another's name, or end another's session.
 """
 
 from collections.abc import Iterable, Iterator
@@ -16,22 +15,22 @@ from fdn.consensus.machine.limits import MachineLimits
 
 __all__ = ("HANDLE_BITS", "MachineSession", "MachineSessions")
 
-HANDLE_BITS: Final = 53  # past every number, and whole in a double, for languages that have no more
-_SHORT_BYTES: Final = 4096  # of an answer that is kept in any case
+HANDLE_BITS: Final = 53  # above every session number, and exact in a double, for languages without 64-bit integers
+_SHORT_BYTES: Final = 4096  # a result up to this size is always cached
 _NONE: Final = -1  # the handle of a session that no client can use
 
 
 class MachineSession(msgspec.Struct, array_like=True):
-    """One session, as it is in the state.
+    """One session in the replicated state.
 
     Attributes:
-        number: The index of the command that opened it.
-        owner: A name for people.
-        ttl_s: How long it may be silent.
-        acknowledged: Up to this request it has its answers.
-        answers: Those of later requests.
-        delay_s: See `OpenSession`.
-        handle: See `OpenSession`; -1 for one that no client can use.
+        number: The index of the command that opened the session.
+        owner: A human-readable name.
+        ttl_s: How long the session may go without a renewal.
+        acknowledged: The client has received the results up to this sequence number.
+        answers: The cached results of later requests, by sequence number.
+        delay_s: The lock delay; see `OpenSession`.
+        handle: The owner's secret; see `OpenSession`. -1 for a session that no client can use.
     """
 
     number: LogIndex
@@ -50,7 +49,7 @@ class MachineSessions:
         self._limits = limits
         self._open: dict[LogIndex, MachineSession] = {}
         self._by_handle: dict[int, MachineSession] = {}
-        self._kept_bytes = 0  # of all answers
+        self._kept_bytes = 0  # the size of all cached results
 
     def __len__(self) -> int:
         return len(self._open)
@@ -59,20 +58,20 @@ class MachineSessions:
         return number in self._open
 
     def get(self, number: LogIndex) -> MachineSession | None:
-        """The session of this number, if it is open."""
+        """Return the open session with this number, or None."""
         return self._open.get(number)
 
     def of(self, handle: int) -> MachineSession | None:
-        """The session that goes by this handle, if it is open."""
+        """Return the open session with this handle, or None."""
         return self._by_handle.get(handle)
 
     def __iter__(self) -> Iterator[MachineSession]:
-        """In the order in which they were opened."""
+        """Iterate over the sessions in the order in which they were opened."""
         return iter(self._open.values())
 
     def open(self, index: LogIndex, command: OpenSession) -> Result:
         """Open a session. Return its handle, or the failure."""
-        if command.handle in self._by_handle:  # the first answer was lost
+        if command.handle in self._by_handle:  # a retry: the first reply was lost
             return command.handle
         if command.handle and command.handle.bit_length() != HANDLE_BITS:
             return Failure(FailureCode.MALFORMED, f"a session's handle has {HANDLE_BITS} bits")
@@ -92,7 +91,7 @@ class MachineSessions:
         return command.handle or int(index)
 
     def inherit(self, index: LogIndex, owner: str, ttl_s: float) -> None:
-        """Begin a session without a handle. No client can renew it, or end it early."""
+        """Open a session that keeps expired sessions' locks during the lock delay. No client can renew or close it."""
         self._add(MachineSession(index, owner, ttl_s, handle=_NONE))
 
     def _add(self, session: MachineSession) -> None:
@@ -101,7 +100,7 @@ class MachineSessions:
             self._by_handle[session.handle or session.number] = session
 
     def close(self, number: LogIndex) -> MachineSession | None:
-        """End it; returns it if it was open."""
+        """Remove a session. Return it, or None if it was not open."""
         session = self._open.pop(number, None)
         if session is None:
             return None
@@ -111,7 +110,12 @@ class MachineSessions:
         return session
 
     def before(self, command: Do) -> tuple[MachineSession | None, Result]:
-        """The session if this request is to be carried out now; else its answer."""
+        """Deduplicate a request, and drop the cached results that it acknowledges.
+
+        Returns:
+            The session and None if the request must be applied now. Otherwise None, and the cached result or a
+            `Failure`.
+        """
         session = self._by_handle.get(command.session)
         if session is None:
             return None, Failure(FailureCode.NO_SESSION, "the session has ended, or never existed")
@@ -135,7 +139,7 @@ class MachineSessions:
         return session, None
 
     def keep(self, session: MachineSession, sequence: int, answer: Result) -> None:
-        """Store the answer to a request that `before` has let pass."""
+        """Cache the result of a request that `before` has admitted."""
         weight = _weight(answer)
         if weight > _SHORT_BYTES and self._kept_bytes + weight > self._limits.answers_bytes_max:
             answer, weight = Failure(FailureCode.ANSWERED, f"it was carried out; {weight} bytes were not kept"), 0
@@ -151,7 +155,7 @@ class MachineSessions:
 
 
 def _weight(answer: Result) -> int:
-    """Of what was read: a request of few bytes may have an answer of many."""
+    """Return the bytes of keys and values in a result. A small request may have a large result."""
     if not isinstance(answer, TxnResult):
         return 0
     weight = 0

@@ -31,16 +31,16 @@ _DIGITS_MAX: Final = 40  # digits of a number that `Add` works on: more than any
 
 
 class TooMuch(Exception):
-    """A limit would be exceeded; says which."""
+    """A limit would be exceeded. The message names the limit."""
 
 
 class Store:
-    """The key-value half of a machine. What it does depends on nothing but its arguments and what it holds."""
+    """The key-value part of the state machine. It is deterministic: results depend only on arguments and content."""
 
     def __init__(self, limits: MachineLimits) -> None:
         self._limits = limits
         self._rows: dict[str, KeyValue] = {}
-        self._keys: list[str] = []  # sorted: prefixes are ranges
+        self._keys: list[str] = []  # sorted, so a prefix is a range
         self._owned: dict[int, set[str]] = {}  # ephemeral keys by session
         self._bytes = 0
 
@@ -53,11 +53,11 @@ class Store:
         return len(self._rows)
 
     def check(self, txn: Txn) -> None:
-        """Whether it may be carried out, before anything of it is.
+        """Validate a transaction before any of it is applied.
 
         Raises:
             TooMuch: A limit would be exceeded.
-            ClaimRefused: It makes no sense as things are.
+            ClaimRefused: An `Add` targets a value that is not a whole number, or a key that the same branch puts.
         """
         limits = self._limits
         if len(txn.then) == 1 and not txn.when and not txn.otherwise and type(put := txn.then[0]) is Put:
@@ -84,7 +84,7 @@ class Store:
                 raise TooMuch(f"{self._bytes} bytes are held, and {added} more exceed {limits.bytes_max}")
 
     def carry_out(self, txn: Txn, revision: int, session: int) -> tuple[TxnResult, list[KeyChange]]:
-        """Apply an operation that has passed `check`."""
+        """Apply a transaction that has passed `check`. Return its result, and the changes for watches."""
         holds = not txn.when or all(map(self.holds, txn.when))
         changes: list[KeyChange] = []
         rows: list[tuple[KeyValue, ...]] = []
@@ -100,7 +100,7 @@ class Store:
         return TxnResult(holds, tuple(rows), revision), changes if len(changes) < 2 else _merged(changes)
 
     def holds(self, condition: Compare) -> bool:
-        """Whether it does."""
+        """Return whether a condition holds."""
         row = self._rows.get(condition.key)
         found: int | bytes
         wanted: int | bytes = condition.number
@@ -126,7 +126,7 @@ class Store:
                 return found > wanted  # type: ignore[operator]
 
     def get(self, wanted: Get) -> tuple[KeyValue, ...]:
-        """Return the current rows that a `Get` selects."""
+        """Return the current entries that a `Get` selects."""
         if not wanted.prefix:
             row = self._rows.get(wanted.key)
             return () if row is None else (row,)
@@ -143,15 +143,15 @@ class Store:
             self._remove(key, revision, changes)
         return changes
 
-    # -- as a whole
+    # -- snapshots and mirroring
 
     def dump(self) -> Iterator[KeyValue]:
-        """All rows as they are now, in the order of their keys."""
-        keys, rows = self._keys.copy(), self._rows.copy()  # a tenth of the time that it takes to look all of them up
+        """Return all entries as they are now, in key order."""
+        keys, rows = self._keys.copy(), self._rows.copy()  # ten times faster than looking up every entry now
         return (rows[key] for key in keys)
 
     def load(self, rows: Iterable[KeyValue]) -> None:
-        """Hold these and nothing else; they come in the order of their keys."""
+        """Replace the content with these entries, which must be in key order."""
         self._rows = {row.key: row for row in rows}
         self._keys = list(self._rows)
         self._owned = {}
@@ -162,14 +162,14 @@ class Store:
                 self._owned.setdefault(row.session, set()).add(row.key)
 
     def follow(self, changes: Iterable[KeyChange]) -> None:
-        """Take over what was carried out elsewhere, in its order. Whatever was here of these keys is replaced."""
+        """Apply, in order, changes that another store has made. They overwrite the local entries of their keys."""
         for change in changes:
             if change.now is not None:
                 self._hold(change.now)
             elif change.key in self._rows:
                 self._remove(change.key, change.revision, [])
 
-    # -- one row
+    # -- one entry
 
     def _put(self, put: Put, revision: int, session: int, changes: list[KeyChange]) -> tuple[KeyValue, ...]:
         before = self._rows.get(put.key)
@@ -183,6 +183,7 @@ class Store:
         return () if before is None else (before,)
 
     def _hold(self, row: KeyValue) -> None:
+        """Insert or replace an entry, and update the sorted keys, the size and the ephemeral keys."""
         before = self._rows.get(row.key)
         if before is None:
             bisect.insort(self._keys, row.key)
@@ -244,7 +245,7 @@ def _is_number(value: bytes) -> bool:
 
 
 def _added(operation: Put | Delete | Get | Add) -> int:
-    """Bytes that it adds at most."""
+    """Return the most bytes that an operation can add to the store."""
     if isinstance(operation, Put):
         return len(operation.key.encode()) + len(operation.value)
     return len(operation.key.encode()) + _DIGITS_MAX if isinstance(operation, Add) else 0
@@ -255,7 +256,7 @@ def _weight(row: KeyValue) -> int:
 
 
 def _merged(changes: list[KeyChange]) -> list[KeyChange]:
-    """A transaction that touches a key twice has changed it once, from what it was to what it is."""
+    """Merge a transaction's changes into one per key, from the entry before it to the entry after it."""
     merged: dict[str, KeyChange] = {}
     for change in changes:
         first = merged.get(change.key)

@@ -1,16 +1,16 @@
 """Raft configurations (voters, learners and witnesses), and their changes by joint consensus.
 
-A configuration takes effect when it is *appended*, committed or not (dissertation section 4.1), and is taken back when
-its entry is truncated. Between two sets of voters lies a joint configuration (section 4.3): both the voters to come and
-the outgoing ones must agree, on elections and on commits, so there is no moment with two disjoint majorities. Every
-change of voters goes that way, also of a single one: one code path is easier to verify than two.
+A configuration takes effect when it is *appended*, committed or not (dissertation section 4.1), and is reverted when
+its entry is truncated. A joint configuration (section 4.3) lies between two sets of voters. Elections and commits then
+need a majority of the new voters and of the outgoing ones, so two disjoint majorities never exist. Even a change of a
+single voter is joint: one code path is easier to verify than two.
 
-A witness votes and holds no data (`replication` says when it is asked). With 2k voters that hold data and one witness,
-any k of them may die at once: k survivors and the witness are a majority, and what was committed is on one of the
-survivors at least. One witness is enough for that; two would only vote data away.
+A witness votes and holds no data; `fdn.consensus.raft.replication` says when the leader uses it. With 2k voters that
+hold data and one witness, any k of them may fail at once. The k survivors and the witness are a majority, and at least
+one survivor holds every committed entry. One witness is enough for that; a second would only put data at risk.
 
-A voter that is demoted stays an outgoing voter while the configuration is joint and becomes a learner on leaving it
-(`learners_next`): no member is voter and learner at once.
+A demoted voter stays an outgoing voter while the configuration is joint, and becomes a learner afterwards
+(`learners_next`). No member is voter and learner at once.
 """
 
 from collections.abc import Collection, Iterable
@@ -28,14 +28,14 @@ _ID_CHARS_MAX: Final = 256
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True):
-    """Voters and learners, each sorted.
+    """The members of a Raft group. Each field is sorted.
 
     Attributes:
         voters: The voters; in a joint configuration, the new voters.
         learners: The members that receive the log and do not vote.
-        outgoing: In a joint configuration, the former voters: both majorities are needed. Else empty.
+        outgoing: In a joint configuration, the former voters: both majorities are needed. Otherwise empty.
         learners_next: Outgoing voters that become learners when the joint configuration is left.
-        witnesses: Those of the voters, also of the outgoing ones, that hold no data and never lead.
+        witnesses: The voters, new or outgoing, that hold no data and never lead.
     """
 
     voters: tuple[NodeId, ...] = ()
@@ -50,7 +50,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def halves(self) -> tuple[tuple[NodeId, ...], ...]:
-        """The sets of which a majority each is needed."""
+        """The sets of voters that must each give a majority: two in a joint configuration, otherwise one."""
         return (self.voters, self.outgoing) if self.outgoing else (self.voters,)
 
     @property
@@ -69,15 +69,15 @@ _decoder: msgspec.msgpack.Decoder[Configuration] = msgspec.msgpack.Decoder(Confi
 
 
 def encode(configuration: Configuration) -> bytes:
-    """The data of a configuration entry."""
+    """Encode a configuration as the data of a log entry."""
     return _encoder.encode(configuration)
 
 
 def decode(data: bytes) -> Configuration:
-    """The configuration in an entry's data.
+    """Decode and validate the configuration in a log entry's data.
 
     Raises:
-        RemoteProtocolError: There is none, or an absurd one.
+        RemoteProtocolError: The data is not a valid configuration.
     """
     try:
         configuration = _decoder.decode(data)
@@ -92,10 +92,10 @@ def decode(data: bytes) -> Configuration:
 def enter(
     current: Configuration, voters: Iterable[NodeId], learners: Iterable[NodeId], witnesses: Iterable[NodeId] = ()
 ) -> Configuration:
-    """The next configuration on the way from `current`, which is not joint, to these voters and learners.
+    """Return the next configuration from `current`, which is not joint, towards these voters and learners.
 
-    Joint if the voters differ, else final at once: learners change no majority. Witnesses of `current` stay what they
-    are; `witnesses` are those that come.
+    The result is joint if the voters differ. Otherwise it is final, because learners change no majority. Witnesses of
+    `current` remain witnesses; `witnesses` names the new ones.
     """
     wanted, aside = frozenset(voters), frozenset(learners)
     without_data = _sorted({*current.witnesses, *witnesses})
@@ -108,13 +108,13 @@ def enter(
 
 
 def leave(joint: Configuration) -> Configuration:
-    """What follows a joint configuration once it is committed."""
+    """Return the final configuration that follows a committed joint configuration."""
     witnesses = tuple(node for node in joint.witnesses if node in joint.voters)
     return Configuration(joint.voters, _sorted({*joint.learners, *joint.learners_next}), witnesses=witnesses)
 
 
 def with_learners(current: Configuration, newcomers: Iterable[NodeId]) -> Configuration:
-    """`current`, which is not joint, and these as learners."""
+    """Return `current`, which is not joint, with `newcomers` added as learners."""
     return Configuration(current.voters, _sorted({*current.learners, *newcomers}), witnesses=current.witnesses)
 
 

@@ -1,25 +1,26 @@
-"""Raft's election timer: when a follower asks for votes.
+"""Raft's election timer: when a follower starts an election. T is `election_timeout_s`.
 
-A follower that has heard no leader for T up to 2T asks (dissertation section 3.4). Chance alone spreads the followers
-thin: two that ask within a round trip split the vote. The leader knows better. It tells each voter its rank, those that
-hold everything committed first, by priority and then by how far along they are; T to 2T is divided into as many slots
-as there are voters, and chance picks a place within the slot of the rank. A voter without a rank, and every later
-round, draws from all of T to 2T.
+A follower starts an election after a random time of T to 2T without contact from a leader (dissertation section 3.4).
+Randomness alone separates followers poorly: two that start within a round trip split the vote. So the leader gives each
+voter a rank. Voters that hold all committed entries come first, ordered by priority and then by log length. T to 2T is
+divided into one slot per voter, and a voter picks a random time within the slot of its rank. A voter without a rank,
+and every later round, picks from the whole range.
 
-A lost connection is news that a silent leader is not: the follower forgets the leader and asks after its rank's turn of
-`stagger_s`. False alarms are free, for the others refuse their PreVote while they hear the leader. So a PreVote without
-a majority is asked again soon, and ever later up to T: the others may simply not have noticed yet.
+A lost connection is stronger evidence than silence. The follower forgets the leader, and sends its PreVote after one
+`stagger_s` per rank. A false alarm is harmless, because the other voters refuse a PreVote while they hear the leader.
+They may also not have noticed the loss yet, so a PreVote without a majority is retried with exponential backoff up to
+T.
 
-What a leader had sent before it died may still come in, on a connection of its own. For one heartbeat interval that is
-no sign of life: else the follower would believe in a dead leader once more, and refuse every candidate until it is held
-dead.
+Messages that the leader sent before it died may still arrive on another connection. For one heartbeat interval they do
+not count as contact. Otherwise the follower would accept the dead leader again, and refuse every candidate until it
+gives that leader up.
 
-Two that ask at the same time would both be told yes, campaign in one term and split it. So a voter that says yes to
-another waits a moment with a campaign of its own; of two that have both asked already, the one whose log ends earlier,
-or whose id comes first.
+Two nodes that send a PreVote at the same time would both succeed, campaign in one term, and split the vote. So a voter
+that grants a PreVote delays its own campaign briefly. If both have sent a PreVote, the node whose log ends earlier
+yields; with equal logs, the one with the lower id.
 
-A vote that was split will be split again if two ask within the time that an election takes. How long that is on this
-network, with these disks and under this load, the election that was lost has just shown.
+A split vote recurs if two nodes start within the duration of one election. The lost election has just measured that
+duration for this network, these disks and this load, so the retry is spread over a multiple of it.
 """
 
 import math
@@ -29,7 +30,7 @@ from fdn.consensus.raft.settings import RaftSettings
 
 __all__ = ("ElectionTimer",)
 
-_SPREAD = 8  # two nodes that ask at random within this many election times collide in one case of four
+_SPREAD = 8  # two nodes that start at random within this many election durations collide in one case of four
 _RETRY_DOUBLINGS_MAX = 16  # far past T for any settings; keeps the power small
 
 
@@ -37,11 +38,11 @@ class ElectionTimer:
     """The election deadline of a follower or candidate.
 
     Attributes:
-        deadline: When to ask for votes, or to ask again.
-        heard_at: When a leader was heard last; minus infinity once it is forgotten.
-        rank: Our place in line, as the leader said; -1 if it did not.
-        gives_way_until: We do not campaign before.
-        leftovers_until: What comes before from the leader that was lost may be older than the loss.
+        deadline: When to start an election, or to retry it.
+        heard_at: When a leader was last heard; minus infinity once the leader is forgotten.
+        rank: This node's position in the campaign order, from the leader's heartbeats; -1 if it has none.
+        gives_way_until: This node does not campaign before this time.
+        leftovers_until: Until this time, messages from the lost leader may predate the loss of its connection.
     """
 
     def __init__(self, settings: RaftSettings, chance: random.Random, now: float) -> None:
@@ -60,7 +61,7 @@ class ElectionTimer:
         return now - self.heard_at < self._settings.election_timeout_s
 
     def on_leader(self, now: float, voters_count: int) -> None:
-        """A leader was heard."""
+        """Record contact from a leader, and set the deadline within the slot of this node's rank."""
         self.heard_at = now
         self._retries = 0
         timeout = self._settings.election_timeout_s
@@ -71,15 +72,19 @@ class ElectionTimer:
             self.deadline = now + timeout + (min(self.rank, voters_count - 1) + self._chance.random()) * slot
 
     def on_connection_lost(self, now: float) -> None:
-        """The leader is forgotten. Never later than the deadline that stood."""
+        """Forget the leader, and schedule an election at the turn of this node's rank.
+
+        The deadline is never delayed.
+        """
         self.heard_at = -math.inf
         self.leftovers_until = now + self._settings.heartbeat_interval_s
         turn = (max(self.rank, 0) + self._chance.random()) * self._settings.stagger_s
         self.deadline = min(self.deadline, now + turn)
 
     def give_way(self, now: float, *, has_asked: bool) -> None:
-        """Let another node campaign first. If this node has already sent its PreVote, even a unanimous yes waits until
-        then.
+        """Delay this node's campaign, so that another node can campaign first.
+
+        With `has_asked`, this node has already sent its PreVote. It then waits even if every voter grants it.
         """
         turn = now + self._settings.stagger_s * (1 + self._chance.random())
         if has_asked:
@@ -88,17 +93,17 @@ class ElectionTimer:
             self.deadline = max(self.deadline, turn)
 
     def restart(self, now: float) -> None:
-        """Wait for T up to 2T."""
+        """Set the deadline to a random time between T and 2T from now."""
         self.deadline = now + self._settings.election_timeout_s * (1 + self._chance.random())
 
     def on_split(self, now: float, took_s: float) -> None:
-        """An election was lost after so long: try again, spread over several times that."""
+        """Schedule a retry after a lost election, at a random time within several times its duration `took_s`."""
         spread = max(self._settings.stagger_s * 2.0**self._retries, _SPREAD * took_s)
         self._retries = min(self._retries + 1, _RETRY_DOUBLINGS_MAX)
         self.deadline = now + min(spread, 2 * self._settings.election_timeout_s) * self._chance.random()
 
     def retry(self, now: float) -> None:
-        """Ask again soon; each time in a row twice as late."""
+        """Schedule the next PreVote, with exponential backoff and jitter."""
         wait = self._settings.stagger_s * 2.0**self._retries
         self._retries = min(self._retries + 1, _RETRY_DOUBLINGS_MAX)
         self.deadline = now + min(wait, self._settings.election_timeout_s) * (1 + self._chance.random())

@@ -1,6 +1,7 @@
 """A Raft follower's handling of its leader's messages. Dissertation sections 3.5 and 5.3.
 
-`raft` has seen to it that the sender leads our term. Answers say what is on the disk, so they wait for it.
+`Raft` has already checked that the sender is the leader of the current term. Replies that report the state of the disk
+are held back until the writes finish.
 """
 
 from collections.abc import Sequence
@@ -27,28 +28,29 @@ class Follower:
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._receiver: SnapshotReceiver | None = None  # outlives its leader: the next may go on where it broke off
-        self._agreed = (Term(0), LogIndex(0))  # up to there our log is that of the leader of this term
+        # outlives the leader, so that the next leader can resume the transfer
+        self._receiver: SnapshotReceiver | None = None
+        self._agreed = (Term(0), LogIndex(0))  # a term, and the index up to which our log matches its leader's
 
     def on_heartbeat(self, sender: NodeId, message: Heartbeat) -> None:
-        """Learn what is committed, and say that we are here."""
+        """Take the leader's commit index, and reply to the heartbeat."""
         state = self._state
-        if not state.is_impaired:  # else the leader may hold us for longer than we are
+        if not state.is_impaired:  # after a loss of entries, the leader may think that our log is longer than it is
             state.commit(min(message.commit_index, state.log.last_index))
         state.send(sender, HeartbeatReply(state.term, message.round, state.settings.priority))
 
     def on_append(self, sender: NodeId, message: AppendEntries) -> bool:
-        """Take entries from the leader of our term.
+        """Append entries from the leader of the current term, or reject them with a hint.
 
         Returns:
-            False if they contradict what is committed: no leader of ours can ask for that.
+            False if the entries contradict a committed entry, which no legitimate leader can cause.
         """
         state, log = self._state, self._state.log
         prev_index, entries = message.prev_index, message.entries
         if state.is_witness:
-            return True  # was one, and is to be more now: it cannot, and so never catches up
+            return True  # a former witness cannot start to hold data, so it never catches up
         if prev_index < log.base_index:
-            # What is compacted away was committed, so the leader holds the same; look at the rest only.
+            # Compacted entries were committed, so the leader has the same ones. Check only the rest.
             entries = entries[log.base_index - prev_index :]
             prev_index = log.base_index
         elif log.term_at(prev_index) != message.prev_term:
@@ -69,13 +71,16 @@ class Follower:
         return True
 
     def on_committed(self, index: LogIndex) -> None:
-        """The leader of our term has told so in passing: a read need not wait until it tells it for its own sake."""
+        """Take the commit index from a `ReadIndexReply`, so that the read need not wait for a commit notice."""
         term, agreed_index = self._agreed
         if term == self._state.term:
             self._state.commit(min(index, agreed_index))
 
     def _take(self, entries: Sequence[Entry]) -> bool:
-        """Append what is new. Only a conflict truncates, never mere length: an old append may come late."""
+        """Append the new entries. Return False if one conflicts with a committed entry.
+
+        Only a conflict truncates the log, never a shorter append, because an old append may arrive late.
+        """
         state = self._state
         for place, entry in enumerate(entries):
             term = state.log.term_at(entry.index)
@@ -95,14 +100,14 @@ class Follower:
         state.send(sender, AppendEntriesReply(state.term, match_index, priority=priority), log=True)
 
     def on_install_snapshot(self, sender: NodeId, message: InstallSnapshot) -> None:
-        """Take a piece of a snapshot, and begin anew from it once it is whole."""
+        """Store a chunk of a snapshot, and restore from the snapshot once it is complete."""
         state, snapshot = self._state, message.snapshot
         if state.is_witness and snapshot.size:
             self._answer_snapshot(sender, snapshot.index, 0, SnapshotState.REFUSED)
             return
         if snapshot.index <= state.commit_index or state.log.term_at(snapshot.index) == snapshot.term:
             self._receiver = None
-            state.commit(snapshot.index)  # a snapshot is of committed entries, and we hold them
+            state.commit(snapshot.index)  # a snapshot covers only committed entries, and we hold them
             self._accept(sender, state.commit_index)
             return
         if state.me not in snapshot.configuration.members:

@@ -56,13 +56,13 @@ _ZERO_INDEX: Final = LogIndex(0)
 
 
 class RaftRole(enum.Enum):
-    """What a node is in its group. A learner is a follower that does not vote."""
+    """A node's role in its group. A learner is a follower that does not vote."""
 
     FOLLOWER = "follower"
-    PRE_CANDIDATE = "pre-candidate"  # asks whether it would be elected
+    PRE_CANDIDATE = "pre-candidate"  # checks with a PreVote whether it would be elected
     CANDIDATE = "candidate"
     LEADER = "leader"
-    STOPPED = "stopped"  # its disk failed, or it found its log in contradiction: it takes part in nothing any more
+    STOPPED = "stopped"  # its disk failed, or its committed log was contradicted; it never takes part again
 
 
 class Cause(enum.Enum):
@@ -86,7 +86,7 @@ class Cause(enum.Enum):
 
 
 class RequestOutcome(enum.Enum):
-    """What became of a request."""
+    """The outcome of a request."""
 
     DONE = "done"
     REFUSED = "refused"  # certainly without effect
@@ -96,7 +96,7 @@ class RequestOutcome(enum.Enum):
 class Refusal(enum.Enum):
     """Why a request was refused."""
 
-    NOT_LEADER = "not the leader"  # ask `leader`, if there is one
+    NOT_LEADER = "not the leader"  # retry at `leader`, if one is known
     NO_ANSWER = "no answer from the leader"
     OVERLOADED = "too much is under way"
     TOO_LARGE = "too large"
@@ -113,24 +113,24 @@ class ProgressState(enum.Enum):
     """How a leader sends to one follower."""
 
     PROBE = "probe"  # one append at a time, until we know where its log agrees with ours
-    REPLICATE = "replicate"  # many at a time
-    SNAPSHOT = "snapshot"  # none: it receives a snapshot
+    REPLICATE = "replicate"  # appends are pipelined
+    SNAPSHOT = "snapshot"  # no appends: the follower is receiving a snapshot
 
 
 class Durable(msgspec.Struct, frozen=True):
-    """What the disk holds at the start.
+    """The state on disk at startup.
 
-    For a new group every founding member gets the same `snapshot`: index 0, term 0 and the founding configuration. A
-    node that will be added to a group starts with an empty configuration, which never campaigns.
+    In a new group, every initial member gets the same `snapshot`: index 0, term 0 and the bootstrap configuration. A
+    node that will be added to a group starts with an empty configuration, and so never campaigns.
     """
 
     snapshot: Snapshot
     entries: tuple[Entry, ...] = ()
     term: Term = _ZERO_TERM
     voted_for: NodeId | None = None
-    applied_index: LogIndex = _ZERO_INDEX  # what the state machine kept, if it is on the disk; else the snapshot's
-    # The log once reached this (index, term) on the disk, and may have lost what it answered for since. Until it is
-    # that long again the node neither votes nor campaigns, and it never votes in that term.
+    applied_index: LogIndex = _ZERO_INDEX  # of a state machine that is on disk; otherwise the snapshot's counts
+    # The (index, term) that the log had reached before the disk lost entries, which the node may have acknowledged.
+    # Until the log is that long again, the node neither votes nor campaigns. It never votes in that term.
     floor: tuple[LogIndex, Term] = (_ZERO_INDEX, _ZERO_TERM)
 
 
@@ -152,22 +152,22 @@ class Proposal(msgspec.Struct, frozen=True):
 
 
 class Propose(msgspec.Struct, frozen=True):
-    """Put these into the log, in this order. Give all that came in one pass at once: they share a write."""
+    """Append these proposals in order. Pass all pending proposals in one input, so that they share a write."""
 
     proposals: tuple[Proposal, ...]
 
 
 class Read(msgspec.Struct, frozen=True):
-    """From when on may the state machine be read, so that all that was answered before is seen?"""
+    """Request a linearizable read. Its `RequestResult` comes when the state machine has all acknowledged writes."""
 
     request: int
-    lease: bool = False  # a lease will do, if there is one
+    lease: bool = False  # the leader may use its lease, if it has one, instead of a heartbeat round
 
 
 class ChangeMembers(msgspec.Struct, frozen=True):
-    """Make these the voters and these the learners.
+    """Request a membership change to these voters and learners.
 
-    `witnesses` are those of the new voters that shall hold no data; one that is a witness already need not be named.
+    `witnesses` are the new voters that shall hold no data. An existing witness need not be named.
     """
 
     request: int
@@ -177,7 +177,7 @@ class ChangeMembers(msgspec.Struct, frozen=True):
 
 
 class TransferLeadership(msgspec.Struct, frozen=True):
-    """Hand over to a voter; to the one furthest along if none is named."""
+    """Transfer the leadership to `target`, or to the most up-to-date voter if `target` is None."""
 
     request: int
     target: NodeId | None = None
@@ -190,27 +190,27 @@ class Persisted(msgspec.Struct, frozen=True):
 
 
 class Restored(msgspec.Struct, frozen=True):
-    """The state machine holds the snapshot of the `Restore` with this index. Later writes may be done long before."""
+    """The state machine has loaded the snapshot of the `Restore` with this index. Later writes may finish first."""
 
     index: LogIndex
 
 
 class PersistFailed(msgspec.Struct, frozen=True):
-    """The log is unusable, as after a failed write. Nothing is known of the disk any more."""
+    """The log is unusable, as after a failed write. The content of the disk is unknown from now on."""
 
     reason: str
     cause: Cause = Cause.STORAGE_FAILED
 
 
 class ConnectionLost(msgspec.Struct, frozen=True):
-    """The connection to a peer ended, or a failure detector gave it up."""
+    """The connection to a peer ended, or a failure detector declared the peer dead."""
 
     peer: NodeId
     detail: str = ""
 
 
 class SnapshotTaken(msgspec.Struct, frozen=True):
-    """The snapshot asked for by `TakeSnapshot` is on the disk."""
+    """The snapshot that `TakeSnapshot` requested is on disk."""
 
     index: LogIndex
     size: int
@@ -222,13 +222,13 @@ class SnapshotWanted(msgspec.Struct, frozen=True):
 
 
 class SnapshotFailed(msgspec.Struct, frozen=True):
-    """It could not be taken."""
+    """The snapshot that `TakeSnapshot` requested could not be taken."""
 
     index: LogIndex
 
 
 class ChunkRead(msgspec.Struct, frozen=True):
-    """The piece asked for by `ReadChunk`; None if that snapshot is not there any more."""
+    """The chunk that `ReadChunk` requested. `data` is None if the snapshot no longer exists."""
 
     peer: NodeId
     index: LogIndex
@@ -237,7 +237,7 @@ class ChunkRead(msgspec.Struct, frozen=True):
 
 
 class ClockJumped(msgspec.Struct, frozen=True):
-    """The clocks disagree about how much time passed: no lease that was counted with them holds."""
+    """The clocks disagree about how much time has passed, so every lease that they measured is void."""
 
 
 class Tick(msgspec.Struct, frozen=True):
@@ -266,14 +266,14 @@ Input = (
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send to `peer` if there is a way to it; may be lost."""
+    """Send a message to `peer` if it is reachable. The message may be lost."""
 
     peer: NodeId
     message: Message
 
 
 class Persist(msgspec.Struct, frozen=True):
-    """Write term, vote and entries to the disk, at once or not at all, then give `Persisted(token)`.
+    """Write term, vote and entries to disk atomically, then report `Persisted(token)`.
 
     The entries replace everything in the log from the first one's index on.
     """
@@ -285,16 +285,16 @@ class Persist(msgspec.Struct, frozen=True):
 
 
 class Apply(msgspec.Struct, frozen=True):
-    """These are committed, and on our disk. `requests` are the proposals of this node among them, to be answered."""
+    """Apply these committed entries. `requests` maps the indexes of this node's proposals to their requests."""
 
     entries: tuple[Entry, ...]
     requests: Mapping[LogIndex, int]
 
 
 class RequestResult(msgspec.Struct, frozen=True):
-    """What became of a request other than a proposal that was applied.
+    """The outcome of a request. A proposal that is applied gets none: `Apply` names it instead.
 
-    A read that is DONE may be carried out now: everything up to `index` went out as `Apply` before.
+    A read that is DONE may run now: every entry up to `index` has been emitted in an earlier `Apply`.
     """
 
     request: int
@@ -306,21 +306,21 @@ class RequestResult(msgspec.Struct, frozen=True):
 
 
 class Changed(msgspec.Struct, frozen=True):
-    """Our role, term or leader is another one."""
+    """This node's role, term or leader has changed."""
 
     role: RaftRole
     term: Term
     leader: NodeId | None
     cause: Cause
     at: float
-    by: NodeId | None = None  # whose message it was
+    by: NodeId | None = None  # the peer that caused the change
     detail: str = ""
 
 
 class TakeSnapshot(msgspec.Struct, frozen=True):
-    """Take a snapshot of the state machine as it is after the last `Apply`, then give `SnapshotTaken`.
+    """Take a snapshot of the state machine as it is after the last `Apply`, then report `SnapshotTaken`.
 
-    Keep index, term and configuration with it: a restart needs them.
+    Store index, term and configuration with it: a restart needs them.
     """
 
     index: LogIndex
@@ -329,13 +329,13 @@ class TakeSnapshot(msgspec.Struct, frozen=True):
 
 
 class Compact(msgspec.Struct, frozen=True):
-    """`snapshot` is the one to restart from. Entries up to its index may be deleted, in the same write or later."""
+    """Make `snapshot` the one to restart from. Entries up to its index may be deleted, in the same write or later."""
 
     snapshot: Snapshot
 
 
 class ReadChunk(msgspec.Struct, frozen=True):
-    """Read a piece of a snapshot of ours, then give `ChunkRead`."""
+    """Read a chunk of a local snapshot for `peer`, then report `ChunkRead`."""
 
     peer: NodeId
     snapshot: Snapshot
@@ -344,9 +344,9 @@ class ReadChunk(msgspec.Struct, frozen=True):
 
 
 class StoreChunk(msgspec.Struct, frozen=True):
-    """Write a piece of a snapshot that we receive, then give `Persisted(token)`; it need not survive a crash.
+    """Write a chunk of an incoming snapshot, then report `Persisted(token)`. It need not survive a crash.
 
-    At offset 0 it replaces what was received before.
+    A chunk at offset 0 replaces everything that was received before.
     """
 
     token: int
@@ -356,9 +356,9 @@ class StoreChunk(msgspec.Struct, frozen=True):
 
 
 class Restore(msgspec.Struct, frozen=True):
-    """The snapshot received is whole. Make it the one to restart from, with an empty log, and give `Persisted(token)`.
+    """Make the completely received snapshot the one to restart from, with an empty log.
 
-    Then load it, and give `Restored`.
+    Report `Persisted(token)` when that is on disk. Then load the snapshot, and report `Restored`.
     """
 
     token: int
@@ -369,7 +369,7 @@ class Restore(msgspec.Struct, frozen=True):
 
 Effect = Send | Persist | Apply | RequestResult | Changed | TakeSnapshot | Compact | ReadChunk | StoreChunk | Restore
 
-# -- what can be asked of it
+# -- status
 
 
 @dataclass(frozen=True, slots=True)
@@ -380,12 +380,12 @@ class PeerStatus:
     match_index: LogIndex
     next_index: LogIndex
     inflight_messages: int
-    contact_age_s: float  # since it was last heard
+    contact_age_s: float  # seconds since its last message
 
 
 @dataclass(frozen=True, slots=True)
 class RaftStatus:
-    """Where a node stands."""
+    """A point-in-time view of one member's Raft state."""
 
     role: RaftRole
     term: Term
@@ -398,7 +398,7 @@ class RaftStatus:
     commit_index: LogIndex
     applied_index: LogIndex
     snapshot_index: LogIndex
-    peers: Mapping[NodeId, PeerStatus]  # of a leader
+    peers: Mapping[NodeId, PeerStatus]  # empty unless this node is the leader
     history: tuple[Changed, ...]  # the last role changes, oldest first
-    elections: int  # that we began, since the start
-    messages_ignored: int  # stale, from strangers, or nonsense where we are
+    elections: int  # elections that this node has begun since its start
+    messages_ignored: int  # stale, from non-members, or meaningless in the current role

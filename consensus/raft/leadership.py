@@ -1,8 +1,8 @@
 """A Raft leader's work during one term. Its state is lost with the leadership, and safety does not depend on it.
 
-A leader appends, counts and commits entries of its own term only; earlier ones are committed along with them
+A leader commits only entries of its own term by counting replicas; earlier entries are committed along with them
 (dissertation section 3.6.2, figure 3.7). It steps down when it has not heard a majority for an election timeout, so
-that its clients do not wait for nothing (section 6.2).
+that its clients do not wait in vain (section 6.2).
 """
 
 import math
@@ -56,14 +56,14 @@ class _Transfer(msgspec.Struct):
     request: int
     target: NodeId
     deadline: float
-    is_told: bool = False  # TimeoutNow is out
+    is_told: bool = False  # TimeoutNow has been sent
 
 
 class Leadership:
     """One term of one leader.
 
     Attributes:
-        resignation: Set once this has to end. Nothing more is to be asked of it then.
+        resignation: Set when the leader must step down. The owner must then call `close`, and pass no further input.
     """
 
     def __init__(self, state: State, unreachable: Collection[NodeId] = ()) -> None:
@@ -75,10 +75,10 @@ class Leadership:
         self._reads = LeaderReads()
         self._change: MemberChange | None = None
         self._transfer: _Transfer | None = None
-        self._lease_is_over = False  # TimeoutNow left in this term: its receiver may be elected at any time, or late
-        self._lease_wanted_until = -math.inf  # no promises are asked for beyond
+        self._lease_is_over = False  # TimeoutNow was sent in this term, so its receiver may be elected at any time
+        self._lease_wanted_until = -math.inf  # heartbeats request a lease only until this time
         self._heartbeat_at = state.now
-        # A final configuration: once it is committed, removed members are dropped.
+        # The index of a final configuration. Once that entry is committed, removed members are dropped.
         self._let_go_at = None if state.configuration.is_voter(state.me) else state.log.configuration_index
         self._first_index = LogIndex(state.log.last_index + 1)
         if state.settings.logs_first_voters and not state.log.configuration_index and state.configuration.voters[1:]:
@@ -120,7 +120,7 @@ class Leadership:
         state.append(entries)
 
     def _advance(self) -> None:
-        """Commit what a majority holds, if it is of our term, and go on with what waited for that."""
+        """Commit what a majority holds, if it is of our term. Then continue a membership change that waited for it."""
         state = self._state
         index = agreed(state.log.configuration, self._replication.match_index)
         if index <= state.commit_index or state.log.term_at(index) != state.term:
@@ -141,7 +141,7 @@ class Leadership:
     # -- messages
 
     def on_message(self, sender: NodeId, message: Message) -> bool:
-        """An answer of our term, or a question. Returns whether it meant anything to us."""
+        """Handle a reply or a `ReadIndex` of the current term. Return False if the message was ignored."""
         if isinstance(message, ReadIndex):
             self.read(PendingRead(message.context, sender), message.lease)
             return True
@@ -176,7 +176,7 @@ class Leadership:
         if lease:
             self._lease_wanted_until = state.now + state.settings.lease_idle_s
         if len(self._reads) >= state.settings.reads_max:
-            if read.origin is None:  # another node's question times out there
+            if read.origin is None:  # a forwarded read times out at its follower
                 state.refuse(read.number, Refusal.OVERLOADED, f"reads_max={state.settings.reads_max} reads wait")
         elif lease and self._knows_commit_index() and state.now < self._lease_until():
             self._serve(state.commit_index, read)
@@ -202,6 +202,7 @@ class Leadership:
         return self._rounds.newest if node == self._state.me else self._replication.followers[node].round
 
     def _serve(self, index: LogIndex, read: PendingRead) -> None:
+        """Give a confirmed read its index: locally once that index is applied, or in a reply to the follower."""
         if read.origin is None:
             self._state.answer_when_applied(index, read.number)
         else:
@@ -209,17 +210,21 @@ class Leadership:
             self._state.send(read.origin, ReadIndexReply(self._state.term, read.number, index))
 
     def _confirm_reads(self) -> None:
-        """Serve whose round was answered; begin one for those that wait, unless one is out."""
+        """Serve the reads whose round a majority has confirmed.
+
+        Begin a round for waiting reads, if none is in flight.
+        """
         if not len(self._reads):
             return
         agreed_round = self._agreed_round()
         if self._reads.is_waiting and self._knows_commit_index() and agreed_round == self._rounds.newest:
             self._beat()
-            agreed_round = self._agreed_round()  # a sole member needs no answer
+            agreed_round = self._agreed_round()  # a sole voter needs no reply
         for index, read in self._reads.on_agreed(agreed_round):
             self._serve(index, read)
 
     def _beat(self) -> None:
+        """Begin a heartbeat round, which also confirms the waiting reads and may extend the lease."""
         state = self._state
         self._rounds.forget_before(self._agreed_round())
         number = self._rounds.begin(state.now)
@@ -232,9 +237,10 @@ class Leadership:
         self._replication.broadcast_heartbeat(number, lambda node: ranks.get(node, -1), lease_s)
         self._heartbeat_at = state.now + state.settings.heartbeat_interval_s
 
-    # -- members
+    # -- membership changes
 
     def change(self, change: ChangeMembers) -> None:
+        """Start a membership change, or refuse it. `fdn.consensus.raft.membership` describes the steps."""
         state = self._state
         current = state.configuration
         problem = flaw_of_change(current, change)
@@ -249,7 +255,7 @@ class Leadership:
         else:
             newcomers = (
                 change.voters - frozenset(current.voters) - change.witnesses
-            )  # a witness has nothing to catch up
+            )  # a witness has no log to catch up on
             timeout_s = state.settings.catch_up_timeout_s
             self._change = MemberChange(change, newcomers, state.log.last_index, state.now, timeout_s)
             if newcomers - frozenset(current.learners):
@@ -259,7 +265,11 @@ class Leadership:
                     self._on_match(node, self._replication.followers[node].match_index)
 
     def _configuration_is_committed(self) -> bool:
-        """Also by us: until we committed something we do not know what earlier leaders left. Section 4.1, the bug."""
+        """Return whether the latest configuration is committed, and this leader has committed an entry of its term.
+
+        Before its first commit, a leader cannot know what earlier leaders left. This avoids the known bug in the
+        membership changes of dissertation section 4.1.
+        """
         return self._knows_commit_index() and self._state.log.configuration_index <= self._state.commit_index
 
     def _on_match(self, node: NodeId, match_index: LogIndex) -> None:
@@ -268,7 +278,7 @@ class Leadership:
         self._change.on_match(node, match_index, state.log.last_index, state.now, state.settings.election_timeout_s)
 
     def _promote(self) -> None:
-        """Leave step 1 when the newcomers have caught up and are known as learners."""
+        """Append the requested configuration, once the newcomers have caught up and are committed as learners."""
         change, state = self._change, self._state
         if change is None or change.is_catching_up or state.configuration.is_joint:
             return
@@ -296,13 +306,13 @@ class Leadership:
             )
 
     def _hand_over(self, cause: Cause) -> None:
-        """Resign in favour of the voter furthest along, which need not wait for our silence. Section 4.2.2."""
+        """Resign in favour of an up-to-date voter, which then need not wait for an election timeout. Section 4.2.2."""
         heir = self._furthest()
         if heir is not None:
             self._state.send(heir, TimeoutNow(self._state.term))
         self.resignation = Resignation(cause, f"handed over to {heir}" if heir else "no voter is up to date")
 
-    # -- handing over
+    # -- leadership transfer
 
     def transfer(self, wanted: TransferLeadership) -> None:
         state = self._state
@@ -318,7 +328,10 @@ class Leadership:
         self._transfer = _Transfer(wanted.request, target, state.now + state.settings.election_timeout_s)
 
     def _furthest(self, *, behind: bool = False) -> NodeId | None:
-        """The voter that holds most, and all unless `behind`; one that was heard lately, if there is any."""
+        """Return the voter with the longest log, preferring recently heard voters; None if there is none.
+
+        Only voters that hold the whole log count, unless `behind` is set.
+        """
         fresh_at = self._state.now - self._state.settings.election_timeout_s
         voters = [
             (it.heard_at > fresh_at, it.match_index, it.priority, it.heard_at, node)
@@ -331,6 +344,7 @@ class Leadership:
         return [node for node in self._state.configuration.voters if self._state.configuration.may_lead(node)]
 
     def _tell_target(self) -> None:
+        """Send `TimeoutNow` to the target of the transfer, once it holds the whole log."""
         transfer = self._transfer
         if transfer is None or transfer.is_told:
             return
@@ -343,7 +357,7 @@ class Leadership:
         assert self._transfer is not None
         request, is_told = self._transfer.request, self._transfer.is_told
         self._transfer = None
-        if is_told:  # the message cannot be called back
+        if is_told:  # TimeoutNow cannot be recalled, so the target may still win
             self._state.answer(
                 RequestResult(request, RequestOutcome.UNKNOWN, refusal, self._state.leader, detail=detail)
             )
@@ -387,7 +401,7 @@ class Leadership:
 
     @property
     def deferred_until(self) -> float:
-        """When deferred messages must leave; infinity if there are none."""
+        """When deferred messages must be sent; infinity if there are none."""
         return self._replication.due_at
 
     def next_deadline(self) -> float:
@@ -403,10 +417,10 @@ class Leadership:
             *self._replication.deadlines(),
         )
 
-    # -- at the end of each input, and of it all
+    # -- after each input, and at the end of the leadership
 
     def settle(self) -> None:
-        """Draw the conclusions of an input: commit, then send what that leaves to send."""
+        """Finish an input: advance the commit index, then send the messages that are due."""
         if self._state.commit_index < self._state.log.last_index:
             self._advance()
         if self.resignation is not None:
@@ -419,10 +433,10 @@ class Leadership:
             self._tell_target()
 
     def close(self) -> tuple[int, NodeId] | None:
-        """End the leadership, and answer all waiting requests.
+        """End the leadership, and complete all waiting requests.
 
         Returns:
-            The request and target of a transfer that was under way: the next leader tells how it ended.
+            The request and target of a transfer in progress, if any. Its outcome depends on who leads next.
         """
         state = self._state
         for read in self._reads.take_all():
@@ -438,7 +452,7 @@ class Leadership:
         return (self._transfer.request, self._transfer.target) if self._transfer is not None else None
 
     def acknowledged(self) -> dict[NodeId, tuple[Term, LogIndex]]:
-        """For each member, the last committed entry of this term that is on its disk."""
+        """Return, for each member, the last committed entry of this term that is on its disk."""
         state, replication = self._state, self._replication
         held = {it: min(replication.match_index(it), state.commit_index) for it in (state.me, *replication.followers)}
         return {node: (self._term, index) for node, index in held.items() if index >= self._first_index}

@@ -1,11 +1,11 @@
-"""The identity of a history: the leaderships that have written a log.
+"""The lineage of a Raft log: the sequence of leaderships (*tenures*) that wrote it, which identifies its history.
 
-A term and an index name an entry only while no disk forgets. After a restore from disk snapshots, both repeat.
-So a leader puts a random number into its first entry. Every restart ends a leadership, so two histories always differ
-in one. Members that know nothing of this still store and forward that entry unchanged.
+A term and an index identify an entry only while no disk loses writes. After a restore from disk snapshots, both repeat.
+So a leader puts a *stamp*, a random nonce and the time, into its first entry. Every restart ends a leadership, so two
+histories always differ in at least one tenure. Members of older releases store and forward that entry unchanged.
 
 A snapshot carries the lineage of the entries that it replaces. If an older member has dropped that field, the lineage
-begins with an `UNKNOWN` tenure, which says only the term at the snapshot's index.
+begins with an `UNKNOWN` tenure, which gives only the term at the snapshot's index.
 """
 
 import struct

@@ -1,7 +1,7 @@
-"""The log in memory: entries since the last compaction, and the configurations among them.
+"""The Raft log in memory: the entries since the last compaction, and the configurations among them.
 
-A leader serves its followers from here, so the core never waits for a disk. What bounds it is compaction
-(`snapshot_after_bytes`, `trailing_bytes`) and `uncommitted_bytes_max`. `durability` knows which part is on the disk.
+A leader serves its followers from here, so the core never waits for a disk. Compaction (`snapshot_after_bytes`,
+`trailing_bytes`) and `uncommitted_bytes_max` bound its size. `Durability` knows which part is on disk.
 """
 
 import bisect
@@ -17,20 +17,21 @@ from fdn.consensus.raft.messages import Entry, EntryKind, Snapshot
 
 __all__ = ("ENTRY_OVERHEAD_BYTES", "Log")
 
-ENTRY_OVERHEAD_BYTES: Final = 16  # what an entry without data counts for: an endless stream of those is bounded, too
+ENTRY_OVERHEAD_BYTES: Final = 16  # added to each entry's size, so that byte limits also bound empty entries
 
 
 class Log:
-    """A run of entries after a base that was compacted away.
+    """The entries that follow the *base*, which is the last compacted entry.
 
     Attributes:
-        snapshot: The newest snapshot. Entries after the base and up to it are kept for followers a little behind.
-        base_index: The last entry that is gone.
-        base_term: Its term.
+        snapshot: The newest snapshot. Entries between the base and the snapshot are kept for slightly lagging
+            followers.
+        base_index: The index of the last compacted entry.
+        base_term: The term of the last compacted entry.
         last_index: The index of the last entry, or of the base.
         configuration: The newest configuration, committed or not. It is the one in force.
         configuration_index: The index of that configuration.
-        identity: Names the last leadership. Of two logs with the same identity, one is a prefix of the other.
+        identity: Identifies the last leadership. Of two logs with the same identity, one is a prefix of the other.
     """
 
     def __init__(self, snapshot: Snapshot, entries: Sequence[Entry] = ()) -> None:
@@ -58,7 +59,10 @@ class Log:
         return tuple(it for it in self._tenures if it.index <= last)[-TENURES_MAX:]
 
     def nonce_at(self, index: int) -> int:
-        """Return the nonce of an entry's leader, or its term if it has none, as a founder. 0 means unknown."""
+        """Return the nonce of an entry's leader; 0 if unknown.
+
+        A leader without one, as at bootstrap, gives its term.
+        """
         tenure = next((it for it in reversed(self._tenures) if it.index <= index), None)
         return 0 if tenure is None or tenure.nonce == UNKNOWN else tenure.nonce or tenure.term
 
@@ -82,22 +86,22 @@ class Log:
         return next(it for at, it in reversed(self._configurations) if at <= index)
 
     def term_at(self, index: LogIndex) -> Term | None:
-        """The term of an entry, of the base, too; None if it is compacted away or not there yet."""
+        """Return the term of an entry or of the base; None if the entry is compacted or does not exist yet."""
         place = index - self.base_index
         if place == 0:
             return self.base_term
         return self._entries[place - 1].term if 0 < place <= len(self._entries) else None
 
     def is_up_to_date(self, last_index: LogIndex, last_term: Term) -> bool:
-        """Whether a log with this end may lead us. Dissertation section 3.6.1."""
+        """Return whether a log with this last entry is at least as up to date as ours. Dissertation section 3.6.1."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def entries(self, first: LogIndex, last: LogIndex) -> tuple[Entry, ...]:
-        """Those from `first` to `last`, both in the log."""
+        """Return the entries from `first` to `last` inclusive. Both must be in the log."""
         return tuple(self._entries[first - self.base_index - 1 : last - self.base_index])
 
     def batch(self, first: LogIndex, last: LogIndex, bytes_max: int, entries_max: int) -> tuple[Entry, ...]:
-        """As many from `first` on as fit, and one at least if `first` is no later than `last`."""
+        """Return the entries from `first` to `last` that fit both limits; at least one, unless the range is empty."""
         place = first - self.base_index - 1
         end = last - self.base_index
         if end > place + 1:
@@ -106,16 +110,17 @@ class Log:
         return tuple(self._entries[place:end])
 
     def bytes_between(self, first: LogIndex, last: LogIndex) -> int:
-        """What the entries from `first` to `last` count for."""
+        """Return the size of the entries from `first` to `last`, including `ENTRY_OVERHEAD_BYTES` for each."""
         base = self.base_index
         low, high = first - base - 1 if first > base else 0, last - base
         return self._ends[high] - self._ends[low] if high > low else 0
 
     def hint(self, index: LogIndex, term: Term) -> tuple[LogIndex, Term]:
-        """The greatest place no later than `index` with a term no higher than `term`.
+        """Return the index and term of the last entry at or before `index` whose term is at most `term`.
 
-        Both sides use it: the follower answers a mismatch at (index, term) with it, for nothing above can match, and
-        the leader looks from that answer in its own log in the same way. Each exchange skips a whole term at least.
+        This speeds up the search for the point where two logs match. A follower replies to a mismatch at (index, term)
+        with its hint, because no later entry can match. The leader then looks that hint up in its own log in the same
+        way. Each exchange skips at least a whole term.
         """
         high = max(0, min(index, self.last_index) - self.base_index)
         place = bisect.bisect_right(self._entries, term, 0, high, key=_term_of)
@@ -146,7 +151,7 @@ class Log:
         return Tenure(term=first.term, index=first.index, nonce=nonce, began_ms=began_ms, is_alone=is_alone)
 
     def truncate(self, first: LogIndex) -> None:
-        """Remove everything from `first` on, configurations included: the one before is in force again."""
+        """Remove all entries from `first` on. If that removes a configuration, the previous one is in force again."""
         place = first - self.base_index - 1
         assert place >= 0, (first, self.base_index)
         del self._entries[place:], self._ends[place + 1 :]
@@ -173,7 +178,7 @@ class Log:
         self._set_tenures([*self.lineage(upto), *(it for it in self._tenures if it.index > upto)])
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Begin anew after a snapshot from the leader."""
+        """Discard all entries, and restart the log at a snapshot from the leader."""
         self._begin(snapshot)
 
 

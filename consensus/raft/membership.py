@@ -1,14 +1,14 @@
 """One Raft membership change, from the request to its commit.
 
-1. Newcomers become learners, which changes no majority, and catch up (dissertation section 4.2.1): the leader times
-   rounds of replication, each up to where the log ended at its start, until one takes no longer than an election
-   timeout.
-2. The joint configuration is appended; elections and commits need both majorities.
-3. Once that is committed, the final one is appended; once that is, the request is done, and a leader that is no voter
-   in it steps down.
+1. Newcomers become learners, which changes no majority, and catch up (dissertation section 4.2.1). The leader times
+   rounds of replication, each up to the log's end at the round's start. A newcomer has caught up when a round takes at
+   most an election timeout.
+2. The leader appends the joint configuration; elections and commits then need both majorities.
+3. Once that is committed, the leader appends the final configuration. Its commit completes the request, and a leader
+   that is not a voter in it steps down.
 
-Only the request and the catching up live here, and die with the leader. A new leader finds a joint configuration in its
-log and goes on at step 3 by itself; newcomers that were still learning stay learners.
+This module holds only the request and the catch-up rounds, which are lost with the leadership. A new leader that finds
+a joint configuration in its log continues at step 3 by itself. Newcomers that were still catching up stay learners.
 """
 
 from dataclasses import dataclass
@@ -27,12 +27,12 @@ class _Round:
 
 
 class MemberChange:
-    """A request under way.
+    """A membership change in progress.
 
     Attributes:
-        wanted: What was asked for.
-        deadline: When newcomers must have caught up.
-        is_catching_up: Whether step 1 lasts.
+        wanted: The requested change.
+        deadline: When the newcomers must have caught up.
+        is_catching_up: Whether a newcomer is still catching up (step 1).
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class MemberChange:
     def on_match(
         self, node: NodeId, match_index: LogIndex, last_index: LogIndex, now: float, round_max_s: float
     ) -> None:
-        """A member's log grew."""
+        """Record a member's new match index. At the end of its round, it has caught up or begins another round."""
         round_ = self._rounds.get(node)
         if round_ is None or match_index < round_.upto:
             return
@@ -65,7 +65,7 @@ class MemberChange:
 
 
 def flaw_of_change(current: Configuration, change: ChangeMembers) -> str | None:
-    """Why a change cannot be asked for, or None."""
+    """Return why a requested change is invalid, or None."""
     if not change.voters:
         return "no voters would be left"
     problem = _flaw_of_witnesses(current, change)
@@ -75,11 +75,11 @@ def flaw_of_change(current: Configuration, change: ChangeMembers) -> str | None:
     if both:
         return f"{', '.join(sorted(both))} cannot both vote and learn"
     everyone = current.members | change.voters | change.learners
-    return flaw(Configuration(tuple(sorted(everyone))))  # the most that is in force at one time
+    return flaw(Configuration(tuple(sorted(everyone))))  # the largest membership at any step of the change
 
 
 def _flaw_of_witnesses(current: Configuration, change: ChangeMembers) -> str | None:
-    """A witness is one for as long as it is a member: its log has holes where data should be."""
+    """Return why a change misuses witnesses, or None. A witness stays one while it is a member: it lacks the data."""
     had_data = change.witnesses & (current.members - frozenset(current.witnesses))
     if had_data:
         return f"{', '.join(sorted(had_data))} cannot become a witness: it holds data; remove it first"

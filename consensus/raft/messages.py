@@ -1,8 +1,8 @@
 """The messages of Raft, and the limits that received messages must meet.
 
 Messages are MessagePack arrays that begin with their name and version. Fields are only ever appended, with defaults,
-and unknown ones at the end are ignored; what could not be read that way would be a new message beside the old one.
-Every message carries the sender's term first, save `PreVote`, which carries the one that it would like to begin.
+and a receiver ignores unknown trailing fields. Any other change needs a new message beside the old one. The first field
+is the sender's term, except in `PreVote` and a granted `PreVoteReply`, where it is the proposed term.
 """
 
 import enum
@@ -46,7 +46,7 @@ __all__ = (
 
 # No correct node exceeds these limits. Decoding refuses a message that does.
 NUMBER_MAX: Final = 2**53  # of terms and indexes: exact in every language's numbers
-TERM_LEAP_MAX: Final = 2**24  # that a term may be ahead of ours: a lie must not leave a group without terms
+TERM_LEAP_MAX: Final = 2**24  # how far a term may be ahead of ours, so that a forged message cannot use up all terms
 ENTRIES_MAX: Final = 65_536  # in one message
 CHUNK_BYTES_MAX: Final = 4_194_304
 _DIGEST_BYTES: Final = 32
@@ -56,13 +56,13 @@ _LEASE_MAX_S: Final = 3600.0
 class EntryKind(enum.IntEnum):
     """What an entry is for."""
 
-    COMMAND = 0  # of the state machine
-    EMPTY = 1  # a leader's first: it commits what earlier terms left behind, and its data names the leadership
+    COMMAND = 0  # `data` is a command of the state machine
+    EMPTY = 1  # a leader's first entry: it commits the entries of earlier terms, and its data identifies the leadership
     CONFIGURATION = 2  # `data` is an encoded Configuration
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """One place in the log. Index and term together name it: two logs that hold it agree on all before it."""
+    """One log entry. Index and term identify it: two logs that hold it agree on all entries before it."""
 
     index: LogIndex
     term: Term
@@ -71,13 +71,13 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True):
-    """What a snapshot is of, and how to know its bytes."""
+    """The metadata of a snapshot: what it covers, and the size and digest of its bytes."""
 
     index: LogIndex  # the last entry that it replaces
     term: Term  # of that entry
-    configuration: Configuration = Configuration()  # in force there
+    configuration: Configuration = Configuration()  # in force at that entry
     size: int = 0  # bytes
-    digest: bytes = b""  # BLAKE3 of all of them
+    digest: bytes = b""  # BLAKE3 of all bytes
     lineage: Lineage = ()  # of the entries that it replaces
 
 
@@ -97,11 +97,11 @@ class RequestVote(_RaftMessage, frozen=True):
     term: Term
     last_index: LogIndex
     last_term: Term
-    transfer: bool = False  # the leader asked me to: do not refuse because you heard it a moment ago. Section 4.2.3.
+    transfer: bool = False  # part of a leadership transfer: vote even if the leader was just heard. Section 4.2.3.
 
 
 class RequestVoteReply(_RaftMessage, frozen=True):
-    """Whether the voter voted for us, in that term and for good."""
+    """Whether the voter has voted for the candidate. The vote is final for that term."""
 
     term: Term
     granted: bool
@@ -110,15 +110,15 @@ class RequestVoteReply(_RaftMessage, frozen=True):
 class PreVote(_RaftMessage, frozen=True):
     """Asks whether the receiver would vote for the sender. It changes no term. Dissertation section 9.6."""
 
-    term: Term  # that I would begin: one above mine
+    term: Term  # the proposed term: one above the sender's
     last_index: LogIndex
     last_term: Term
 
 
 class PreVoteReply(_RaftMessage, frozen=True):
-    """Whether the voter would; a majority of such voters is worth a campaign."""
+    """Whether the voter would vote for the candidate. A majority of grants starts a campaign."""
 
-    term: Term  # granted: the one asked for; refused: the voter's own
+    term: Term  # if granted, the proposed term; if refused, the voter's own term
     granted: bool
 
 
@@ -133,29 +133,29 @@ class AppendEntries(_RaftMessage, frozen=True):
 
 
 class AppendEntriesReply(_RaftMessage, frozen=True):
-    """How far the follower's log, as it is on its disk, agrees with the leader's; or where to look for that."""
+    """The index up to which the follower's log on disk matches the leader's, or a rejection with a hint."""
 
     term: Term
-    match_index: LogIndex  # of an acceptance
+    match_index: LogIndex  # if accepted: the last matching index
     rejected: bool = False
-    prev_index: LogIndex = LogIndex(0)  # of a rejection: what did not match
-    hint_index: LogIndex = LogIndex(0)  # of a rejection: nothing above it can match
-    hint_term: Term = Term(0)  # the follower's term there
+    prev_index: LogIndex = LogIndex(0)  # if rejected: the index that did not match
+    hint_index: LogIndex = LogIndex(0)  # if rejected: no later entry can match
+    hint_term: Term = Term(0)  # the follower's term at `hint_index`
     priority: int = 0
 
 
 class Heartbeat(_RaftMessage, frozen=True):
-    """I lead. Its answers confirm reads and extend the lease. Dissertation section 6.4."""
+    """A leader's heartbeat. The replies confirm reads and extend the lease. Dissertation section 6.4."""
 
     term: Term
     commit_index: LogIndex  # no higher than what this follower is known to hold
-    round: int  # rises with each broadcast of one leader, echoed in the answer
+    round: int  # rises with each broadcast of one leader; the reply echoes it
     rank: int = -1  # the receiver's turn to campaign if the leader falls silent; -1 for a non-voter
     lease_s: float = 0.0  # elect no other leader for this long after hearing this
 
 
 class HeartbeatReply(_RaftMessage, frozen=True):
-    """A follower's answer to a heartbeat: it is alive, and knows no later leader."""
+    """A follower's reply to a heartbeat: it is alive, and knows no later leader."""
 
     term: Term
     round: int
@@ -163,7 +163,7 @@ class HeartbeatReply(_RaftMessage, frozen=True):
 
 
 class InstallSnapshot(_RaftMessage, frozen=True):
-    """A piece of a snapshot; without data an offer, to learn where to begin. Dissertation section 5.3."""
+    """A chunk of a snapshot. Without data it is an offer, which asks where to begin. Dissertation section 5.3."""
 
     term: Term
     snapshot: Snapshot
@@ -172,14 +172,14 @@ class InstallSnapshot(_RaftMessage, frozen=True):
 
 
 class SnapshotState(enum.IntEnum):
-    """How a follower does with a snapshot."""
+    """A follower's response to a snapshot transfer."""
 
-    WANTED = 0  # go on at `offset`
-    REFUSED = 1  # the bytes were not what their digest says, or we are no member in it
+    WANTED = 0  # continue at `offset`
+    REFUSED = 1  # the bytes do not match their digest, or the snapshot does not fit this member
 
 
 class InstallSnapshotReply(_RaftMessage, frozen=True):
-    """Where to go on. A snapshot that is installed is answered with an `AppendEntriesReply`."""
+    """The offset at which to continue. An installed snapshot is acknowledged with an `AppendEntriesReply`."""
 
     term: Term
     index: LogIndex  # of the snapshot
@@ -188,7 +188,7 @@ class InstallSnapshotReply(_RaftMessage, frozen=True):
 
 
 class TimeoutNow(_RaftMessage, frozen=True):
-    """Campaign at once: I hand over to you. Dissertation section 3.10."""
+    """Tells the target of a leadership transfer to campaign at once. Dissertation section 3.10."""
 
     term: Term
 
@@ -197,12 +197,12 @@ class ReadIndex(_RaftMessage, frozen=True):
     """A follower's request for the index from which it may read. Dissertation section 6.4.1."""
 
     term: Term
-    context: int  # echoed
-    lease: bool = False  # a lease will do
+    context: int  # an id that the reply echoes
+    lease: bool = False  # the leader may use its lease instead of a heartbeat round
 
 
 class ReadIndexReply(_RaftMessage, frozen=True):
-    """Everything answered before the question is applied once this index is."""
+    """The read index. Once it is applied, the state has every write that was acknowledged before the request."""
 
     term: Term
     context: int
@@ -230,15 +230,15 @@ _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
 def encode(message: Message) -> bytes:
-    """The bytes of a message."""
+    """Encode a message for the wire."""
     return _encoder.encode(message)
 
 
 def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> Message:
-    """The message in these bytes, in bounds.
+    """Decode and validate a message.
 
     Raises:
-        RemoteProtocolError: They hold none, or an absurd one.
+        RemoteProtocolError: The bytes are not a message, or the message is invalid.
     """
     try:
         message = _decoder.decode(data)

@@ -1,11 +1,11 @@
-"""A leader's record of one follower's progress, and its flow control.
+"""A leader's record of one follower's progress, and its flow control. The states are those of etcd's Raft.
 
-- PROBE: we do not know where its log agrees with ours. One append at a time, until one is accepted.
-- REPLICATE: we do. Appends follow each other without waiting, up to a window of messages and bytes.
-- SNAPSHOT: what it needs is compacted away. No appends until it has a snapshot.
+- PROBE: the leader does not know where the logs match. It sends one append at a time, until one is accepted.
+- REPLICATE: the match is known. Appends are pipelined, up to a window of messages and bytes.
+- SNAPSHOT: the entries that the follower needs are compacted. It gets no appends until it has installed a snapshot.
 
-In REPLICATE `next_index` runs ahead of what was answered, so a lost append shows as a rejection of the one after it,
-and leads back to PROBE at what is known for certain.
+In REPLICATE, `next_index` runs ahead of the acknowledgements. A lost append therefore shows as a rejection of the next
+one, which returns the follower to PROBE.
 """
 
 import collections
@@ -20,26 +20,26 @@ __all__ = ("Progress",)
 
 
 class Progress:
-    """One follower.
+    """The replication state of one follower.
 
     Attributes:
-        match_index: It holds our log up to here on its disk.
-        next_index: What to send next.
-        commit_sent: The commit index it was last told.
-        is_paused: In PROBE: an append is out, and no other leaves until an answer comes, or that of a heartbeat which
-            left after it.
-        paused_in: The heartbeat round that was the last then.
-        is_needed: Its entries are not deferred.
-        sent_at: When entries last left for it.
-        due_at: When deferred entries or a deferred commit notice must leave; infinity if nothing is deferred.
-        heard_at: When anything came from it.
-        round: The last of our heartbeat rounds that it answered.
-        priority: Its own, once it told us.
-        is_lost: Its connection ended, and nothing came from it since.
-        is_witness: It holds no data, and gets none.
-        is_leaving: No member any more: it only gets the log up to the configuration that says so.
-        transfer: In SNAPSHOT: how far that is.
-        retry_at: Not before this another snapshot is offered.
+        match_index: The follower has the leader's log on disk up to this index.
+        next_index: The index of the next entry to send.
+        commit_sent: The commit index in the last append.
+        is_paused: In PROBE: an append is in flight. No other is sent until the follower replies to it, or to a later
+            heartbeat.
+        paused_in: The latest heartbeat round when that append was sent.
+        is_needed: Whether entries are sent to the follower at once, and not deferred.
+        sent_at: When entries were last sent.
+        due_at: When deferred entries or a deferred commit notice must be sent; infinity if nothing is deferred.
+        heard_at: When the follower's last reply arrived.
+        round: The last heartbeat round to which the follower replied.
+        priority: The follower's election priority, from its replies.
+        is_lost: Whether its connection has ended, and no reply has arrived since.
+        is_witness: Whether the follower is a witness, which gets no data.
+        is_leaving: Whether the follower was removed. It gets the log only until that configuration is committed.
+        transfer: In SNAPSHOT: the state of the snapshot transfer.
+        retry_at: The earliest time at which another snapshot is offered.
     """
 
     __slots__ = (
@@ -90,13 +90,13 @@ class Progress:
         return len(self._inflight)
 
     def is_full(self, settings: RaftSettings) -> bool:
-        """Whether the window has no room. An append larger than the window goes when it is empty."""
+        """Return whether the in-flight window is full. An empty window admits an append of any size."""
         return (
             len(self._inflight) >= settings.inflight_messages_max or self._inflight_bytes >= settings.inflight_bytes_max
         )
 
     def on_sent(self, last_index: LogIndex, size: int) -> None:
-        """An append with entries up to `last_index` went out."""
+        """Record that an append with entries up to `last_index` was sent."""
         if self.state is ProgressState.PROBE:
             self.is_paused = True
         else:
@@ -105,7 +105,7 @@ class Progress:
             self._inflight_bytes += size
 
     def on_accepted(self, match_index: LogIndex) -> bool:
-        """It holds our log up to there. Returns whether that is news."""
+        """Record that the follower holds the log up to `match_index`. Return whether its match index has advanced."""
         while self._inflight and self._inflight[0][0] <= match_index:
             self._inflight_bytes -= self._inflight.popleft()[1]
         is_news = match_index > self.match_index
@@ -116,20 +116,20 @@ class Progress:
         return is_news
 
     def is_stale_rejection(self, prev_index: LogIndex) -> bool:
-        """Whether a rejection speaks of an append that we gave up since."""
+        """Return whether a rejection refers to an append that is obsolete by now."""
         if self.state is ProgressState.PROBE:
             return prev_index != self.next_index - 1
         return prev_index <= self.match_index
 
     def on_rejected(self, next_index: LogIndex) -> None:
-        """The append that was out does not fit; the next may, at `next_index`."""
+        """Record a rejected append, and probe again at `next_index`."""
         if self.state is ProgressState.PROBE:
-            # Rejecting what it had accepted, it lost entries. We count it for what it has now.
+            # If the follower rejects what it had accepted, it has lost entries. Count only what it has now.
             self.match_index = LogIndex(min(self.match_index, next_index - 1))
         self.become_probe(next_index)
 
     def become_probe(self, next_index: LogIndex = LogIndex(0)) -> None:  # noqa: B008 - a number
-        """Find anew where the logs agree: at `next_index`, if that is after what is known, else right there."""
+        """Enter PROBE at `next_index`, or right after `match_index` if that is later."""
         self._become(ProgressState.PROBE)
         self.next_index = max(LogIndex(self.match_index + 1), next_index)
 

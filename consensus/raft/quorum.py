@@ -1,7 +1,7 @@
 """Quorum calculations, for one set of voters and for the two sets of a joint configuration.
 
-One function answers three questions of a leader: up to which index is the log on a majority, since when was a majority
-heard, and which round of heartbeats did a majority answer. Each is the greatest value that a majority reaches.
+`agreed` gives a leader three values: the index that a majority holds, the time since which a majority was heard, and
+the heartbeat round that a majority has confirmed. Each is the greatest value that a majority reaches.
 """
 
 import enum
@@ -17,7 +17,7 @@ Number = TypeVar("Number", bound=float)
 
 
 class VoteResult(enum.Enum):
-    """How an election stands."""
+    """The state of an election."""
 
     PENDING = "pending"
     WON = "won"
@@ -25,11 +25,11 @@ class VoteResult(enum.Enum):
 
 
 def agreed(configuration: Configuration, value: Callable[[NodeId], Number]) -> Number:
-    """The greatest value that a majority of each half reaches.
+    """Return the greatest value that a majority reaches; in a joint configuration, a majority of both sets.
 
     Args:
-        configuration: With voters; learners are not asked.
-        value: What one voter reached.
+        configuration: It must have voters. Learners do not count.
+        value: Returns the value that one voter has reached.
 
     See dissertation section 3.5 (commitment), and section 4.3 for joint configurations.
     """
@@ -41,8 +41,8 @@ def vote_result(configuration: Configuration, votes: Mapping[NodeId, bool]) -> V
     """Decide an election from the votes so far.
 
     Args:
-        configuration: With voters; votes of others do not count.
-        votes: Answers received; missing keys are still awaited.
+        configuration: It must have voters. Votes of other nodes do not count.
+        votes: The votes received; a missing voter has not replied yet.
 
     See dissertation section 3.4, and section 4.3 for joint configurations.
     """

@@ -108,14 +108,14 @@ class Raft:
     """One member of a group. The module docstring lists the driver's duties.
 
     Args:
-        me: Our node id, the one that configurations name.
-        durable: What our disk holds.
+        me: Our node id, as configurations name it.
+        durable: The state on our disk.
         settings: Timers and limits.
-        chance: Where election timeouts are drawn from.
+        chance: The random number generator for election timeouts.
         now: Monotonic seconds.
 
     Attributes:
-        new_stamp: Returns the data of a leader's first entry; see `lineage`.
+        new_stamp: Returns the data of a leader's first entry; see `fdn.consensus.raft.lineage`.
     """
 
     def __init__(self, me: NodeId, durable: Durable, settings: RaftSettings, chance: random.Random, now: float) -> None:
@@ -127,13 +127,14 @@ class Raft:
         self._forwarded = ForwardedReads(settings.election_timeout_s, chance)
         self._follower = Follower(self._state)
         self._votes: dict[NodeId, bool] = {}
-        self._unreachable: set[NodeId] = set()  # lost, and not heard since
-        self._lost_leader: tuple[NodeId | None, Term] = (None, Term(0))  # whose connection ended last, and its term
-        self._premature: dict[NodeId, PreVote] = {}  # refused because we heard a leader, and have heard it since
-        # We may have promised a leader just before we stopped; none was ever heard in term 0.
+        self._unreachable: set[NodeId] = set()  # peers whose connection ended, with no message since
+        # the last leader that disconnected, and its term
+        self._lost_leader: tuple[NodeId | None, Term] = (None, Term(0))
+        self._premature: dict[NodeId, PreVote] = {}  # PreVotes refused since the leader's last message
+        # We may have granted a lease just before we stopped. Term 0 never had a leader.
         self._promised_until = now + settings.lease_s if durable.term else now
         self._handed_over: tuple[int, NodeId] | None = None
-        self._acknowledged: dict[NodeId, tuple[Term, LogIndex]] = {}  # when our last leadership ended
+        self._acknowledged: dict[NodeId, tuple[Term, LogIndex]] = {}  # as of the end of our last leadership
         self._elections = 0
         self._ignored = 0
         self.new_stamp: Callable[[], bytes] = bytes
@@ -141,7 +142,7 @@ class Raft:
     # -- what the driver calls
 
     def handle(self, item: Input, now: float) -> list[Effect]:
-        """Take one input; returns what is to be done, in order."""
+        """Handle one input. Return the effects that the driver must carry out, in order."""
         state = self._state
         state.now = now
         if state.role is RaftRole.STOPPED:
@@ -185,7 +186,7 @@ class Raft:
             case SnapshotFailed():
                 state.on_snapshot_failed(item.index)
             case ClockJumped():
-                # What we promised may last longer than we think, and what we were promised less long.
+                # A lease that we granted may last longer than we think, and our own lease may end earlier.
                 self._promised_until = max(self._promised_until, now + state.settings.lease_s)
                 if self._leadership is not None:
                     self._leadership.void_lease()
@@ -197,15 +198,15 @@ class Raft:
         return state.flush()
 
     def campaign_at(self, now: float) -> None:
-        """Ask for votes at the next tick, as the founder of a group does: there is no leader to wait for."""
+        """Start an election at the next tick. The bootstrapper of a group does so, as it has no leader to wait for."""
         self._timer.deadline = now
 
     def bear_silence(self, extra_s: float) -> None:
-        """Wait so much longer for a silent leader, majority or disk. Votes and leases do not change."""
+        """Add `extra_s` to the timeouts for a silent leader, majority or disk. Votes and leases do not change."""
         self._state.patience_s = extra_s
 
     def next_deadline(self) -> float | None:
-        """When `Tick` is due; None while nothing is."""
+        """Return when `Tick` is due, or None if no timer is running."""
         state = self._state
         if state.role is RaftRole.STOPPED:
             return None
@@ -238,7 +239,7 @@ class Raft:
 
     @property
     def role(self) -> RaftRole:
-        """As in `status`, which costs much more; so are the next two."""
+        """The current role. Like `leader` and `configuration`, it is much cheaper than `status`."""
         return self._state.role
 
     @property
@@ -270,7 +271,7 @@ class Raft:
         return self._state.disk_silent_since
 
     def acknowledged(self) -> dict[NodeId, tuple[Term, LogIndex]]:
-        """For each member, the last committed entry that it acknowledged during our latest leadership."""
+        """Return, for each member, the last committed entry that it acknowledged during our latest leadership."""
         return self._acknowledged if self._leadership is None else self._leadership.acknowledged()
 
     def status(self) -> RaftStatus:
@@ -338,7 +339,7 @@ class Raft:
             self._lost_leader = (item.peer, state.term)
             self._become_follower(state.term, None, Cause.CONNECTION_LOST, item.peer, item.detail)
             premature, self._premature = self._premature, {}
-            for node, question in premature.items():  # they noticed first, and need not ask again
+            for node, question in premature.items():  # these nodes noticed the loss first, and need not retry
                 self._on_pre_vote(node, question)
         elif state.role is RaftRole.CANDIDATE:
             self._conclude()
@@ -357,7 +358,7 @@ class Raft:
                 state.refuse(request, Refusal.NO_ANSWER, f"from {state.leader}; read again")
 
     def _settle(self) -> None:
-        """What follows from an input, whichever it was."""
+        """Finish an input: let the leadership commit, send or resign; as a follower, forward the waiting reads."""
         state = self._state
         if self._leadership is not None:
             self._leadership.settle()
@@ -388,7 +389,7 @@ class Raft:
                 self._on_vote(sender, True)
             return
         if isinstance(message, RequestVote) and not message.transfer and self._is_loyal(sender):
-            self._ignored += 1  # a leader is there; its next append tells the candidate
+            self._ignored += 1  # we have a leader, whose next append will reach the candidate
             return
         if message.term < state.term:
             self._on_stale(sender, message)
@@ -401,7 +402,7 @@ class Raft:
             self._ignored += 1
 
     def _dispatch(self, sender: NodeId, message: Message) -> bool:
-        """A message of our term. Returns whether it meant anything to us."""
+        """Handle a message of the current term. Return False if it was ignored."""
         state = self._state
         if isinstance(message, _TO_LEADER):
             return self._leadership is not None and self._leadership.on_message(sender, message)
@@ -431,7 +432,10 @@ class Raft:
         return True
 
     def _on_stale(self, sender: NodeId, message: Message) -> None:
-        """A message of an earlier term. Its sender must learn of ours: a leader steps down, a candidate catches up."""
+        """Handle a message of an earlier term.
+
+        Our term in the reply makes a leader step down, or a candidate catch up.
+        """
         state = self._state
         match message:
             case AppendEntries() | Heartbeat() | InstallSnapshot():
@@ -449,7 +453,7 @@ class Raft:
         """Return whether this node refuses to elect another: it leads, hears a leader, or has promised a lease."""
         state = self._state
         if requester == state.leader:
-            return False  # it started anew
+            return False  # the leader has restarted
         if state.role is RaftRole.LEADER or state.now < self._promised_until:
             return True
         return state.leader is not None and self._timer.is_fresh(state.now)
@@ -471,7 +475,7 @@ class Raft:
         state.send(sender, PreVoteReply(message.term if granted else state.term, granted))
 
     def _could_vote(self, candidate: NodeId, term: Term) -> bool:
-        """Whether our vote of that term is free, or the candidate's already."""
+        """Return whether our vote in `term` is still free, or already given to `candidate`."""
         state = self._state
         if term != state.term:
             return term > state.term
@@ -519,16 +523,16 @@ class Raft:
         state = self._state
         self._elections += 1
         state.stamp = self.new_stamp()
-        state.durability.drop_candidacy()  # of an earlier one that the disk kept back
+        state.durability.drop_candidacy()  # requests of an earlier campaign may still wait for the disk
         state.set_term(Term(state.term + 1), state.me)
-        self._votes = {}  # our own counts when it is on the disk
+        self._votes = {}  # our own vote counts once it is on disk
         self._timer.restart(state.now)
         self._become(RaftRole.CANDIDATE, cause, by)
         transfer = cause is Cause.TRANSFER
         question = RequestVote(state.term, state.log.last_index, state.log.last_term, transfer)
         for node in self._other_voters():
-            # It leaves when our vote is on the disk, and with it all that our log holds now: a vote that is given for
-            # an entry must not outlive the entry.
+            # The request is sent once our vote is on disk, and with it our whole current log. Otherwise a vote that was
+            # granted because of an entry could outlive that entry.
             state.send(node, question)
 
     def _other_voters(self) -> list[NodeId]:
@@ -540,7 +544,7 @@ class Raft:
         self._conclude()
 
     def _conclude(self) -> None:
-        """Draw the conclusion from the votes so far."""
+        """Count the votes so far, and move on if the PreVote or the election is decided."""
         state = self._state
         result = vote_result(state.configuration, self._votes)
         if result is VoteResult.WON:
@@ -549,7 +553,7 @@ class Raft:
             elif state.now >= self._timer.gives_way_until:
                 self._campaign(Cause.PRE_VOTE_WON)
         elif state.role is RaftRole.CANDIDATE:
-            # Those whose connection is lost will hardly answer: if it cannot be won without them, do not wait for T.
+            # Disconnected voters are unlikely to reply. If we cannot win without them, do not wait for the timeout.
             silent = {node: False for node in self._unreachable if node not in self._votes}
             if vote_result(state.configuration, {**self._votes, **silent}) is VoteResult.LOST:
                 self._timer.on_split(state.now, state.now - state.history[-1].at)
@@ -563,7 +567,7 @@ class Raft:
     # -- roles
 
     def _become(self, role: RaftRole, cause: Cause, by: NodeId | None = None, detail: str = "") -> None:
-        """A candidate of some kind, or a leader."""
+        """Become a pre-candidate, a candidate or the leader."""
         state = self._state
         state.role = role
         self._set_leader(state.me if role is RaftRole.LEADER else None)
@@ -612,7 +616,7 @@ class Raft:
             state.answer(RequestResult(request, outcome, leader=leader))
 
     def _stop(self, cause: Cause, detail: str, by: NodeId | None = None) -> None:
-        """Take part in nothing any more. What waits for the disk never leaves."""
+        """Stop taking part for good. Messages that wait for the disk are never sent."""
         state = self._state
         state.role = RaftRole.STOPPED
         self._end_leadership()
@@ -633,9 +637,10 @@ class Raft:
             self._state.refuse(request, Refusal.STOPPED, f"{why.cause.value}: {why.detail}")
 
     def _on_leader(self, sender: NodeId, message: AppendEntries | Heartbeat | InstallSnapshot) -> bool:
+        """Handle a leader's message of the current term. Return False if it was ignored."""
         state = self._state
         if state.role is RaftRole.LEADER or state.leader not in (None, sender):
-            return False  # two leaders in one term: not by this protocol
+            return False  # Raft never has two leaders in one term
         if state.now >= self._timer.leftovers_until or (sender, state.term) != self._lost_leader:
             if state.role is not RaftRole.FOLLOWER or state.leader is None:
                 self._become_follower(state.term, sender, Cause.LEADER_HEARD, sender)

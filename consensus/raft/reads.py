@@ -1,17 +1,18 @@
 """Linearizable reads without a log entry: ReadIndex and leases. Dissertation section 6.4.
 
-A leader may have been replaced without knowing it. So before it answers a read it makes sure that it led after the read
-arrived: it notes its commit index, sends a round of heartbeats, and when a majority has answered that round or a later
-one, the noted index is no older than anything that was answered before the read. Reads share rounds: those that come
-while one is out wait for the next. A leader that has committed nothing in its own term does not know yet how far
-earlier ones committed; its reads wait for its first entry.
+A leader may have been replaced without knowing it. So before it serves a read, it confirms that it still led after the
+read arrived. It notes its commit index, and sends a round of heartbeats. Once a majority has replied to that round or a
+later one, the noted index covers every write that was acknowledged before the read. Reads share rounds: a read that
+arrives while a round is in flight waits for the next. A leader that has committed nothing in its own term does not know
+the commit index yet, so its reads wait for its first commit.
 
-With leases (section 6.4.1) the rounds do double duty. Voters promise with each heartbeat to elect no other leader for
-`lease_s`, so from the start of an answered round a majority is bound for that long, less what clocks may drift. It
-delays the next election even where a closed connection announces it, so it is asked for only while lease reads occur. A
-round without a lease voids all earlier ones, because its responders may have missed them.
+With leases (section 6.4.1), each heartbeat also makes the voters promise to elect no other leader for `lease_s`. From
+the start of a confirmed round, a majority is bound for that long, less the allowed clock drift. A lease delays the next
+election even after a closed connection, so the leader requests leases only while lease reads occur. A round without a
+lease voids all earlier leases, because the voters that reply to it may have missed those rounds.
 
-A follower asks the leader for an index, one question at a time for all reads that came before it was sent.
+A follower requests the read index from the leader. It has one `ReadIndex` in flight at a time, which serves all reads
+that arrived before it was sent.
 """
 
 import collections
@@ -27,17 +28,17 @@ __all__ = ("ForwardedReads", "LeaderReads", "PendingRead", "Rounds")
 
 @dataclass(frozen=True, slots=True)
 class PendingRead:
-    """A waiting read: a request of this node, or a follower's question."""
+    """A read that waits at the leader: a local request, or the `ReadIndex` of the follower `origin`."""
 
-    number: int  # of the request, or the question's context
+    number: int  # the local request's number, or the context of the `ReadIndex`
     origin: NodeId | None = None
 
 
 class Rounds:
-    """Heartbeat rounds of one leader, and when each began.
+    """The heartbeat rounds of one leader, and when each began.
 
     Attributes:
-        newest: The number of the last one begun; 0 before the first.
+        newest: The number of the latest round; 0 before the first.
     """
 
     def __init__(self) -> None:
@@ -51,16 +52,16 @@ class Rounds:
         return self.newest
 
     def forget_before(self, agreed: int) -> None:
-        """A majority answered `agreed`: when earlier ones began is of no use."""
+        """Drop the start times of the rounds before `agreed`, which a majority has confirmed."""
         while self._begun and self._begun[0][0] < agreed:
             self._begun.popleft()
 
     def void(self) -> None:
-        """No round begun so far counts for a lease."""
+        """Void the leases of all rounds so far."""
         self._void_upto = self.newest
 
     def lease_until(self, agreed: int, settings: RaftSettings) -> float:
-        """Return until when no other leader can be elected, if a majority answered the round `agreed`."""
+        """Return until when no other leader can be elected, given that a majority has confirmed the round `agreed`."""
         if agreed <= self._void_upto or not settings.lease_s:
             return -math.inf
         begun = next((at for number, at in self._begun if number == agreed), -math.inf)
@@ -68,7 +69,7 @@ class Rounds:
 
 
 class LeaderReads:
-    """Reads at the leader: first they wait for a round, then for its answers."""
+    """Reads at the leader. Each waits for a heartbeat round to begin, and then for a majority's replies to it."""
 
     def __init__(self) -> None:
         self._waiting: list[PendingRead] = []
@@ -88,13 +89,13 @@ class LeaderReads:
         self._count += 1
 
     def on_round(self, number: int, commit_index: LogIndex) -> None:
-        """A round begins. Those that waited for one are served when it is answered."""
+        """Attach the waiting reads to a new round, with `commit_index` as their read index."""
         if self._waiting:
             self._asked.append((number, commit_index, self._waiting))
             self._waiting = []
 
     def on_agreed(self, agreed: int) -> list[tuple[LogIndex, PendingRead]]:
-        """Record that a majority answered this round. Return the reads that may proceed, with their index."""
+        """Record that a majority has confirmed a round. Return the reads that may proceed, with their index."""
         ready: list[tuple[LogIndex, PendingRead]] = []
         while self._asked and self._asked[0][0] <= agreed:
             _, index, reads = self._asked.popleft()
@@ -111,19 +112,19 @@ class LeaderReads:
 
 
 class ForwardedReads:
-    """Reads at a follower.
+    """Reads at a follower, which wait for the leader's read index.
 
     Attributes:
-        deadline: When the question that is out has been out for too long.
+        deadline: When the `ReadIndex` in flight times out.
     """
 
     def __init__(self, timeout_s: float, chance: random.Random) -> None:
         self._timeout_s = timeout_s
-        # Not from 0: an answer to a question from before a restart must not pass for one to a question after it.
+        # Start at random, so that a reply from before a restart matches no request after it.
         self._context = chance.getrandbits(48)
         self._asked: list[int] = []
         self._waiting: list[int] = []
-        self._lease = True  # whether a lease will do for all that wait
+        self._lease = True  # whether all waiting reads accept a lease
         self.deadline = math.inf
 
     def __len__(self) -> int:
@@ -134,7 +135,7 @@ class ForwardedReads:
         self._lease = self._lease and lease
 
     def ask(self, now: float) -> tuple[int, bool] | None:
-        """The question to send, as its context and whether a lease will do; None if one is out or no read waits."""
+        """Return the `context` and `lease` of the next `ReadIndex`; None if one is in flight, or no read waits."""
         if self._asked or not self._waiting:
             return None
         self._asked, self._waiting = self._waiting, []
@@ -144,7 +145,7 @@ class ForwardedReads:
         return self._context, lease
 
     def on_answer(self, context: int) -> list[int]:
-        """The requests that this answers."""
+        """Return the requests that the `ReadIndexReply` with this context serves; none if the reply is stale."""
         if context != self._context:
             return []
         self.deadline = math.inf
@@ -152,9 +153,9 @@ class ForwardedReads:
         return requests
 
     def take_all(self) -> list[int]:
-        """Remove and return all reads, because the leader is lost or does not answer."""
+        """Remove and return all reads, because the leader is lost or does not reply."""
         requests = self._asked + self._waiting
         self._asked, self._waiting, self._lease = [], [], True
-        self._context += 1  # a late answer then matches no question
+        self._context += 1  # a late reply then matches no request
         self.deadline = math.inf
         return requests

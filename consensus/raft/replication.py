@@ -1,17 +1,18 @@
-"""Log replication at the leader: what each follower is sent, and how its answers are handled.
+"""Log replication at the leader: what each follower is sent, and how its replies are handled.
 
-Nothing here decides what is committed. See `progress` for the three ways of sending, dissertation sections 3.5, 5.3 and
-10.2 for why.
+Nothing here decides what is committed. `fdn.consensus.raft.progress` describes a follower's three states; see also
+dissertation sections 3.5, 5.3 and 10.2.
 
-A commit needs only a majority. During a streak of quick commits, a follower that the latest one did not need gets one
-append every `defer_s`, with all entries since. Each such append is a race that the follower can win, so the fastest
-followers stay the needed ones. To the protocol a deferred append is a slow network.
+A commit needs only a majority. During a streak of quick commits, appends to a follower outside the latest majority are
+*deferred*: it gets one append every `defer_s`, with all new entries. With each such append the follower can still be
+among the first to reply, so the fastest followers stay in the majority. To the protocol, a deferred append looks like a
+slow network.
 
-A witness gets no entries. While enough voters with data answer, nothing is sent to it but heartbeats, so what is
-committed is on a majority's worth of disks that hold data, and survives half of them. When they are too few, it is
-asked to attest to what needs no more than its acknowledgement to be committed: to install a snapshot without data at
-that index. From then on it refuses its vote to a candidate that holds less, as any voter does. To the rest of the
-protocol it is a voter like others that is very slow most of the time, so nothing else needs a proof.
+A witness gets no entries. While the responsive voters with data are a majority, it gets only heartbeats. Every
+committed entry is then on a majority of disks with data, and survives the loss of half of those voters. When too few
+respond, the leader asks the witness to *attest* the index that lacks only its acknowledgement: the witness installs an
+empty snapshot at that index. From then on it refuses its vote to a candidate with a shorter log, as any voter does. To
+the rest of the protocol it is an ordinary voter that is usually very slow, so Raft's proof still applies.
 """
 
 import math
@@ -40,7 +41,7 @@ __all__ = ("Replication",)
 _NO_DATA: Final = blake3.blake3().digest()
 _REPLICATE: Final = ProgressState.REPLICATE
 _DEFERRED_ENTRIES_MAX: Final = 32  # a batch of this size is worth a message
-_PAUSE_DEFERS: Final = 10  # times `defer_s` without a commit, which ends a streak
+_PAUSE_DEFERS: Final = 10  # a gap of this many times `defer_s` between commits ends a streak
 
 
 class Replication:
@@ -57,7 +58,7 @@ class Replication:
         self.due_at = math.inf
         self._committed_at = -math.inf
         self._streak = 0  # recent commits within `defer_s` of the previous one, less the slower ones
-        self._round = 0  # the last that was broadcast
+        self._round = 0  # the latest heartbeat round
         self.configure()
         for node in unreachable & self.followers.keys():
             self.followers[node].is_lost = True
@@ -75,14 +76,14 @@ class Replication:
         self.followers = dict(sorted(self.followers.items()))
 
     def let_go(self) -> None:
-        """Those that are no members: the configuration that says so is committed."""
+        """Drop the removed members after a last append, because the configuration without them is committed."""
         for node in [node for node, progress in self.followers.items() if progress.is_leaving]:
             progress = self.followers.pop(node)
             if not progress.is_witness:
                 self._append(node, progress)
 
     def match_index(self, node: NodeId) -> LogIndex:
-        """What a voter holds on its disk: of ourselves, too, and then without waiting to be asked."""
+        """Return the index up to which a voter has the log on disk. For the leader, that is its own stable index."""
         if node == self._state.me:
             return self._state.durability.stable_index
         return self.followers[node].match_index
@@ -90,7 +91,7 @@ class Replication:
     # -- appends
 
     def pump(self) -> None:
-        """Send each follower what it lacks and has room for, unless that is deferred."""
+        """Send each follower the entries that it lacks and that fit its window, unless they are deferred."""
         self.due_at = math.inf
         for node, progress in self.followers.items():
             if progress.is_witness:
@@ -101,12 +102,12 @@ class Replication:
                 self._append(node, progress)
 
     def on_committed(self, index: LogIndex) -> None:
-        """Note which followers made the majority."""
+        """Update the streak of commits, and note which followers made the majority."""
         now, settings = self._state.now, self._state.settings
         gap_s = now - self._committed_at
         if gap_s < settings.defer_s:
             self._streak = min(self._streak + 1, 2 * settings.defer_after_commits)
-        else:  # a busy machine delays some commits, and needs the saving most
+        else:  # one slow commit does not end the streak: a busy machine delays some, and needs the saving most
             self._streak = max(0, self._streak - 1) if gap_s < _PAUSE_DEFERS * settings.defer_s else 0
         self._committed_at = now
         for progress in self.followers.values():
@@ -118,6 +119,7 @@ class Replication:
             self.followers[node].sent_at = -math.inf
 
     def _replicate(self, node: NodeId, progress: Progress) -> None:
+        """Fill a follower's window with appends, or defer them. A new commit index alone also causes an append."""
         state = self._state
         last_index, settings, now = state.log.last_index, state.settings, state.now
         if progress.next_index <= last_index:
@@ -137,7 +139,7 @@ class Replication:
             pass
 
     def _append(self, node: NodeId, progress: Progress) -> bool:
-        """Send one append, with entries if there are any to send; a snapshot's offer if they are gone."""
+        """Send one append, which may be empty. If the entries are compacted, start a snapshot and return False."""
         log, settings = self._state.log, self._state.settings
         prev_index = LogIndex(progress.next_index - 1)
         prev_term = log.term_at(prev_index)
@@ -159,16 +161,19 @@ class Replication:
         return True
 
     def _append_without_entries(self, node: NodeId, progress: Progress) -> None:
-        """Ask how far the follower is, with nothing that takes room in its window."""
+        """Send an empty append, which checks the follower's position and takes no space in its window."""
         prev_index = LogIndex(progress.next_index - 1)
         prev_term = self._state.log.term_at(prev_index)
         if prev_term is None:
-            progress.become_probe()  # compacted while its answers were lost: `pump` sees what it needs now
+            progress.become_probe()  # the log was compacted while replies were lost; `pump` decides what to send
         else:
             self._state.send(node, AppendEntries(self._state.term, prev_index, prev_term, self._state.commit_index))
 
     def _attest(self, node: NodeId, progress: Progress) -> None:
-        """Ask a witness to attest, if nothing can be committed without it. One question at a time."""
+        """Ask a witness to attest an index, if nothing can be committed without it.
+
+        One request is in flight at a time.
+        """
         state = self._state
         if progress.is_paused or progress.is_leaving or self._has_enough_data():
             return
@@ -181,7 +186,7 @@ class Replication:
             progress.is_paused, progress.paused_in = True, self._round
 
     def _has_enough_data(self) -> bool:
-        """Whether a majority can be had without the witness."""
+        """Return whether the responsive voters are a majority without the witness."""
         configuration = self._state.configuration
         return all(
             2 * sum(node not in configuration.witnesses and self._answers(node) for node in half) > len(half)
@@ -195,20 +200,20 @@ class Replication:
         return not progress.is_lost and self._state.now - progress.heard_at < self._state.settings.election_timeout_s
 
     def on_reply(self, node: NodeId, reply: AppendEntriesReply) -> bool:
-        """An answer to an append. Returns whether the follower holds more than was known."""
+        """Handle the reply to an append. Return whether the follower's match index has advanced."""
         progress = self.followers[node]
         progress.priority = reply.priority
         if reply.rejected:
             if progress.state is not ProgressState.SNAPSHOT and not progress.is_stale_rejection(reply.prev_index):
                 agreed_at, _ = self._state.log.hint(reply.hint_index, reply.hint_term)
-                # The hint may lie above what was rejected only in a forged or confused answer: never go forward.
+                # Only a forged or confused reply has a hint above the rejected index. Never move forward.
                 progress.on_rejected(LogIndex(min(agreed_at + 1, max(reply.prev_index, 1))))
             return False
         if reply.match_index > self._state.log.last_index:
             return False  # from before our restart; no correct follower holds more than we sent
         is_news = progress.on_accepted(reply.match_index)
         if progress.is_witness:
-            progress.become_probe()  # where it stands is known, and entries never follow
+            progress.become_probe()  # its position is known, and it never gets entries
         transfer = progress.transfer
         if transfer is not None and reply.match_index >= min(transfer.snapshot.index, self._state.log.base_index):
             progress.become_replicate()  # if we compacted further meanwhile, the next snapshot follows
@@ -219,12 +224,12 @@ class Replication:
     def broadcast_heartbeat(self, round_: int, rank: Callable[[NodeId], int], lease_s: float) -> None:
         self._round = round_
         for node, progress in self.followers.items():
-            # A follower takes the commit index on trust, so it must not reach past what we know it to hold.
+            # A follower does not verify this commit index, so it must not exceed the follower's match index.
             commit_index = min(self._state.commit_index, progress.match_index)
             self._state.send(node, Heartbeat(self._state.term, commit_index, round_, rank(node), lease_s))
 
     def on_heartbeat_reply(self, node: NodeId, round_: int, priority: int) -> None:
-        """The follower is there. If it is behind, an append or its answer may be lost: one is sent again."""
+        """Record a heartbeat reply. If the follower is behind, an append or its reply may be lost, so send another."""
         progress = self.followers[node]
         progress.round = max(progress.round, round_)
         progress.priority = priority
@@ -244,12 +249,12 @@ class Replication:
         return {node: rank for rank, (node, _) in enumerate(voters)}
 
     def on_connection_lost(self, node: NodeId) -> None:
-        """What was on the way is lost."""
+        """Treat the appends in flight to a follower as lost."""
         progress = self.followers[node]
         progress.is_lost = True
         match progress.state:
             case ProgressState.PROBE:
-                progress.is_paused = False  # and where to look is as good a guess as before
+                progress.is_paused = False  # probe again at the same index
             case ProgressState.REPLICATE:
                 progress.become_probe()
             case _:
@@ -262,7 +267,7 @@ class Replication:
         if self._state.now < progress.retry_at:
             return
         if node not in snapshot.configuration.members:
-            # It would refuse: as far as that snapshot tells, it is a stranger. A newer one knows it.
+            # The follower would refuse a snapshot that does not list it as a member. Take a newer one.
             if node in self._state.log.configuration_at(self._state.applied_index).members:
                 self._state.take_snapshot()
             return
@@ -270,6 +275,7 @@ class Replication:
         self._offer(node, progress)
 
     def _offer(self, node: NodeId, progress: Progress) -> None:
+        """Send an `InstallSnapshot` without data, to which the follower replies with the offset that it needs."""
         transfer = progress.transfer
         assert transfer is not None
         transfer.deadline = self._state.now + self._state.settings.snapshot_chunk_timeout_s
@@ -277,7 +283,7 @@ class Replication:
         self._state.send(node, InstallSnapshot(self._state.term, transfer.snapshot))
 
     def on_snapshot_reply(self, node: NodeId, reply: InstallSnapshotReply) -> None:
-        """Send the piece that the follower wants, or give up for a while."""
+        """Request the chunk that the follower wants from the driver, or back off if the follower has refused."""
         progress = self.followers[node]
         transfer = progress.transfer
         if transfer is None or reply.index != transfer.snapshot.index or reply.offset >= transfer.snapshot.size:
@@ -286,7 +292,7 @@ class Replication:
             self._give_up(progress)
             return
         if reply.offset == transfer.reading:
-            return  # a repeated answer
+            return  # a duplicate reply
         settings = self._state.settings
         transfer.deadline = self._state.now + settings.snapshot_chunk_timeout_s
         transfer.reading = reply.offset
@@ -316,7 +322,7 @@ class Replication:
     def _give_up(self, progress: Progress) -> None:
         progress.retry_at = self._state.now + self._state.settings.snapshot_chunk_timeout_s
         progress.become_probe()
-        progress.is_paused = True  # until a heartbeat's answer: no faster than those, whatever is wrong
+        progress.is_paused = True  # until the next heartbeat reply, which paces the retries
 
     # -- time
 

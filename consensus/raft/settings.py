@@ -1,4 +1,4 @@
-"""Settings of Raft: units, where the defaults come from, and what is traded by changing them."""
+"""Settings of Raft, with their units and trade-offs."""
 
 import dataclasses
 import math
@@ -8,53 +8,57 @@ __all__ = ("RaftSettings",)
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RaftSettings:
-    """How a group elects, replicates and compacts. All members should agree, save on `priority`.
+    """How a group elects, replicates and compacts. All members should use the same values, except for `priority`.
 
     Attributes:
-        heartbeat_interval_s: A leader is heard this often. Shorter notices a silent leader sooner and costs a message a
-            follower each time.
-        election_timeout_s: T. A follower that has heard no leader for T up to 2T asks for votes; a leader that has not
-            heard a majority for T steps down; a voter that heard the leader within T refuses to vote. Raising it
-            rides out longer pauses and delays every failover that no closed connection announces. Dissertation
-            section 3.9 asks for ten times the round trip; keep it at several heartbeats.
-        stagger_s: Followers that lost their connection to the leader ask for votes this far apart, freshest first.
-            Should exceed a round trip and an fsync, so that the first has won before the second asks.
-        priority: Of the followers that hold everything committed, higher ones ask first. Only an order, never a veto.
-        lease_s: How long voters promise a leader that they elect no other, counted from each heartbeat; 0 for none.
-            With it lease reads need no round trip, and a closed connection no longer speeds up an election.
-            At most `election_timeout_s`, and longer than `heartbeat_interval_s` to be of use.
-        lease_idle_s: Promises are asked for until no lease read has occurred for this long. The first such read costs a
-            round trip; raising it spares infrequent readers that cost.
-        clock_drift_max: How far two nodes' clocks may drift apart, as a share of the time passed. The leader takes that
-            much off its lease. A machine past this bound may read stale values under a lease, never with ReadIndex.
-        disk_timeout_s: A leader whose disk has finished no write for this long hands over: the others commit without
-            it, but it can take no more than `uncommitted_bytes_max`. Raising it rides out slower disks.
+        heartbeat_interval_s: Time between a leader's heartbeats. A shorter time detects a silent leader sooner; each
+            heartbeat costs one message per follower.
+        election_timeout_s: T. A follower that has heard no leader for T up to 2T starts an election. A leader that has
+            not heard a majority for T steps down. A voter that heard the leader within T refuses to vote. Raising it
+            tolerates longer pauses, and delays every failover that no closed connection announces. Dissertation section
+            3.9 recommends ten times the round trip; keep it at several heartbeats.
+        stagger_s: Followers that lost their connection to the leader start elections this far apart, the most
+            up-to-date first. It should exceed a round trip and an fsync, so that the first has won before the second
+            starts.
+        priority: Among the followers that hold all committed entries, those with a higher priority campaign first. It
+            never prevents an election.
+        lease_s: How long voters promise a leader to elect no other, counted from each heartbeat; 0 for no leases. With
+            it, lease reads need no round trip, and a closed connection no longer speeds up an election. It must be at
+            most `election_timeout_s`, and is useful only above `heartbeat_interval_s`.
+        lease_idle_s: The leader requests leases until no lease read has occurred for this long. The next such read
+            costs a round trip; raising this spares infrequent readers that cost.
+        clock_drift_max: How far two nodes' clocks may drift apart, as a share of the elapsed time. The leader shortens
+            its lease by that share. A machine past this bound may read stale values under a lease, never with
+            ReadIndex.
+        disk_timeout_s: A leader whose disk has finished no write for this long transfers its leadership. The followers
+            commit without its disk, but it can accept no more than `uncommitted_bytes_max`. Raising it tolerates slower
+            disks.
         defer_s: During a streak of commits, a follower outside their majority gets one append in this time. A commit
             notice then waits this long for an append to carry it. 0 sends everything at once.
         defer_after_commits: The length of such a streak. Shorter bursts reach every follower at once.
-        append_bytes_max: Entries in one message. A single larger entry goes alone.
+        append_bytes_max: Bytes of entries in one message. A single larger entry is sent alone.
         append_entries_max: Entries in one message.
-        inflight_messages_max: Appends on the way to one follower. Past it the follower waits for its answers.
-        inflight_bytes_max: Bytes on the way to one follower.
-        uncommitted_bytes_max: Entries of a leader that are not yet committed, or not yet on its own disk. Past it
-            proposals are refused; the one that crosses it is taken.
-        proposal_bytes_max: One proposal. Larger ones are refused. The default, 2 MiB and 64 KiB, fits a
+        inflight_messages_max: Appends in flight to one follower. At the limit, the leader waits for replies.
+        inflight_bytes_max: Bytes in flight to one follower.
+        uncommitted_bytes_max: Bytes of a leader's entries that are not yet committed, or not yet on its own disk. The
+            proposal that crosses the limit is accepted, and later ones are refused.
+        proposal_bytes_max: Bytes of one proposal. Larger ones are refused. The default, 2 MiB and 64 KiB, fits a
             compare-and-swap of one 1 MiB value for another.
-        apply_bytes_max: Committed entries handed over at once. Raising it makes a node that starts again ready a little
-            sooner, and unresponsive for longer at a time until then.
-        reads_max: Reads that wait for their confirmation, on one node. Past it reads are refused.
-        snapshot_after_bytes: A snapshot is asked for when this much was applied since the last one. Raising it costs
+        apply_bytes_max: Bytes of entries in one `Apply`. Raising it makes a restarted node ready a little sooner, and
+            unresponsive for longer stretches until then.
+        reads_max: Reads that wait for their confirmation, on one node. Further reads are refused.
+        snapshot_after_bytes: Bytes applied since the last snapshot after which a new one is taken. Raising it costs
             memory and restart time, and saves snapshots.
-        snapshot_small_after_bytes: A small state is cheap to write. Its snapshot is asked for after this many bytes, or
+        snapshot_small_after_bytes: A small state is cheap to write. Its snapshot is taken after this many bytes, or
             after four times the size of the last snapshot if that is more.
-        snapshot_after_entries: Entries applied since the last snapshot after which a new one is asked for.
-        trailing_entries: Entries kept behind the snapshot, so that a follower a little behind needs no snapshot.
+        snapshot_after_entries: Entries applied since the last snapshot after which a new one is taken.
+        trailing_entries: Entries kept behind the snapshot, so that a slightly lagging follower needs no snapshot.
         trailing_bytes: The bytes of the entries that are kept behind the snapshot.
-        snapshot_chunk_bytes: A snapshot travels in pieces of this size, one at a time to each follower.
-        snapshot_chunk_timeout_s: A piece without an answer is asked about again after this long.
+        snapshot_chunk_bytes: A snapshot is sent in chunks of this size, one at a time to each follower.
+        snapshot_chunk_timeout_s: If a chunk gets no reply for this long, the leader asks the follower where to resume.
         catch_up_timeout_s: A newcomer that has not caught up by then does not become a voter; it stays a learner.
-        logs_first_voters: Whether a leader's first entry repeats the configuration of index 0. A first voter that began
-            with an empty log learns it that way.
+        logs_first_voters: Whether a leader's first entry repeats the configuration of index 0. An initial voter that
+            began with an empty log learns the configuration that way.
         history_count: Role changes kept, with their causes.
     """
 

@@ -1,9 +1,9 @@
 """Chunked snapshot transfer: the state of the sending leader and of the receiving follower.
 
-The leader offers the snapshot (a piece without data) and the follower says where to begin, so a transfer that broke
-off goes on where it was, under the next leader, too, if its snapshot has the same digest. One piece is on its way at
-a time; reading and writing are the driver's, so neither a slow disk nor a large snapshot delays a heartbeat.
-Dissertation chapter 5.
+The leader offers the snapshot with an empty chunk, and the follower replies with the offset at which to begin. So an
+interrupted transfer resumes, even under the next leader if its snapshot has the same digest. One chunk is in flight at
+a time. The driver does the reading and writing, so neither a slow disk nor a large snapshot delays a heartbeat. See
+dissertation chapter 5.
 """
 
 from dataclasses import dataclass
@@ -17,12 +17,12 @@ __all__ = ("SnapshotReceiver", "SnapshotTransfer")
 
 @dataclass(slots=True)
 class SnapshotTransfer:
-    """One snapshot to one follower.
+    """The leader's state of one snapshot transfer to one follower.
 
     Attributes:
-        snapshot: Which.
-        deadline: Ask the follower where it is, if it has not said so until then.
-        reading: The offset of the piece that the driver was asked to read, until it comes.
+        snapshot: The snapshot being sent.
+        deadline: When to repeat the offer, unless the transfer has made progress.
+        reading: The offset of the chunk last requested from the driver; None after an offer.
     """
 
     snapshot: Snapshot
@@ -31,10 +31,10 @@ class SnapshotTransfer:
 
 
 class SnapshotReceiver:
-    """One snapshot from the leader, verified as it comes.
+    """The follower's state of one incoming snapshot, which is hashed as it arrives.
 
     Attributes:
-        snapshot: Which.
+        snapshot: The snapshot being received.
         offset: Bytes received.
     """
 
@@ -49,11 +49,11 @@ class SnapshotReceiver:
 
     @property
     def is_genuine(self) -> bool:
-        """Whether the bytes of a whole snapshot are those that the leader's were."""
+        """Whether the bytes of the complete snapshot match the leader's digest."""
         return self._hash.digest() == self.snapshot.digest
 
     def on_chunk(self, offset: int, data: bytes) -> bool:
-        """Take a piece. Returns whether it is the next one and not empty."""
+        """Accept a chunk if it is the next one and not empty. Return whether it was accepted."""
         if offset != self.offset or not data:
             return False
         self._hash.update(data)

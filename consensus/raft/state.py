@@ -1,8 +1,8 @@
 """The Raft state that all roles share, and the effects of the current input.
 
-Roles come and go; term, vote, log, commit index and the promises to leaders stay. The parts of the core (`raft`,
-`leadership`, `replication`) share one `State`, change it through these methods, and `flush` turns what changed into
-effects: one write for all of it, and each message either now or when what it says is on the disk.
+Term, vote, log and commit index outlive every role. `Raft`, `Leadership`, `Replication` and `Follower` share one
+`State`, and change it through its methods. `flush` turns the changes into effects: one write for all of them, and each
+message either now or once the state that it reports is on disk.
 """
 
 import collections
@@ -41,11 +41,12 @@ class State:
     """One member's term, vote, log and commit index, and its pending effects.
 
     Attributes:
-        now: Of the input at hand.
-        blocks_election: Whether a candidate with an older log has asked us since we last knew a leader.
-        commit_index: What a majority holds, as far as we know.
-        applied_index: What was handed over with `Apply`.
-        requests: Proposals of this node that wait, by the index of their entry.
+        now: The time of the current input, in monotonic seconds.
+        patience_s: Extra time on the timeouts for a silent leader, majority or disk.
+        blocks_election: Whether a candidate with an older log has sent us a PreVote since the leader last changed.
+        commit_index: The highest index that is known to be committed.
+        applied_index: The last index that was emitted in an `Apply`.
+        requests: This node's pending proposals, by the index of their entry.
     """
 
     def __init__(self, me: NodeId, durable: Durable, settings: RaftSettings, chance: random.Random, now: float) -> None:
@@ -73,15 +74,15 @@ class State:
         self._reads: list[tuple[LogIndex, int]] = []  # a heap: reads that wait until their index is applied
         self._vote_is_dirty = False
         self._disk_heard_at = now
-        self._snapshot_asked = LogIndex(0)  # of the snapshot under way
-        self._loading_index = LogIndex(0)  # of the snapshot that the state machine is to hold, and does not yet
+        self._snapshot_asked = LogIndex(0)  # the index of the snapshot being taken, or 0
+        self._loading_index = LogIndex(0)  # the index of the snapshot that the state machine has yet to load, or 0
         self._snapshot_from = self.log.snapshot.index  # growth is counted from here
         if self.is_impaired:
             # A vote may have been lost with the log. Voting for ourselves makes us refuse every other candidate.
             self.set_term(Term(max(self.term, self._floor[1])), me)
         self.note(Cause.STARTED)
 
-    # -- what is so
+    # -- queries
 
     @property
     def configuration(self) -> Configuration:
@@ -89,51 +90,54 @@ class State:
 
     @property
     def is_impaired(self) -> bool:
-        """Whether our disk lost entries that we may have answered for, and has not got them back yet."""
+        """Whether our disk has lost entries that we may have acknowledged, and has not received them again yet."""
         index, term = self._floor
         return self.durability.stable_index < index or self.log.last_term < term
 
     @property
     def is_witness(self) -> bool:
-        """Whether our log stands for entries whose data never came here. Only a new directory changes that."""
+        """Whether our snapshot is a witness's, which covers entries without their data.
+
+        Only a new directory ends that.
+        """
         return self.me in self.log.snapshot.configuration.witnesses
 
     @property
     def is_vote_stable(self) -> bool:
-        """Whether term and vote are on the disk as they are."""
+        """Whether the current term and vote are on disk."""
         return not self._vote_is_dirty and self.durability.is_vote_stable
 
     @property
     def disk_silent_since(self) -> float:
-        """Since when the disk has finished nothing, though it should; infinity while it owes us nothing."""
+        """Since when the disk has finished none of its pending writes; infinity while none is pending."""
         return self._disk_heard_at if self.durability.is_writing else math.inf
 
     @property
     def is_behind(self) -> bool:
-        """Whether there is more to be applied at once."""
+        """Whether committed entries are ready to be applied."""
         return self.applied_index < self.commit_index and not self._waits_for_snapshot
 
     @property
     def _waits_for_snapshot(self) -> bool:
-        """Whether the state machine does not hold the snapshot yet, which we are at already."""
+        """Whether the log starts at a received snapshot that the state machine has not loaded yet."""
         return self._loading_index > 0
 
     @property
     def reads_count(self) -> int:
-        """Reads that wait until something is applied."""
+        """The number of reads that wait for their index to be applied."""
         return len(self._reads)
 
     @property
     def disk_hangs_at(self) -> float:
-        """From when a disk that finishes nothing counts as hanging."""
+        """The time from which a disk that finishes no write counts as hung."""
         return self.disk_silent_since + self.settings.disk_timeout_s + self.patience_s
 
     @property
     def may_campaign(self) -> bool:
-        """Whether we would be of use as a leader.
+        """Whether this node may start an election.
 
-        One whose disk hangs could not even keep its own vote, and one that still loads a snapshot could answer no
-        request.
+        A node whose disk hangs could not even store its own vote. A node that is still loading a snapshot could serve
+        no request.
         """
         hangs = self.now >= self.disk_hangs_at
         is_able = not (hangs or self.is_impaired or self._waits_for_snapshot)
@@ -145,7 +149,7 @@ class State:
         index = self.log.configuration_index
         return index > self.commit_index and self.log.configuration_at(LogIndex(index - 1)).may_lead(self.me)
 
-    # -- what changes
+    # -- state changes
 
     def set_term(self, term: Term, voted_for: NodeId | None) -> None:
         assert (term > self.term) or (term == self.term and self.voted_for in (None, voted_for)) or self.is_impaired
@@ -153,7 +157,7 @@ class State:
         self._vote_is_dirty = True
 
     def note(self, cause: Cause, by: NodeId | None = None, detail: str = "") -> None:
-        """Tell that role, term or leader changed."""
+        """Record a change of role, term or leader, and report it to the driver."""
         changed = Changed(self.role, self.term, self.leader, cause, self.now, by, detail)
         self.history.append(changed)
         self._effects.append(changed)
@@ -171,7 +175,7 @@ class State:
         self.commit_index = max(self.commit_index, index)
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Begin anew after a snapshot, which the state machine will hold before it is given anything more."""
+        """Restart the log at a received snapshot. No entry is applied until the state machine has loaded it."""
         self.durability.on_truncate(LogIndex(self.commit_index + 1))
         self.log.restore(snapshot)
         self.commit_index = self.applied_index = self._loading_index = snapshot.index
@@ -184,17 +188,20 @@ class State:
         self.emit(Restore(token, snapshot, self.term, self.voted_for))
 
     def on_restored(self, index: LogIndex) -> None:
-        """The state machine holds a snapshot: the newest, or one that another has overtaken meanwhile."""
+        """Record that the state machine has loaded a snapshot.
+
+        A snapshot that a newer one has superseded is ignored.
+        """
         if index == self._loading_index:
             self._loading_index = LogIndex(0)
 
     def store(self, snapshot: Snapshot, offset: int, data: bytes) -> None:
-        """Write a piece of a snapshot. Term and log are written first, so that tokens stay in order."""
+        """Write a chunk of a snapshot. Term and log are written first, so that tokens stay in order."""
         self._persist()
         token = self._issue(self.durability.written_index)
         self.emit(StoreChunk(token, snapshot, offset, data))
 
-    # -- what goes out
+    # -- effects
 
     def emit(self, effect: Effect) -> None:
         self._effects.append(effect)
@@ -210,7 +217,7 @@ class State:
         self._effects.append(RequestResult(request, RequestOutcome.REFUSED, refusal, self.leader, detail=detail))
 
     def answer_when_applied(self, index: LogIndex, request: int) -> None:
-        """A read: DONE as soon as `index` was handed over."""
+        """Complete a read as DONE once `index` has been emitted in an `Apply`."""
         heapq.heappush(self._reads, (index, request))
 
     def abandon(self) -> None:
@@ -230,7 +237,7 @@ class State:
         self._effects.extend(self.durability.on_persisted(token))
 
     def flush(self) -> list[Effect]:
-        """Everything that is to be done now, in order."""
+        """Return the effects of the current input, in order."""
         if self._vote_is_dirty or self.durability.written_index < self.log.last_index:
             self._persist()
         if self._outgoing:
@@ -251,7 +258,7 @@ class State:
         self._effects.append(Persist(self._issue(last), self.term, self.voted_for, entries))
 
     def _issue(self, upto: LogIndex) -> int:
-        """The token of a write that brings the log on the disk up to here, and our vote with it."""
+        """Return the token of a new write, which stores the log up to `upto` and the current vote."""
         if not self.durability.is_writing:
             self._disk_heard_at = self.now
         token = self.durability.issue(upto, vote=self._vote_is_dirty)
@@ -259,12 +266,13 @@ class State:
         return token
 
     def _apply(self) -> None:
+        """Emit the next batch of committed entries, complete the reads that it unblocks, and check for a snapshot."""
         if self._waits_for_snapshot:
             return
         # What is committed is on the disks of a majority; ours may be the slowest. Dissertation section 10.2.1.
         upto = self.commit_index
         if self.applied_index < upto:
-            # No more of them at once, however far we are behind: we may be asked for our vote meanwhile.
+            # Apply one bounded batch, however far we are behind: a vote request may arrive meanwhile.
             entries = self.log.batch(LogIndex(self.applied_index + 1), upto, self.settings.apply_bytes_max, upto)
             requests = {}
             if self.requests:
@@ -279,7 +287,7 @@ class State:
     # -- snapshots of our own state machine
 
     def take_snapshot(self) -> None:
-        """Ask for one of what was applied, unless one is under way or there is nothing new."""
+        """Request a snapshot of the applied state, unless one is in progress or nothing new was applied."""
         index = self.applied_index
         if self._snapshot_asked or index <= self.log.snapshot.index:
             return
@@ -289,7 +297,7 @@ class State:
         self.emit(TakeSnapshot(index, term, self.log.configuration_at(index)))
 
     def on_snapshot_taken(self, index: LogIndex, size: int, digest: bytes) -> Snapshot | None:
-        """The snapshot, now the newest; None if the leader's overtook it."""
+        """Compact the log, and return the new snapshot; None if a snapshot from the leader has superseded it."""
         if index != self._snapshot_asked:
             return None
         self._snapshot_asked, self._snapshot_from = LogIndex(0), index
@@ -298,12 +306,12 @@ class State:
         return snapshot
 
     def on_snapshot_failed(self, index: LogIndex) -> None:
-        """Try again when as much has been applied once more: a full disk is not helped by trying at once."""
+        """Retry only after the log has grown as much again, because an immediate retry does not help a full disk."""
         if index == self._snapshot_asked:
             self._snapshot_asked, self._snapshot_from = LogIndex(0), self.applied_index
 
     def snapshot_if_grown(self) -> None:
-        """Ask for a snapshot if enough was applied since the last one."""
+        """Request a snapshot if enough was applied since the last one."""
         first = LogIndex(self._snapshot_from + 1)
         applied_bytes = self.log.bytes_between(first, self.applied_index)
         if (

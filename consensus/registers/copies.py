@@ -8,34 +8,34 @@ import msgspec
 
 __all__ = ("NEVER", "Copies", "CopiesFull", "Register", "Stamp")
 
-Stamp = tuple[int, int]  # a counter, and a number that no other write has; compared as it stands
+Stamp = tuple[int, int]  # a version: a counter, and a number that no other write has; compared as a tuple
 
 
 class Register(msgspec.Struct, frozen=True, array_like=True):
     """A value and its stamp.
 
     Attributes:
-        stamp: Of the write that made it; larger than that of each write that was over before it began.
-        value: None: it was deleted, which is a value like any other, or an old one would come back.
+        stamp: The version of the write. It exceeds the stamp of every write that finished before this one began.
+        value: None is a tombstone. A deletion is stored like any value, because the old value would otherwise return.
     """
 
     stamp: Stamp
     value: bytes | None
 
 
-NEVER: Final = Register((0, 0), None)  # what is held of a key that was never written
+NEVER: Final = Register((0, 0), None)  # the register of a key that was never written
 
 
 class CopiesFull(Exception):
-    """There is no room for another key, or for a larger value."""
+    """The replica has no capacity for another key, or for a larger value."""
 
 
 class Copies:
-    """One replica's registers and hints. Store a value only after it is on the disk, because other nodes rely on it.
+    """One replica's registers and hints. Store a value only after it is on disk, because other nodes rely on it.
 
     Args:
-        keys_max: Keys at most, deleted ones among them.
-        hints_max: Copies at most that are kept for others.
+        keys_max: The most keys, including deleted ones.
+        hints_max: The most hints that are kept for other replicas.
         bytes_max: The bytes of all keys and values, in registers and hints together.
     """
 
@@ -56,10 +56,10 @@ class Copies:
         return found
 
     def check(self, key: str, owner: str = "", value: bytes | None = None) -> None:
-        """See whether there is room for a value.
+        """Check that a value fits, as a hint for `owner` or as this replica's own register.
 
         Raises:
-            CopiesFull: There is none.
+            CopiesFull: A limit would be exceeded.
         """
         if owner:
             if self._hint_count >= self._hints_max and key not in self._hints.get(owner, {}):
@@ -72,11 +72,11 @@ class Copies:
             raise CopiesFull(f"registers and hints take {self._size} of {self._bytes_max} bytes already")
 
     def store(self, key: str, register: Register, owner: str = "") -> None:
-        """Hold it, unless what is held is later.
+        """Store a register, unless the stored one is at least as new.
 
         Args:
-            key: Its key.
-            register: What to hold.
+            key: The register's key.
+            register: The value and its stamp.
             owner: The replica that the hint is for; empty for this replica.
         """
         held = self._hints.setdefault(owner, {}) if owner else self._own
@@ -99,7 +99,7 @@ class Copies:
         return [*self._own.items()]
 
     def handed_over(self, owner: str, key: str, stamp: Stamp) -> bool:
-        """The owner has it. Returns whether nothing later came meanwhile, so that it is gone here."""
+        """Drop a hint that its owner has acknowledged. Return False if the hint is missing, or a newer one has come."""
         owed = self._hints.get(owner, {})
         if key not in owed or owed[key].stamp > stamp:
             return False
@@ -111,7 +111,7 @@ class Copies:
 
     @property
     def hint_count(self) -> int:
-        """Copies that are kept for others."""
+        """The number of hints that are kept for other replicas."""
         return self._hint_count
 
 

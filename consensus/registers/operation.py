@@ -1,24 +1,24 @@
-"""One read or write of a register on several replicas.
+"""One quorum read or write of a register: the multi-writer ABD algorithm.
 
-Attiya, Bar-Noy and Dolev, "Sharing Memory Robustly in Message-Passing Systems" (JACM 1995), with several writers (Lynch
-and Shvartsman, FTCS 1997). Each operation has two phases. First R replicas say what they hold. A write takes a stamp
-above all of them; a read takes the latest. Then W replicas must hold that, before the operation is answered; a read
-that has heard of W copies is done at once.
+See Attiya, Bar-Noy and Dolev, "Sharing Memory Robustly in Message-Passing Systems" (JACM 1995), and for several writers
+Lynch and Shvartsman (FTCS 1997). Each operation has two phases. First, R replicas report their registers. A write takes
+a stamp above all of them; a read takes the latest register. Second, W replicas must hold that register before the
+operation completes. A read that has already seen it on W replicas is done at once.
 
-That `R + W > N` is not enough by itself. Two reads, one after the other, while a write is half done, could see the new
-value and then the old one; so the first one finishes the write. And two writers that have seen the same state must not
-make the same stamp; so each has a unique number.
+`R + W > N` is not enough by itself. While a write is half done, two successive reads could see the new value and then
+the old one; so the first read finishes the write. Two writers that have seen the same state must not make the same
+stamp; so each write has a unique number.
 
-Where `R + W <= N` nothing of that can be promised: an operation is answered as soon as R, or W, have answered, and what
-differs is repaired afterwards. The same holds of a *sloppy* quorum (Dynamo, SOSP 2007, section 4.6): for a replica that
-cannot be reached, a stand-in answers, and keeps the value for it as a hint.
+With `R + W <= N`, none of this is guaranteed. An operation completes as soon as R, or W, replicas have replied, and
+differences are repaired afterwards. The same holds for a *sloppy* quorum (Dynamo, SOSP 2007, section 4.6): a stand-in
+replies for an unreachable replica, and keeps the value for it as a hint.
 
 The driver's duties, in order:
 
-1. Carry out what `begin` returns, and what each later call returns: ask each replica, and tell what came of it.
-2. Of a replica that does not answer tell `failed`, and ask it again as long as there is time: all messages may be
-   repeated. Ask a stand-in in its place if one is returned.
-3. When `is_done`, answer; and go on all the same: replicas that are behind are repaired by what is still returned.
+1. Send the requests that `begin` and each later call return. Report each reply with `loaded` or `stored`.
+2. Report a request without a reply with `failed`, and send the request to a stand-in that it returns. Otherwise retry
+   while there is time: all requests are idempotent.
+3. Reply to the caller when `is_done`, but keep going: the remaining requests repair the replicas that are behind.
 """
 
 import dataclasses
@@ -32,11 +32,11 @@ __all__ = ("Ask", "Load", "Operation", "StoreCopy")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Load:
-    """Ask `node` what it holds.
+    """A request for the register that `node` holds.
 
     Attributes:
-        node: The node to ask.
-        replica: The replica that `node` answers for: itself, unless it is a stand-in.
+        node: The node that gets the request.
+        replica: The replica that `node` replies for: itself, unless it is a stand-in.
     """
 
     node: str
@@ -45,7 +45,7 @@ class Load:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StoreCopy:
-    """Ask `node` to store a register. `node` and `replica` are as in `Load`."""
+    """A request that `node` store a register. `node` and `replica` are as in `Load`."""
 
     node: str
     replica: str
@@ -59,13 +59,13 @@ class Operation:
     """One quorum read or write, in its two phases.
 
     Args:
-        quorum: The replicas, and how many must answer.
-        new: None to read; else the value to write, None in turn to delete, in a tuple of one.
+        quorum: The replicas, and how many must reply.
+        new: None for a read, `(value,)` for a write, or `(None,)` for a deletion.
         unique: A number that no other write has.
-        counter_min: Of the stamp of a write. Where not all writers see each other, let it be the time: then the last
-            one wins, as far as clocks agree.
-        stand_ins: The nodes that may answer for a replica that cannot be reached, in this order; makes the quorum a
-            sloppy one.
+        counter_min: The lowest counter for the stamp of a write. If writers may miss each other's writes, pass the
+            time: the last write then wins, as far as clocks agree.
+        stand_ins: The nodes that may reply for an unreachable replica, in order of preference. They make the quorum
+            sloppy.
     """
 
     def __init__(
@@ -83,23 +83,23 @@ class Operation:
         self._stand_ins = [*(stand_ins or ())]
         self._waits_for_copies = new is not None or (quorum.is_strict and stand_ins is None)
         self._instead: dict[str, str] = {}  # the stand-in of each replica
-        self._said: dict[str, Stamp] = {}  # by replica
+        self._said: dict[str, Stamp] = {}  # the stamp that each replica has reported
         self._latest = NEVER
-        self._holders: set[str] | None = None  # of `_latest`, once that is decided
+        self._holders: set[str] | None = None  # the replicas that hold `_latest`; None during the first phase
 
     def begin(self) -> list[Ask]:
         """Return the first request to every replica."""
         return [Load(replica, replica) for replica in self._quorum.replicas]
 
     def loaded(self, ask: Load, register: Register) -> list[Ask]:
-        """A replica has said what it holds."""
+        """Record a replica's reply to a `Load`. Return the requests to send next."""
         if self._holders is None:
             self._said[ask.replica] = register.stamp
             self._latest = max(self._latest, register, key=lambda it: it.stamp)
             return self._decide() if len(self._said) >= self._quorum.r else []
         if ask.replica in self._said:
             return []
-        self._said[ask.replica] = register.stamp  # too late to count, and perhaps behind
+        self._said[ask.replica] = register.stamp  # too late for the quorum, but the replica may need a repair
         if register.stamp == self._latest.stamp:
             self._holders.add(ask.replica)
         elif register.stamp < self._latest.stamp and self._new is None:
@@ -107,12 +107,12 @@ class Operation:
         return []
 
     def stored(self, ask: StoreCopy) -> None:
-        """A replica holds what it was told to hold, or something later."""
+        """Record that a replica holds the register of a `StoreCopy`, or a later one."""
         assert self._holders is not None
         self._holders.add(ask.replica)
 
     def failed(self, ask: Ask) -> Ask | None:
-        """Record that a node did not answer. Return a stand-in to ask, or None to ask the same node again."""
+        """Record that a node did not reply. Return the request for a stand-in, or None to retry the same node."""
         if not self._stand_ins or self._instead.get(ask.replica, ask.replica) != ask.node:
             return None
         self._instead[ask.replica] = node = self._stand_ins.pop(0)
@@ -120,22 +120,22 @@ class Operation:
 
     @property
     def is_done(self) -> bool:
-        """Whether it may be answered."""
+        """Whether the result may be returned to the caller."""
         return self._holders is not None and (not self._waits_for_copies or len(self._holders) >= self._quorum.w)
 
     @property
     def result(self) -> Register:
-        """What was read or written."""
+        """The register that was read or written."""
         return self._latest
 
     @property
     def said(self) -> Mapping[str, Stamp]:
-        """What each replica held that has answered."""
+        """The stamp that each replica has reported so far."""
         return self._said
 
     @property
     def missing(self) -> tuple[str, ...]:
-        """Replicas of which the present phase has not heard."""
+        """The replicas that have not replied in the current phase."""
         heard = self._said if self._holders is None else self._holders
         return tuple(replica for replica in self._quorum.replicas if replica not in heard)
 
@@ -145,6 +145,7 @@ class Operation:
         return self._new is not None and self._holders is not None
 
     def _decide(self) -> list[Ask]:
+        """End the first phase: choose the register, and return the requests that store it."""
         if self._new is not None:
             counter = max(self._latest.stamp[0] + 1, self._counter_min)
             self._latest = Register((counter, self._unique), self._new[0])
@@ -154,7 +155,7 @@ class Operation:
         if self._latest.stamp == NEVER.stamp:
             self._holders = {*self._quorum.replicas}  # no value exists, so no replica can lack it
         behind = [replica for replica in self._said if replica not in self._holders]
-        # Replicas that have not answered may lack it too. The write does not wait for their first answer.
+        # Replicas that have not replied may lack it too. The write-back does not wait for their first reply.
         silent = [it for it in self._quorum.replicas if it not in self._said] if not self.is_done else []
         return [self._store_at(replica) for replica in (*behind, *silent)]
 

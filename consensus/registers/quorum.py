@@ -10,9 +10,9 @@ class Quorum:
     """The replicas of a register, and how many of them an operation waits for.
 
     Attributes:
-        replicas: N of them, each once.
+        replicas: The N distinct replicas.
         r: Replicas that must report their value before a read or a write.
-        w: Replicas that must hold a value before the operation is answered.
+        w: Replicas that must hold a value before the operation completes.
     """
 
     replicas: tuple[str, ...]
@@ -29,5 +29,5 @@ class Quorum:
 
     @property
     def is_strict(self) -> bool:
-        """Whether any R and any W replicas have one in common: then reads see all writes that were over."""
+        """Whether every read quorum overlaps every write quorum, so that a read sees all completed writes."""
         return self.r + self.w > len(self.replicas)

@@ -1,7 +1,7 @@
-"""A checksum over each entry and all before it: two logs with the same last link are the same log.
+"""A hash chain over the Raft log. Each entry's *link* is a checksum of that entry and all before it.
 
-It finds what a checksum for each row cannot: a row of another log in the place of ours, a row that is there twice, and
-one that is missing.
+Two logs with the same last link are the same log. The chain detects what a checksum per row cannot: a row from another
+log, a duplicate row, and a missing row.
 """
 
 from typing import Final
@@ -17,14 +17,14 @@ START: Final = bytes(LINK_BYTES)  # before the first entry
 
 
 def link(before: bytes, entry: Entry) -> bytes:
-    """The link of `entry`, which follows the one with link `before`."""
+    """Return the link of `entry`, given the link `before` of the previous entry."""
     head = b"%d %d %d " % (entry.index, entry.term, entry.kind)
     digest: bytes = blake3.blake3(before + head + entry.data).digest(length=LINK_BYTES)
     return digest
 
 
 def seal(snapshot: Snapshot) -> bytes:
-    """Where the chain begins anew after a snapshot from another node, whose links we never had."""
+    """Return the link at which the chain restarts after a snapshot from another node, whose links are unknown."""
     head = b"snapshot %d %d " % (snapshot.index, snapshot.term)
     digest: bytes = blake3.blake3(head + snapshot.digest).digest(length=LINK_BYTES)
     return digest

@@ -1,4 +1,4 @@
-"""Versioned values in SQLite: what a node holds without a log, for registers and for data that converges.
+"""Versioned values in SQLite: a node's storage for quorum registers and CRDTs, which need no log.
 
 The table `checks` holds a checksum for each value. Triggers remove a checksum whenever its value changes, so a version
 of fdn that knows only the table `copies` leaves no wrong checksum behind.
@@ -105,7 +105,7 @@ class CopyStorage:
             raise StorageFailed(f"writing to {self._path} failed: {error}") from error
 
     def keep_up(self) -> None:
-        """Sync the mark."""
+        """Sync the progress mark, which detects a rollback of this file."""
         if self._mark is not None:
             with contextlib.suppress(OSError):  # the next write reports the disk
                 self._mark.sync()

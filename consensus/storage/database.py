@@ -102,7 +102,7 @@ def is_mostly_free(database: sqlite3.Connection) -> bool:
 
 
 def rebuild(database: sqlite3.Connection) -> None:
-    """Write a small database anew, which returns its free pages to the file system. A full disk leaves it as it is."""
+    """Vacuum a small database, which returns its free pages to the file system. A full disk leaves it as it is."""
     with contextlib.suppress(sqlite3.OperationalError):
         database.executescript("VACUUM; PRAGMA wal_checkpoint(TRUNCATE)")
 

@@ -1,4 +1,4 @@
-"""A lack of file descriptors passes, and says nothing about the disk. A store's thread waits for its end."""
+"""Retries for file descriptor exhaustion. It is transient and no disk failure, so a store's thread waits it out."""
 
 import errno
 import os
@@ -9,7 +9,7 @@ __all__ = ("await_descriptors", "is_shortage", "open_patiently")
 
 _PAUSE_S: Final = 0.1
 _TRIES_MAX: Final = 3000
-_NEEDED: Final = 6  # by a database with its write-ahead log, its mark and its folder
+_NEEDED: Final = 6  # descriptors for a database, its write-ahead log, its mark and its folder
 
 
 def is_shortage(error: BaseException) -> bool:
@@ -18,7 +18,7 @@ def is_shortage(error: BaseException) -> bool:
 
 
 def open_patiently(path: "str | os.PathLike[str]", flags: int) -> int:
-    """Open a private file, and block for up to five minutes while descriptors lack. It is an `opener` for `open`."""
+    """Open a private file, and retry for up to five minutes while no descriptor is free. An `opener` for `open`."""
     for _ in range(_TRIES_MAX):
         try:
             return os.open(path, flags, 0o600)

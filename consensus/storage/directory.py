@@ -13,14 +13,14 @@ __all__ = ("LockedDirectory",)
 
 
 class LockedDirectory:
-    """A directory that only this process uses. The lock goes with the process, however that ends.
+    """A directory that only this process uses. The lock is released when the process ends, even by a crash.
 
     Args:
-        path: Made, with its parents, if it is not there.
+        path: The directory. It is created, with its parents, if it is missing.
 
     Raises:
-        DirectoryLocked: Another process holds it; says which.
-        StorageFailed: It cannot be made or opened.
+        DirectoryLocked: Another process holds the lock. The message names its pid.
+        StorageFailed: The directory cannot be created or opened.
     """
 
     def __init__(self, path: Path) -> None:
@@ -46,10 +46,10 @@ class LockedDirectory:
             os.pwrite(self._descriptor, b"%d\n" % os.getpid(), 0)
 
     def sync(self) -> None:
-        """Names made, changed or removed in it survive from now on.
+        """Sync the directory, so that created, renamed and removed files survive a power cut.
 
         Raises:
-            OSError: They may not.
+            OSError: The sync failed.
         """
         sync_folder(self.path, open_patiently)
 

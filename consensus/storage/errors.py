@@ -16,15 +16,15 @@ class StorageForeign(StorageError):
 
 
 class LogCorrupted(StorageError):
-    """What was read is not what was written: a checksum does not hold, or a piece is missing in the middle.
+    """The stored data differs from what was written: a checksum fails, or data is missing in the middle.
 
-    It needs a decision of people: the node's directory can be moved away, and the node added as a new one.
+    An operator must decide what follows: the node's directory can be moved away, and the node added as a new one.
     """
 
 
 class StorageFailed(StorageError):
-    """A write failed. What the disk holds is not known any more, so this storage does nothing further.
+    """A write failed. The content of the disk is unknown, so this storage refuses all further work.
 
-    After a failed fsync the system may have thrown the unwritten pages away and call the next one a success (the
-    "fsyncgate" of PostgreSQL, 2018): only a new process, which reads back what is really there, may go on.
+    After a failed fsync, the kernel may drop the unwritten pages and report the next fsync as a success (PostgreSQL's
+    "fsyncgate", 2018). Only a new process, which reads back what is really there, may continue.
     """

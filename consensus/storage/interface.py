@@ -16,13 +16,13 @@ Write = Persist | StoreChunk | Restore | Compact
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """What was found at the start.
+    """The state that a storage found at startup.
 
     Attributes:
-        durable: For the core.
-        is_new: Nothing was there: this node has never been in the group.
-        loss: In words, what had been written and is not there any more; empty if nothing is missing. `durable.floor`
-            then keeps the node from voting before it has got it back.
+        durable: The input of the Raft core.
+        is_new: Whether the storage was empty: this node has never been in the group.
+        loss: A description of written data that is missing now; empty if nothing is missing. `durable.floor` then keeps
+            the node from voting until it has that data again.
         applied: The term and index of an entry that is known to be committed.
         written_ms: When the last entry was written, in Unix milliseconds; 0 if unknown.
     """
@@ -38,56 +38,58 @@ class Storage(Protocol):
     """Log, term, vote and snapshots of one node in one group."""
 
     def open(self) -> Opened:
-        """Read and check everything.
+        """Read and verify the stored state.
 
         Raises:
-            DirectoryLocked: Another process uses it.
-            StorageForeign: It belongs to another node, or to a version that we are not.
-            LogCorrupted: A checksum does not hold.
-            StorageFailed: It cannot be read or written at all.
+            DirectoryLocked: Another process uses the storage.
+            StorageForeign: The storage belongs to another node, or has a format that this version does not know.
+            LogCorrupted: A checksum fails.
+            StorageFailed: The storage cannot be read or written at all.
         """
 
     def write(self, writes: Sequence[Write]) -> None:
-        """Carry out the core's effects, in their order and all at once (group commit). When it returns they are on the
-        disk. Give all that have gathered: they share one fsync.
+        """Write the core's effects in order, as one group commit. They are on disk when the call returns.
+
+        Pass all pending writes together, so that they share one fsync.
 
         Raises:
-            StorageFailed: They may be there or not. This storage is of no use any more.
+            StorageFailed: The writes may be stored or not. The storage is unusable from then on.
         """
 
     def keep_up(self) -> None:
-        """Do the deferred work of recent writes, for which no caller waits. Call it soon after a write, but not after
-        each.
+        """Do the deferred work of recent writes, for which no caller waits.
+
+        Call this soon after a write, but not after every write.
 
         Raises:
-            StorageFailed: As `write`.
+            StorageFailed: As for `write`.
         """
 
     def save_snapshot(
         self, index: LogIndex, term: Term, configuration: Configuration, pieces: Iterable[bytes]
     ) -> Snapshot:
-        """Write a snapshot of the state machine. It counts from the `Compact` that names it.
+        """Write a snapshot of the state machine. It becomes the current snapshot with the `Compact` that names it.
 
         Raises:
-            StorageFailed: As `write`.
+            StorageFailed: As for `write`.
         """
 
     def read_snapshot(self, snapshot: Snapshot) -> Iterator[bytes]:
-        """Its bytes, in pieces, checked at the end.
+        """Yield a snapshot's bytes in chunks, and verify them at the end.
 
         Raises:
-            LogCorrupted: They are not those that were written, or are not there.
+            LogCorrupted: The bytes are missing, or differ from what was written.
         """
 
     def read_chunk(self, snapshot: Snapshot, offset: int, length: int) -> bytes | None:
-        """A piece of it; None if that snapshot is not there any more."""
+        """Return a chunk of a snapshot; None if the snapshot no longer exists."""
 
     def tidy(self) -> None:
-        """Work that can wait for a quiet moment: move the write-ahead log into the database.
+        """Do the work that can wait until the node is idle: checkpoint the write-ahead log.
 
         Raises:
-            StorageFailed: As `write`.
+            StorageFailed: As for `write`.
         """
 
     def close(self) -> None:
-        """Let go of it. Idempotent."""
+        """Close the storage. Idempotent."""

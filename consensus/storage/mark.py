@@ -1,8 +1,8 @@
-"""Marks: how far a database had come, kept outside the database.
+"""Rollback detection for databases. A *mark* is a high-water mark of a database's progress, in a separate file.
 
-After a crash, SQLite takes its write-ahead log up to the first frame that is not whole, and silently drops the rest.
-That is right for a last transaction that was never acknowledged. It is wrong when a disk has damaged an earlier frame.
-A mark is written after a commit, so a database that is behind its mark has gone back in time.
+After a crash, SQLite replays its write-ahead log up to the first incomplete frame, and silently drops the rest. That is
+right for a last transaction that was never acknowledged. It is wrong when the disk has damaged an earlier frame. A mark
+is written after a commit, so a database that is behind its mark has lost writes.
 """
 
 import enum
@@ -72,7 +72,7 @@ class _Slots(Generic[_M]):
         self._slot = 0  # to be written next
 
     def read(self) -> _M:
-        """Return the newest whole value, or the zero value."""
+        """Return the newest intact value, or the zero value."""
         slots = os.pread(self._descriptor, 2 * _SLOT_BYTES, 0)
         first, second = self._unpack(slots[:_SLOT_BYTES]), self._unpack(slots[_SLOT_BYTES:])
         self._slot = int(first > second)
@@ -119,10 +119,10 @@ class MarkFile(_Slots[Mark]):
 
 
 class ProgressMark:
-    """Notices that the database `NAME.SUFFIX` has gone back in time. Its methods raise `OSError` when the disk fails.
+    """Detects a rollback of the database `NAME.SUFFIX`. Its methods raise `OSError` when the disk fails.
 
-    `NAME.mark` follows each commit without a sync, which costs microseconds and survives SIGKILL. `NAME.origin` is
-    empty and never changes, so another change time shows that the directory is a copy.
+    `NAME.mark` is written after each commit without a sync, which costs microseconds and survives SIGKILL.
+    `NAME.origin` is empty and never changes, so a different change time shows that the directory is a copy.
 
     Attributes:
         trust: The verdict of `check`, or the last value of `set_trust`.
@@ -141,7 +141,7 @@ class ProgressMark:
         """Compare an opened database with the mark. The verdict lasts through restarts, until `set_trust`.
 
         Args:
-            store: The id of the database. A database with a new id has no past.
+            store: The id of the database. A mark with another id is ignored.
             progress: A value that no commit lowers.
         """
         last = self._last

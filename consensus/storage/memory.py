@@ -21,7 +21,7 @@ class MemoryStorage:
     """A `fdn.consensus.storage.Storage` in memory. It keeps only snapshots, because the log is never read back.
 
     Args:
-        founding: What a new member begins with.
+        founding: The initial snapshot of a new member.
     """
 
     def __init__(self, founding: Snapshot) -> None:

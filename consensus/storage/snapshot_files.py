@@ -29,11 +29,11 @@ class SnapshotFiles:
     def __init__(self, directory: LockedDirectory) -> None:
         self._directory = directory
         self._path = directory.path
-        self._sent: dict[Path, int] = {}  # descriptors: what is being sent can be read though its name is gone
+        self._sent: dict[Path, int] = {}  # open descriptors, so that a transfer can finish after its file is deleted
         self._read_lately: set[Path] = set()
 
     def save(self, index: LogIndex, term: Term, configuration: Configuration, pieces: Iterable[bytes]) -> Snapshot:
-        """Write one and sync it; it has its name from then on."""
+        """Write and sync a snapshot under a temporary name, then rename it."""
         hasher, size = blake3.blake3(), 0
         with open(self._path / _TAKEN, "wb", opener=open_patiently) as file:
             for piece in pieces:
@@ -48,21 +48,21 @@ class SnapshotFiles:
         return snapshot
 
     def store_chunk(self, offset: int, data: bytes) -> None:
-        """A piece of the one that is being received; it need not survive a crash."""
+        """Write a chunk of the incoming snapshot. It need not survive a crash."""
         with open(self._path / _RECEIVED, "r+b" if offset else "wb", opener=open_patiently) as file:
             file.truncate(offset)
             file.seek(offset)
             file.write(data)
 
     def accept(self, snapshot: Snapshot) -> None:
-        """The one received is whole: give it its name, if it is what it should be.
+        """Verify and sync the completely received snapshot, and give it its final name.
 
         Raises:
-            LogCorrupted: It is not.
+            LogCorrupted: The file does not match the snapshot's size and digest.
         """
         received = self._path / _RECEIVED
         if not snapshot.size:
-            self.store_chunk(0, b"")  # a witness receives no pieces
+            self.store_chunk(0, b"")  # a witness receives no chunks
         with open(received, "rb", opener=open_patiently) as file:
             for _ in _checked(file.fileno(), snapshot, received):
                 pass
@@ -71,23 +71,25 @@ class SnapshotFiles:
         self._directory.sync()
 
     def read(self, snapshot: Snapshot) -> Iterator[bytes]:
-        """Its bytes.
+        """Yield a snapshot's bytes in chunks, and verify them at the end.
 
         Raises:
-            LogCorrupted: They are not those that were written, or are not there.
+            LogCorrupted: The file is missing, or differs from what was written.
         """
         path = self._file(snapshot)
         try:
-            file = open(path, "rb", opener=open_patiently)  # noqa: SIM115  # closed below; what fails to open has its own meaning
+            # closed below; only a failed open means "missing"
+            file = open(path, "rb", opener=open_patiently)  # noqa: SIM115
         except FileNotFoundError:
             raise LogCorrupted(f"{path} is missing: the snapshot of index {snapshot.index}") from None
         with file:
             yield from _checked(file.fileno(), snapshot, path)
 
     def read_chunk(self, snapshot: Snapshot, offset: int, length: int) -> bytes | None:
-        """A piece, or None if it is not there.
+        """Return a chunk of a snapshot, or None if its file is missing.
 
-        One whose first piece was read can be read to its end, or until two newer ones have counted without a read.
+        After the first read, the file stays open until its last chunk is read, even if it is deleted. It is closed
+        earlier if `keep_only` is called twice without a read in between.
         """
         path = self._file(snapshot)
         if path not in self._sent:
@@ -102,10 +104,10 @@ class SnapshotFiles:
         return data
 
     def check_there(self, snapshot: Snapshot) -> None:
-        """Cheaply: is it there, and as long as it should be?
+        """Check that a snapshot's file exists and has the right size, without reading it.
 
         Raises:
-            LogCorrupted: No.
+            LogCorrupted: The file is missing, or has another size.
         """
         path = self._file(snapshot)
         found = path.stat().st_size if path.exists() else -1
@@ -114,18 +116,18 @@ class SnapshotFiles:
             raise LogCorrupted(f"{path} {what}; expected the {snapshot.size} bytes of the snapshot of {snapshot.index}")
 
     def keep_only(self, snapshot: Snapshot) -> None:
-        """Remove all others."""
+        """Delete all other finished snapshots, and close the files that nobody has read since the previous call."""
         for path in self._sent.keys() - self._read_lately:
             self._forget(path)
         self._read_lately.clear()
         kept = self._file(snapshot)
         for path in self._path.glob("snapshot-*"):
             if path != kept and path.name not in (_RECEIVED, _TAKEN):
-                with contextlib.suppress(OSError):  # it takes room, and does no other harm
+                with contextlib.suppress(OSError):  # a leftover file only wastes space
                     path.unlink()
 
     def close(self) -> None:
-        """Let go of what is being sent."""
+        """Close the files of the snapshots that are being sent."""
         for path in list(self._sent):
             self._forget(path)
 
@@ -137,6 +139,7 @@ class SnapshotFiles:
 
 
 def _checked(descriptor: int, snapshot: Snapshot, path: Path) -> Iterator[bytes]:
+    """Yield a file's chunks, then raise `LogCorrupted` unless they match the snapshot's size and digest."""
     hasher, size = blake3.blake3(), 0
     while piece := os.pread(descriptor, _PIECE_BYTES, size):
         size += len(piece)

@@ -1,12 +1,13 @@
-"""Log, term and vote in SQLite; the mark and the snapshots beside it.
+"""Raft storage on disk: log, term and vote in SQLite, with the mark file and the snapshot files beside it.
 
-The write-ahead log of SQLite, with `synchronous=FULL`, makes a transaction durable with one fsync, which is shared by
-everything that gathered while the disk worked. The mark costs a second one, so it follows a little later, in `keep_up`.
-Automatic checkpoints are off: one in the middle of a burst would stop it for as long as its own fsyncs take, so `tidy`
-does it in a quiet moment.
+SQLite's write-ahead log, with `synchronous=FULL`, makes a transaction durable with one fsync. All writes that queued up
+during the previous fsync share it. The mark (see `fdn.consensus.storage.mark`) costs a second fsync, so `keep_up`
+writes it a little later. Automatic checkpoints are off, because one in the middle of a burst would stall the burst for
+its own fsyncs. `tidy` makes a checkpoint when the node is idle, and `keep_up` when the write-ahead log exceeds
+`_WAL_ROOM_BYTES`.
 
-Nothing is believed that was read: each entry carries a chained checksum, the other facts one of their own, and the mark
-says how much must be there.
+Everything that is read is verified. Each entry carries a chained checksum, the metadata has its own checksum, and the
+mark says how much must be there.
 """
 
 import contextlib
@@ -39,10 +40,11 @@ _FORMAT: Final = 1
 _DATABASE: Final = "raft.sqlite"
 _MARK: Final = "mark"
 _PAGE_BYTES: Final = 1024  # a commit writes two pages at least, and most entries are small
-_COMMIT_BYTES: Final = 4 * _PAGE_BYTES  # in the write-ahead log, besides the entries; rounded up to fit the room
+# write-ahead log bytes of a commit besides its entries; rounded up, to stay within the preallocation
+_COMMIT_BYTES: Final = 4 * _PAGE_BYTES
 _WAL_ROOM_BYTES: Final = 2 << 20
-_ROOM_AFTER_BYTES: Final = 64 << 10  # not for a node that hardly writes
-_WAL_BYTES_KEPT: Final = 64 << 20  # of a write-ahead log that a checkpoint has emptied
+_ROOM_AFTER_BYTES: Final = 64 << 10  # a node that hardly writes preallocates nothing
+_WAL_BYTES_KEPT: Final = 64 << 20  # the size that the write-ahead log's file may keep after a checkpoint
 
 _NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
@@ -63,15 +65,15 @@ _SCHEMA: Final = (
 
 
 class _Facts(msgspec.Struct, frozen=True):
-    """Everything but the log. One row, written whole when anything of it changes, and when entries are replaced."""
+    """All stored state except the log. It is one row, rewritten when a field changes or entries are replaced."""
 
     format: int
     node: str
-    sequence: int  # how often it was written; in between the log only grows
+    sequence: int  # counts the writes of this row; between two of them the log only grows
     term: Term
     voted_for: NodeId | None
-    snapshot: Snapshot  # what to restart from
-    base_link: bytes  # of the entry at its index
+    snapshot: Snapshot  # the snapshot to restart from
+    base_link: bytes  # the hash chain's link at the snapshot's index
     floor: tuple[LogIndex, Term] = _NO_FLOOR
 
 
@@ -83,12 +85,12 @@ class SqliteStorage:
     """A `fdn.consensus.storage.Storage` in SQLite, with checksums and a mark file.
 
     Args:
-        path: A directory of this node alone; made if it is not there.
-        node: Whose it is.
-        founding: What a new member begins with: for each member of a new group the same, at index 0; for one that
-            will be added, an empty configuration.
-        progress: Returns the last applied entry and the Unix milliseconds, for the mark. They tell an acknowledged
-            write from an uncommitted one after a restore, and cost no sync of their own.
+        path: A directory for this node alone. It is created if it is missing.
+        node: The id of the node that owns the directory.
+        founding: The initial snapshot of a new member. All members of a new group get the same one, at index 0. A node
+            that will be added gets an empty configuration.
+        progress: Returns the last applied entry and the Unix milliseconds, for the mark. After a restore, they
+            distinguish an acknowledged write from an uncommitted one. They cost no sync of their own.
     """
 
     def __init__(
@@ -108,14 +110,14 @@ class SqliteStorage:
         self._mark: MarkFile | None = None
         self._files: SnapshotFiles
         self._facts: _Facts
-        self._written: _Facts  # as they are in the database
-        self._last = Mark()  # where the log has come to
+        self._written: _Facts  # the metadata as it is in the database
+        self._last = Mark()  # the current end of the log
         self._marked = Mark()
         self._has_old_snapshots = False
         self._is_oversized = False  # the last compaction found the file far larger than the full log
         self._failure = ""
         self._has_room = False
-        self._wal_bytes = 0  # written to the write-ahead log since it began anew, about
+        self._wal_bytes = 0  # estimated bytes in the write-ahead log since the last checkpoint
 
     def open(self) -> Opened:
         """See `Storage.open`."""
@@ -207,13 +209,13 @@ class SqliteStorage:
             if self._wal_bytes > _WAL_ROOM_BYTES:
                 self._checkpoint(database)
         except (OSError, sqlite3.Error) as error:
-            if not is_shortage(error):  # without descriptors, the chores wait for the next call
+            if not is_shortage(error):  # without free descriptors, the work waits for the next call
                 self._fail(error)
 
     def save_snapshot(
         self, index: LogIndex, term: Term, configuration: Configuration, pieces: Iterable[bytes]
     ) -> Snapshot:
-        """See `Storage.save_snapshot`. One that cannot be written harms nothing, so the storage stays usable."""
+        """See `Storage.save_snapshot`. A failed snapshot harms nothing, so the storage stays usable."""
         self._usable()
         try:
             return self._files.save(index, term, configuration, pieces)
@@ -237,9 +239,9 @@ class SqliteStorage:
             self._fail(error)
 
     def _make_room(self) -> None:
-        """Let the write-ahead log grow once. From then on it is written in place, which syncs in half the time.
+        """Preallocate the write-ahead log once. It is then overwritten in place, which syncs in half the time.
 
-        SQLite ends what it reads of it at the first frame that is none, so zeros behind its end mean nothing to it.
+        SQLite stops reading the file at the first invalid frame, so it ignores the trailing zeros.
         """
         self._has_room = True
         path = self._path / f"{_DATABASE}-wal"
@@ -251,26 +253,27 @@ class SqliteStorage:
                 log.seek(size)
                 log.write(
                     bytes(_WAL_ROOM_BYTES - size)
-                )  # in part, on a disk that is almost full: it grows by the commit
+                )  # may be partial on a nearly full disk; commits then extend the file
             except OSError as error:
                 if error.errno not in _NO_ROOM:
                     raise
 
     def _checkpoint(self, database: sqlite3.Connection) -> None:
-        """Move the write-ahead log into the database, and begin at its start again."""
+        """Move the write-ahead log into the database, and restart the write-ahead log from its beginning."""
         self._wal_bytes = 0
         database.execute("PRAGMA wal_checkpoint(RESTART)")
 
     def refound(self) -> Configuration:
-        """Make this the log of a new group, of which this node is the only member. See `fdn.consensus.recovery`.
+        """Make this the log of a new group, whose only member is this node. See `fdn.consensus.recovery`.
 
-        Everything in the log counts from now on. Call it on a storage that was opened for this alone, and close it.
+        Every entry in the log counts as committed from now on. Open the storage only for this call, and close it
+        afterwards.
 
         Returns:
             The configuration that was in force.
 
         Raises:
-            StorageFailed: As `write`.
+            StorageFailed: As for `write`.
         """
         database = self._usable()
         entries, last = self._read_log(database, self._facts)
@@ -295,7 +298,7 @@ class SqliteStorage:
         """See `Storage.close`."""
         if self._database is not None:
             if not self._failure and self._mark is not None:
-                with contextlib.suppress(OSError):  # it is of no use then, and does no harm
+                with contextlib.suppress(OSError):  # a stale mark does no harm
                     self._note()
             self._files.close()
             self._database.close()
@@ -305,7 +308,7 @@ class SqliteStorage:
             self._directory.close()
         self._database = self._mark = self._directory = None
 
-    # -- the start
+    # -- startup
 
     def _open(self, directory: LockedDirectory) -> Opened:
         self._files = SnapshotFiles(directory)
@@ -330,14 +333,15 @@ class SqliteStorage:
         snapshot = facts.snapshot
         if snapshot.size:
             self._files.check_there(snapshot)
-        self._files.keep_only(snapshot)  # a crash may have left one that never counted
-        with contextlib.suppress(sqlite3.OperationalError):  # a disk that is full: it can be read all the same
-            self._checkpoint(database)  # else what a crash has left is followed by new frames, and the file grows
+        self._files.keep_only(snapshot)  # a crash may have left a snapshot that never became the current one
+        with contextlib.suppress(sqlite3.OperationalError):  # a full disk can still be read
+            self._checkpoint(database)  # otherwise new frames follow those from before a crash, and the file grows
         durable = Durable(snapshot, tuple(entries), facts.term, facts.voted_for, floor=self._facts.floor)
         self._written_ms = mark.written_ms
         return Opened(durable, is_new=False, loss=loss, applied=mark.applied, written_ms=mark.written_ms)
 
     def _found(self, database: sqlite3.Connection, directory: LockedDirectory) -> None:
+        """Create the schema, the first metadata and the first mark of a new storage."""
         self._facts = self._written = facts = _Facts(_FORMAT, self._node, 1, Term(0), None, self._founding, START)
         database.execute("BEGIN IMMEDIATE")
         for statement in _SCHEMA:
@@ -384,14 +388,14 @@ class SqliteStorage:
         return entries, Mark(facts.sequence, facts.term, index, before)
 
     def _compare(self, database: sqlite3.Connection, facts: _Facts, last: Mark, mark: Mark) -> str:
-        """What the mark knows and the database does not."""
+        """Compare the database with the mark. If writes were lost, raise the floor, and return a description."""
         if facts.sequence > mark.sequence:
             return ""  # a crash came before the next mark
         if facts.sequence == mark.sequence and last.last_index >= mark.last_index:
             if self._link_at(database, facts, mark.last_index) != mark.link:
                 raise LogCorrupted(f"the log in {self._path} is not the one that was written: {_where(mark)}")
             return ""
-        # Transactions are missing at the end. What follows must not be taken for them.
+        # The last transactions are lost. Later transactions must not reuse their sequence numbers.
         floor = (max(facts.floor[0], mark.last_index), max(facts.floor[1], mark.term))
         self._facts = msgspec.structs.replace(facts, sequence=mark.sequence, floor=floor)
         return f"the log ends at {last.last_index}, and had come to {mark.last_index} in term {mark.term}"
@@ -439,6 +443,7 @@ class SqliteStorage:
         database.execute("INSERT OR REPLACE INTO facts VALUES (1, ?, ?)", (packed, checksum_of(packed)))
 
     def _note(self) -> None:
+        """Write and sync the mark, if the log has changed since the last mark."""
         assert self._mark is not None
         if self._marked != self._last:
             applied, now_ms = self._progress()
@@ -460,7 +465,7 @@ class SqliteStorage:
 
 
 def _floor(facts: _Facts, last_index: LogIndex) -> tuple[LogIndex, Term]:
-    """The floor, until what was lost has come back, in a later term."""
+    """Return the floor to store. It is cleared once the log has regained its length, in a later term."""
     index, term = facts.floor
     return _NO_FLOOR if last_index >= index and facts.term > term else facts.floor
 

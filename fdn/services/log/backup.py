@@ -1,4 +1,9 @@
-"""What the backups of streams and of partitions share: the leader's side of their requests, and the hold at the cut."""
+"""The backup code that streams and partitions share: the leader's request handler, and the pause at the cut.
+
+The *cut* is the consistent point of a backup. To reach it, the backup *holds* every log: its leader commits the batch
+in flight, and appends no further batch until the release. The cut is valid only if every hold lasted until its release,
+and no log has changed its leader meanwhile.
+"""
 
 import asyncio
 import contextlib
@@ -18,16 +23,21 @@ __all__ = ("LogAsk", "LogBackupServer", "LogsBackup", "each_of")
 
 _T = TypeVar("_T")
 _U = TypeVar("_U")
-_HOLD_S_MAX: Final = 3.0  # after which a leader commits again, although no release has come
+_HOLD_S_MAX: Final = 3.0  # after this time a leader resumes its commits, even without a release
 _CUT_S: Final = 2.0
 _ASK_S: Final = 30.0  # longer than a failover
 _POLL_S: Final = 0.002
 _UNDER_WAY_MAX: Final = 128
-_DECLARED_MAX: Final = 32  # rows in one transaction
+_DECLARED_MAX: Final = 32  # metadata records in one transaction
 
 
 class LogAsk(msgspec.Struct, frozen=True):
-    """The leader request `backup`, for a leadership of the log `uid` in `epoch` or later."""
+    """The leader request `backup`, for a leader of the log `uid` in `epoch` or later.
+
+    Attributes:
+        verb: The operation: `hold`, `release`, or one that a subclass of `LogBackupServer` handles.
+        cut: The id of the backup's cut, which identifies a hold.
+    """
 
     verb: str
     uid: str
@@ -37,7 +47,10 @@ class LogAsk(msgspec.Struct, frozen=True):
 
 
 async def each_of(things: Iterable[_T], work: Callable[[_T], Awaitable[_U]]) -> list[_U]:
-    """Return `work` for each thing, with a bounded number under way. The first error is raised when all have ended."""
+    """Run `work` on each item with bounded concurrency, and return the results.
+
+    The first error is raised only after all calls have ended.
+    """
     turns = asyncio.Semaphore(_UNDER_WAY_MAX)
 
     async def one(thing: _T) -> _U:
@@ -52,13 +65,13 @@ async def each_of(things: Iterable[_T], work: Callable[[_T], Awaitable[_U]]) -> 
 
 
 class LogBackupServer:
-    """Answers the request `backup` for the logs that this node leads."""
+    """Handles the request `backup` for the logs that this node leads."""
 
     def __init__(self) -> None:
         self._holds: dict[Any, dict[str, asyncio.TimerHandle]] = {}  # by leadership and cut
 
     async def answer(self, holder: CopyHolder[Any] | None, name: str, body: msgspec.Raw) -> Any:
-        """Answer a member that may store copies."""
+        """Handle a backup request. The caller has checked that the sender may store replicas."""
         led = holder.led.get(name) if holder else None
         try:
             asked = msgspec.msgpack.decode(body, type=LogAsk)
@@ -81,24 +94,27 @@ class LogBackupServer:
             raise BadRequest(f"the request for {name} cannot be read: {error}") from None
 
     async def _answer(self, holder: CopyHolder[Any], led: Any, asked: LogAsk) -> Any:
+        """Handle an operation other than `hold` and `release`."""
         raise NotImplementedError
 
     def _position(self, led: Any, cut: str) -> Any:
-        """Return where a held log stands."""
+        """Return the position of a held log."""
         raise NotImplementedError
 
     async def _hold(self, led: Any, cut: str) -> tuple[int, Any]:
+        """Pause a log's appends, and wait until its last batch is committed. Return the epoch and the position."""
         holds, copy = self._holds.setdefault(led, {}), led.copy
         if cut not in holds:
             holds[cut] = asyncio.get_running_loop().call_later(_HOLD_S_MAX, self._release, led, cut)
         copy.is_held = True
-        while copy.commit < copy.last and cut in holds and not led.ended:  # noqa: ASYNC110  # one batch is under way
+        while copy.commit < copy.last and cut in holds and not led.ended:  # noqa: ASYNC110  # one batch is in flight
             await asyncio.sleep(_POLL_S)
         if led.ended or cut not in holds:
             raise NotLeader(f"this node has not committed the last batch of {copy.row.name}")
         return led.epoch, self._position(led, cut)
 
     def _release(self, led: Any, cut: str) -> bool:
+        """End a hold. Return whether both the hold and the leadership have lasted until now."""
         holds = self._holds.get(led, {})
         if (timer := holds.pop(cut, None)) is None:
             return False
@@ -112,10 +128,10 @@ class LogBackupServer:
 
 
 class LogsBackup(PartBackup):
-    """The hooks of a `LogsPart`.
+    """The backup hooks of a `LogsPart`.
 
     Attributes:
-        held: The row and the position of each log at the cut, by name.
+        held: The metadata record and the position of each log at the cut, by name.
     """
 
     def __init__(self, run: BackupRun, part: str) -> None:
@@ -130,7 +146,7 @@ class LogsBackup(PartBackup):
         return part
 
     async def rows(self) -> list[StreamRow]:
-        """Return the present row of each log."""
+        """Return the current metadata record of each log."""
         await self.kernel.load(self.part)
         await self.logs.catalog.read_all()
         return [row for _, row in sorted(self.logs.catalog.rows.items()) if row.uid]
@@ -138,12 +154,12 @@ class LogsBackup(PartBackup):
     async def ask_log(
         self, row: StreamRow, verb: str, body: Any = None, reply: Any = Any, timeout_s: float = _ASK_S
     ) -> Any:
-        """Ask a log's leader, at least once."""
+        """Send a backup request to a log's leader, at least once, and return the reply."""
         asked = LogAsk(verb, row.uid, row.epoch, self.run.cut, msgspec.Raw(msgspec.msgpack.encode(body)))
         return await self.logs.ask_leader(row.name, "backup", asked, reply, timeout_s)
 
     async def declare(self, names: list[str], decide: Callable[[StreamRow], StreamRow]) -> None:
-        """Replace rows with `decide(row)`."""
+        """Replace the metadata record of each named log with the result of `decide`."""
         for start in range(0, len(names), _DECLARED_MAX):
             await self.logs.catalog.declare_each(names[start : start + _DECLARED_MAX], decide)
 

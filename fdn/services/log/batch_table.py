@@ -27,8 +27,9 @@ _COMPACT_BATCHES_MAX: Final = 20_000  # in one sweep, during which appends wait
 class BatchTable:
     """The batches of all logs. Methods raise `Corrupt` for a wrong or missing row.
 
-    A batch up to `LogRecord.compacted` reads with the changes `FOLDED`. If it has no row, it has no events, and the
-    header of the previous row stands for it.
+    Compaction removes changes that are already *folded*, that is, applied to the log's state. A batch up to
+    `LogRecord.compacted` is therefore read with the changes `FOLDED`. If such a batch has no row, it has no events, and
+    shares the header of the previous row.
     """
 
     def __init__(self, database: sqlite3.Connection) -> None:
@@ -60,7 +61,10 @@ class BatchTable:
         return found if found.index >= index else replace(found, index=index)
 
     def search(self, log: LogRecord, last: int, holds: Callable[[EventBatch], bool]) -> EventBatch:
-        """Return the last header up to the index `last` for which a condition on a log's prefix holds, or the base."""
+        """Return the last header up to the index `last` for which `holds` is true, or the base.
+
+        This is a binary search, so `holds` must be true for a prefix of the log, and false for the rest.
+        """
         indexes = range(log.base.index + 1, last + 1)
         count = bisect.bisect_left(indexes, True, key=lambda index: not holds(self.header(log, index)))
         return self.header(log, log.base.index + count)
@@ -109,7 +113,7 @@ class BatchTable:
     def rows(
         self, log: LogRecord, after: int, last: int, *, events: bool = False, order: str = ""
     ) -> Generator[EventBatch, None, None]:
-        """Yield verified rows, with their events only if asked."""
+        """Yield the verified rows after the index `after`, up to `last`. Their events are read only with `events`."""
         columns = f"id & {INDEX_MAX}, epoch, last, time, total_bytes, changes, crc, {'events' if events else 'NULL'}"
         query = f"SELECT {columns} FROM batches WHERE id > ? AND id <= ? ORDER BY id {order}"
         with contextlib.closing(self._db.execute(query, (_id(log, after), _id(log, last)))) as found:

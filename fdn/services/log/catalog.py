@@ -1,8 +1,14 @@
-"""The rows of all streams, as one node knows them, and their changes through consensus.
+"""The catalog: one node's cache of the metadata records of all logs, and their updates through consensus.
 
-A row gives way to a later row of its own history. Between two histories, only a linearizable read of consensus decides:
-see `fdn.services.log.history`. Each change begins with such a read, so no node writes on top of a discarded row.
-A deleted stream leaves a row. A missing key therefore deletes nothing.
+A *declaration* is a create, update or delete by an operator or an app. Each one raises a cluster-wide *serial*, by
+which a node knows whether its catalog is complete. A *proposal* is a replica's update of its own log's record, as in a
+failover.
+
+A record is replaced by a later record of the same history. Between two histories, only a linearizable read of consensus
+decides: see `fdn.services.log.history`. Each update begins with such a read, so no node writes on top of a discarded
+record.
+
+A deleted log leaves a tombstone record. A missing key therefore deletes nothing.
 """
 
 import asyncio
@@ -35,14 +41,14 @@ class StreamCatalog:
 
     Args:
         store: The key-value store.
-        on_row: Called with the former row and the newer one.
+        on_row: Called with the former metadata record and the newer one.
         on_serial: Called when `serial` has risen.
-        prefix: The start of the rows' keys.
+        prefix: The prefix of the records' keys.
 
     Attributes:
-        rows: The rows by name, including those of deleted streams.
+        rows: The metadata records by name, including those of deleted logs.
         serial: The number of declarations (create, update, delete) up to which `rows` is complete.
-        held: The names of the logs of which this node has a copy.
+        held: The names of the logs of which this node has a replica.
     """
 
     def __init__(
@@ -62,8 +68,8 @@ class StreamCatalog:
         self._patterns: Patterns[str] = Patterns()
         self._subjects: dict[str, tuple[str, ...]] = {}  # by stream
         self._by_subject: dict[str, str] = {}
-        self._proposals: dict[str, tuple[StreamRow, StreamRow]] = {}  # the present row, and the next one
-        self._doubted: set[str] = set()  # the names whose rows must be compared with consensus
+        self._proposals: dict[str, tuple[StreamRow, StreamRow]] = {}  # the current record, and the next one
+        self._doubted: set[str] = set()  # the names whose records must be checked against consensus
         self._proposed = asyncio.Event()
 
     def __len__(self) -> int:
@@ -73,7 +79,7 @@ class StreamCatalog:
         return name in self._subjects
 
     def row(self, name: str) -> StreamRow:
-        """Return a stream's row. An unknown stream has an empty row."""
+        """Return a log's metadata record. An unknown log has an empty record."""
         return self.rows.get(name) or StreamRow(name)
 
     def stream_of(self, subject: str) -> str:
@@ -108,17 +114,18 @@ class StreamCatalog:
         return True
 
     def learn(self, rows: Iterable[StreamRow], serial: int = 0, *, is_stored: bool = False) -> None:
-        """Take the rows that continue the known ones, and ask consensus about those that contradict them.
+        """Adopt the records that succeed the known ones, and have those that contradict them checked against consensus.
 
         Args:
-            rows: Rows of any age.
-            serial: Up to where the rows complete the catalog.
-            is_stored: Whether the rows come from consensus, and not from a member.
+            rows: Metadata records of any age.
+            serial: The serial up to which these records complete the catalog.
+            is_stored: Whether the records come from consensus, and not from a member.
         """
         for row in rows:
             former = self.row(row.name)
             is_later = row.history.written_ms > former.history.written_ms
-            # A wrong row costs a node without a copy no data, and such a node may have no right to read consensus.
+            # A wrong record costs no data on a node without a replica, and such a node may have no right to read
+            # consensus.
             is_harmless = row.name not in self.held and (is_later or not row.history.written_ms)
             is_credible = is_stored or is_later or is_harmless or not former.history.written_ms
             is_behind = descends(row, former) is False
@@ -134,15 +141,18 @@ class StreamCatalog:
             self._on_serial()
 
     async def follow(self, revision: int) -> None:
-        """Take the changes after a revision, until consensus raises an error or has discarded a change."""
+        """Watch the changes after a revision, until consensus raises an error or has discarded a change."""
         await self._stored.watch(self._prefix, revision, self._take, prefix=True)
 
     async def declare(self, name: str, decide: Callable[[StreamRow], StreamRow]) -> None:
-        """Replace a row with `decide(row)`. `decide` sees every earlier declaration, and may run several times."""
+        """Replace a metadata record with the result of `decide`, by compare-and-swap.
+
+        `decide` gets the current record, sees every earlier declaration, and may run several times.
+        """
         await self.declare_each([name], decide)
 
     async def declare_each(self, names: Sequence[str], decide: Callable[[StreamRow], StreamRow]) -> None:
-        """Replace several rows in one declaration."""
+        """Replace several metadata records in one declaration."""
         while True:
             counter, *stored = await self._read_agreed(names, self._serial_key)
             formers = [self.row(name) for name in names]
@@ -161,14 +171,17 @@ class StreamCatalog:
                 return
 
     def propose(self, row: StreamRow) -> None:
-        """Try once to store a copy's next version of a row."""
+        """Queue a replica's next version of a metadata record. The replica must propose again if that attempt fails."""
         former = self.row(row.name)
         if row.version == former.version + 1:
             self._proposals[row.name] = former, row
             self._proposed.set()
 
     async def propose_forever(self) -> None:
-        """Store the proposals, several in one transaction: a dead node may have led thousands of streams."""
+        """Store the proposals, several in one transaction: a dead node may have led thousands of streams.
+
+        This task also checks the records in `_doubted` against consensus.
+        """
         while await self._proposed.wait():
             self._proposed.clear()
             waiting, self._proposals = list(self._proposals.values()), {}
@@ -177,7 +190,7 @@ class StreamCatalog:
                     await self._store(waiting[start : start + _PROPOSALS_MAX])
                 if names := sorted(self._doubted)[:_PROPOSALS_MAX]:
                     await self._read_agreed(names, timeout_s=_TIMEOUT_S)
-            except Error as error:  # the copies propose again
+            except Error as error:  # the replicas propose again
                 _log.debug("consensus did not take a stream's row: %s", error)
                 if isinstance(error, Denied):
                     self._doubted.clear()
@@ -186,6 +199,7 @@ class StreamCatalog:
                 self._proposed.set()
 
     async def _store(self, proposals: list[tuple[StreamRow, StreamRow]]) -> None:
+        """Store each proposal whose former record is still the current one."""
         while proposals := [(former, row) for former, row in proposals if self._is_present(former)]:
             stored = await self._read_agreed([row.name for _, row in proposals], timeout_s=_TIMEOUT_S)
             if all(self._is_present(former) for former, _ in proposals):
@@ -196,7 +210,7 @@ class StreamCatalog:
             self.learn(rows, is_stored=True)
 
     async def _read_agreed(self, names: Sequence[str], *keys: str, timeout_s: float | None = None) -> list[StoredRow]:
-        """Make consensus and this node agree on the rows of `names`. Returns the stored `keys`, and then those rows."""
+        """Reconcile the records of `names` with consensus. Return the stored entries of `keys`, and then of `names`."""
         while True:
             known = {name: self.row(name) for name in names}
             stored = await self._stored.read_each([*keys, *(self._prefix + name for name in names)], timeout_s)
@@ -206,14 +220,19 @@ class StreamCatalog:
                 return stored
 
     def _compare(self, known: Mapping[str, StreamRow], stored: list[StoredRow]) -> list[StreamRow]:
-        """Take the result of a read that began at the rows `known`. Returns the rows that consensus has to take."""
+        """Reconcile the catalog with a read of consensus that began while this node had the records `known`.
+
+        Returns:
+            The records that must be written back, because consensus has been rolled back behind them.
+        """
         found = {name: StreamRow(name) for name in known} | {row.name: row for row in self._rows_of(stored)}
         missing = []
         for name, row in found.items():
             self._doubted.discard(name)
             if self._is_present(row):
                 continue
-            if not self._is_present(known.get(name) or StreamRow(name)):  # the read may be the older one
+            # the record changed during the read, which may be the older of the two
+            if not self._is_present(known.get(name) or StreamRow(name)):
                 self.learn([row], is_stored=True)
                 self._doubt(name)
             elif ahead := reinstated(row, self.row(name), wall_ms(), has_copy=name in self.held):
@@ -239,12 +258,12 @@ class StreamCatalog:
         self.learn(self._rows_of([stored]), self._serial_of(stored), is_stored=True)
 
     async def read_declarations(self) -> None:
-        """Learn every declaration. That takes one small read if none is new."""
+        """Load all declarations that this node lacks. That takes one small read if none is new."""
         if self._serial_of(await self._stored.read(self._serial_key)) > self.serial:
             await self.read_all()
 
     async def read_all(self) -> int:
-        """Learn every row, and return a revision from before the reading."""
+        """Load every metadata record, and return a revision from before the read."""
         known = dict(self.rows)
         counters, revision = await self._stored.read_prefix(self._serial_key)
         stored, _ = await self._stored.read_prefix(self._prefix)

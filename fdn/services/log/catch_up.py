@@ -1,6 +1,7 @@
 """Brings a node's catalog up to date from other members, which works without a consensus majority.
 
-Members also pass on the streams that their settings declare and that do not exist yet. Events of those streams wait.
+Members also pass on their *planned* streams, which their settings declare and which do not exist yet. Events of those
+streams wait.
 """
 
 import asyncio
@@ -27,7 +28,7 @@ class CatalogCatchUp:
     """Compares the members' gossip with the catalog, and fetches what is missing.
 
     Args:
-        ask: Sends `fdn.stream.rows` with a payload to a member.
+        ask: Sends the request `fdn.stream.rows` with a payload to a member, and returns the reply.
         on_planned: Called with the name of a stream for which `planned` has changed.
 
     Attributes:
@@ -60,7 +61,7 @@ class CatalogCatchUp:
         return {subject for plan in self._plans.values() for subject in plan.get(name, ())}
 
     def on_gossip(self, serials: Mapping[str, int], digests: Mapping[str, int]) -> None:
-        """Take each other member's serial, and the digest of its planned streams if it has any."""
+        """Record each other member's serial, and the digest of its planned streams if it has any."""
         self._serials, self._digests = serials, digests
         self.wanted = max([self.wanted, *serials.values()])
         if not self.is_behind:
@@ -69,7 +70,10 @@ class CatalogCatchUp:
                     self._on_planned(name)
 
     def page(self, after: str, planned: _Planned) -> tuple[int, list[StreamRow], _Planned]:
-        """Answer `fdn.stream.rows`."""
+        """Return the reply to `fdn.stream.rows`: the serial, and a page of the records after `after`.
+
+        Only the first page carries the planned streams.
+        """
         rows = self._catalog.rows
         names = sorted(name for name in rows if name > after)[:_PAGE_ROWS]
         return self._catalog.serial, [rows[name] for name in names], {} if after else planned
@@ -107,4 +111,5 @@ class CatalogCatchUp:
         return msgspec.convert(await self._ask(node, {"after": after}), tuple[int, list[StreamRow], _Planned])
 
     def _unread(self) -> list[str]:
+        """Return the members whose planned streams this node has not fetched yet."""
         return [node for node, digest in self._digests.items() if digest not in self._plans]

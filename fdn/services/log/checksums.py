@@ -84,13 +84,13 @@ def decode_log(slot: int, name: str, uid: str, base: bytes, applied: int) -> tup
 
 
 def encode_row(row: StreamRow) -> bytes:
-    """Encode a stream's row as a map with the further key `crc`."""
+    """Encode a log's metadata record as a map with the additional key `crc`."""
     fields = msgspec.to_builtins(row)
     return _encode({**fields, "crc": zlib.crc32(_encode(fields))})
 
 
 def decode_row(name: str, data: bytes) -> tuple[StreamRow, bool]:
-    """Return a stream's row, and whether it has a checksum."""
+    """Return a log's metadata record, and whether it has a checksum."""
     fields = _decode(data)
     crc = fields.pop("crc", None)
     if crc not in (None, zlib.crc32(_encode(fields))) or fields.get("name") != name:

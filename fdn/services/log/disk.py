@@ -1,7 +1,7 @@
-"""Runs a stream store on its own thread: one sync at a time, which takes all writes that wait.
+"""Runs a stream store on its own thread, with group commit: each sync covers all writes that wait.
 
-A failed write is kept and repeated. To the protocol, a full disk is only a slow one.
-A watchdog reports a disk that finishes nothing, so that other copies take over.
+A failed write is kept and retried, so to the protocol a full disk is only a slow one. A watchdog reports a disk that
+finishes nothing, so that other replicas take over.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ _Ts = TypeVarTuple("_Ts")
 
 
 def damage_for_caller(error: Corrupt, row: StreamRow) -> Error:
-    """Return the error of a request that met damage on a log's leader. Only the loss of the sole copy is final."""
+    """Return the error for a request that met damage on a log's leader. It is final only without other replicas."""
     if len(row.copies) == 1:
         return error
     return Unreachable(error.message, hint="try again; another copy leads as soon as a majority runs")
@@ -90,9 +90,10 @@ class _StoreThread(DiskExecutor):
 
 
 class StreamDisk:
-    """The thread of one store. `on_problem` is called when `problem` or `incidents` changes.
+    """Queues the writes and reads of one store for its thread, and tracks the health of its disk.
 
-    A loop with virtual time (`is_virtual`) must see every job of the thread, so that its clock waits.
+    `on_problem` is called when `problem` or `incidents` changes, and when `pace` changes significantly. A loop with
+    virtual time (`is_virtual`) must see every job of the thread, so that its clock waits.
 
     Attributes:
         problem: Why the disk takes no new events, or an empty string.
@@ -100,7 +101,7 @@ class StreamDisk:
         incidents: The incident files beside the store, at the last measurement.
         used_bytes: The store's size at the last measurement.
         syncs: The number of write transactions.
-        pace: The times of the recent writes. `on_problem` is also called when they have changed much.
+        pace: The latencies of the recent writes.
     """
 
     def __init__(
@@ -161,7 +162,7 @@ class StreamDisk:
             self._report()
 
     def fail(self, error: Exception) -> NoReturn:
-        """Raise the error of a store's method as `run` does, and report damage."""
+        """Raise a store's error as `run` does, as `Corrupt` or `Unreachable`, and report any damage."""
         if self._note_damage(error):
             self._report()
             raise Corrupt(self._damage, hint=self.repair_hint) from error
@@ -175,6 +176,7 @@ class StreamDisk:
         self._measure_room()
 
     def _measure_room(self) -> None:
+        """Measure the free space. `_write` measures again when half of it is used."""
         settings = self._settings
         self.used_bytes, free = self.store.usage()
         room, limit = free - settings.reserve_bytes, f"streaming.reserve_bytes={format_size(settings.reserve_bytes)}"
@@ -203,7 +205,7 @@ class StreamDisk:
             if timer is not None:
                 timer.cancel()
         writes = [write for write, _ in self._waiting]
-        if writes:  # after a failure, they would leave a gap
+        if writes:  # skipped after a failed write, because they would leave a gap
             self._post(lambda: None if self._failure else self._write(writes))
 
     def _submit(self) -> None:
@@ -279,7 +281,7 @@ class StreamDisk:
             self._watchdog = self._loop.call_later(_WATCH_S, self._on_watch, self._thread.finished, _WATCH_S)
 
     def _on_watch(self, finished: int, silent_s: float) -> None:
-        """Count ticks and not time, so that a pause of the whole process is no hang."""
+        """Check whether the thread hangs. Ticks are counted instead of time, so a pause of the process is no hang."""
         thread, limit_s = self._thread, self._settings.hang_after_s
         silent_s = silent_s if thread.finished == finished and thread.is_busy else 0.0
         hang = f"the disk of {self.store.path} hangs: it has finished nothing for {limit_s:g} s"
@@ -289,6 +291,7 @@ class StreamDisk:
         self._report()
 
     def _report(self) -> None:
+        """Update `problem`, `fault` and `incidents`. If they have changed, log that and call `on_problem`."""
         problem = self._damage or self._hang or self._failure or self._shortage
         if (problem, self._found) == (self.problem, self.incidents) or self._is_closed:
             return

@@ -1,6 +1,7 @@
-"""The age of batches whose time lies in the future, because a leader's clock was ahead. Pure.
+"""Time-based retention for batches whose time lies in the future, because a leader's clock was ahead. Pure.
 
-Times never fall within a log, so all later batches carry that time too. A copy counts their age from its first sight.
+Times never fall within a log, so all later batches carry that future time too. A replica therefore counts the age of
+such batches from when it first saw them.
 """
 
 import collections
@@ -9,18 +10,18 @@ from typing import Final
 
 __all__ = ("FutureBatches",)
 
-_SIGHTINGS: Final = 16  # in one span of `keep`
+_SIGHTINGS: Final = 16  # samples in one retention period
 
 
 class FutureBatches:
-    """The times at which one copy has seen its log's last index."""
+    """Samples of one replica's last index, each with the time at which it was seen."""
 
     def __init__(self) -> None:
         self._seen = collections.deque[tuple[float, int]]()
         self._outlived = 0
 
     def outlived(self, last: int, now: float, keep_s: float) -> tuple[int, float]:
-        """Note the log's last index. Return the last index that is `keep_s` old, and when to ask again."""
+        """Sample the log's last index. Return the last index that was seen `keep_s` ago, and when to call again."""
         seen, gap_s = self._seen, keep_s / _SIGHTINGS
         while seen and seen[-1][0] > now:
             seen.pop()

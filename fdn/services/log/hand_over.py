@@ -1,4 +1,7 @@
-"""The effect of a node's copies on its retirement and its stop. The streams' leaders do the moving: see `placement`."""
+"""Reports whether a node's replicas allow it to retire or to stop.
+
+This module moves nothing. Each log's leader moves the replicas, as `fdn.services.log.placement` decides.
+"""
 
 import contextlib
 from typing import TYPE_CHECKING, Any, Final
@@ -13,12 +16,12 @@ if TYPE_CHECKING:
 
 __all__ = ("pending_moves", "safety_of_stop")
 
-_DETAILED_MAX: Final = 3  # streams whose leader is asked for the progress, or that a warning names
+_DETAILED_MAX: Final = 3  # logs whose progress is requested from their leader, or that a warning names
 _ASK_S: Final = 0.5
 
 
 async def pending_moves(part: "LogsPart[Any]") -> list[PendingMove]:
-    """Return one move for each stream whose row lists this node."""
+    """Return one pending move for each log whose metadata lists a replica on this node."""
     rows = [row for row in part.catalog.rows.values() if part.kernel.identity.node in map(node_of, row.holders)]
     if not rows and part.is_behind:
         return [PendingMove(f"the copies of new {part.NOUN}s", f"this node has not learned the newest {part.NOUN}s")]
@@ -32,7 +35,7 @@ async def pending_moves(part: "LogsPart[Any]") -> list[PendingMove]:
 
 
 def safety_of_stop(part: "LogsPart[Any]") -> StopSafety:
-    """Name the streams whose last running copy, or whose majority, depends on this node."""
+    """Name the logs whose last running replica, or whose majority, depends on this node."""
     me = part.kernel.identity.node
     others = {copy for copy in part.health.up if node_of(copy) != me}
     rows = [row for row in part.catalog.rows.values() if me in map(node_of, part.health.up.intersection(row.copies))]
@@ -43,6 +46,7 @@ def safety_of_stop(part: "LogsPart[Any]") -> StopSafety:
 
 
 def _obstacle(part: "LogsPart[Any]", row: StreamRow) -> str:
+    """Return why this node's replica of a log cannot move now, or an empty string."""
     health = part.health
     if not health.fit:
         return "no other member with a data_dir and free disk space can take it"
@@ -55,6 +59,7 @@ def _obstacle(part: "LogsPart[Any]", row: StreamRow) -> str:
 
 
 async def _progress(part: "LogsPart[Any]", row: StreamRow) -> str:
+    """Describe where a replica is moving, and how far the new replicas are behind."""
     names = sorted(map(part.name_of, row.moving_to))
     with contextlib.suppress(Error):
         behind = (await part.ask_leader(row.name, "info", None, timeout_s=_ASK_S))["behind"]

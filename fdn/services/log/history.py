@@ -1,13 +1,16 @@
-"""Tells two histories of one log apart, by their rows. Pure.
+"""Fork detection for a replicated log: tells two histories apart by their metadata records. Pure.
 
-After a restore from disk snapshots, consensus hands out versions and epochs a second time. A `LogLeadership` cannot
-repeat, because it holds the random `boot` of its leader. Each row therefore lists the latest leaderships of its name.
+After a restore from disk snapshots, consensus hands out versions and epochs a second time, so a log can have two
+*histories*. A `LogLeadership` cannot repeat, because it holds the random `boot` of its leader. Each record therefore
+lists the latest leaderships under its name.
 
-- A copy stores a row before any batch of that row's leader. So the row says which history the copy's log belongs to.
-- Only a leader that consensus has named acknowledges a write. So consensus wins once it has named a leader of its own.
-- Until then, a node's later row goes back into consensus, and the newest data stays.
+- A replica stores a record before any batch of that record's leader. So the record says which history the replica's log
+  belongs to.
+- Only a leader that consensus has named acknowledges a write. So consensus wins once it has named a leader after the
+  restore.
+- Until then, a node writes its later record back to consensus, and the newest data survives.
 
-An earlier release drops the list when it changes a row, and the list has a limit. Two rows may thus prove nothing
+An earlier release drops the list when it changes a record, and the list has a limit. Two records may thus prove nothing
 about each other. Versions and times then order them, and `StreamCopy` compares the batches themselves.
 """
 
@@ -20,7 +23,7 @@ from fdn.services.log.records import LogLeadership, RowHistory, StreamRow
 __all__ = ("descends", "is_fork", "last_leadership", "new_leaderships", "recorded", "reinstated", "shared_index")
 
 _LEADERSHIPS_MAX: Final = 16
-_ROOT: Final = LogLeadership("", 0, 0, 0)  # begins a list that lacks no leadership
+_ROOT: Final = LogLeadership("", 0, 0, 0)  # the first item of a complete list of leaderships
 
 
 def recorded(former: StreamRow, row: StreamRow, now_ms: int, *, is_declaration: bool = False) -> StreamRow:
@@ -39,12 +42,12 @@ def recorded(former: StreamRow, row: StreamRow, now_ms: int, *, is_declaration: 
 
 
 def last_leadership(row: StreamRow) -> LogLeadership | None:
-    """Return the identity of a row's history, or None if an earlier release has dropped it."""
+    """Return a record's last leadership, which identifies its history; None if an earlier release has dropped it."""
     return next(reversed(_leaderships(row)), None)
 
 
 def descends(row: StreamRow, former: StreamRow) -> bool | None:
-    """Return whether the history of `row` has every leadership of `former`, or None if the rows do not tell."""
+    """Return whether the history of `row` has every leadership of `former`; None if the records cannot show it."""
     listed, last = _leaderships(row), last_leadership(former)
     if last is None:
         return None
@@ -56,14 +59,14 @@ def descends(row: StreamRow, former: StreamRow) -> bool | None:
 
 
 def is_fork(former: StreamRow, row: StreamRow) -> bool:
-    """Return whether the row that replaces `former` belongs to another history."""
+    """Return whether the record that replaces `former` belongs to another history."""
     if (is_descendant := descends(row, former)) is not None:
         return not is_descendant
     return row.version < former.version or (row.uid == former.uid and row.epoch < former.epoch)
 
 
 def new_leaderships(former: StreamRow, row: StreamRow) -> list[LogLeadership]:
-    """Return the leaderships of the log of `row` that have followed the rows' common history, the oldest first."""
+    """Return the leaderships of the log of `row` that follow the two records' common history, the oldest first."""
     listed, known = _leaderships(row), _leaderships(former)
     if common := [place for place, it in enumerate(listed) if it in known]:
         listed = listed[common[-1] + 1 :]
@@ -80,10 +83,10 @@ def shared_index(former: StreamRow, row: StreamRow) -> int:
 
 
 def reinstated(stored: StreamRow, known: StreamRow, now_ms: int, *, has_copy: bool = False) -> StreamRow | None:
-    """Return the row that brings consensus from `stored` up to a node's row `known`, or None if `stored` holds.
+    """Return the record to write back if consensus (`stored`) is behind a node (`known`); None if `stored` wins.
 
-    The node must have had `known` before the read of `stored` began. The result ends the epochs of both rows.
-    The only copy of a log keeps its history, because no other copy could refill it.
+    The node must have had `known` before the read of `stored` began. The result ends the epochs of both records. The
+    only replica of a log keeps its history, because no other replica could refill it.
     """
     is_only_copy = has_copy and len(known.holders) == 1 and (stored.uid, stored.copies) == (known.uid, known.copies)
     if not (_is_ahead(known, stored) or (is_only_copy and is_fork(known, stored))):
@@ -100,7 +103,7 @@ def reinstated(stored: StreamRow, known: StreamRow, now_ms: int, *, has_copy: bo
 
 
 def _is_ahead(known: StreamRow, stored: StreamRow) -> bool:
-    """Return whether consensus has gone back in time, and no leader has gone on from there."""
+    """Return whether consensus was rolled back behind `known`, and no leader has continued the log since."""
     is_descendant = descends(known, stored)
     if is_descendant is False or not (known.version > stored.version or descends(stored, known) is False):
         return False

@@ -1,6 +1,14 @@
-"""Runs the copies that one node stores: carries out their effects, and applies retention.
+"""The driver of a node's log replicas: it carries out their effects, runs their timer, and applies retention.
 
-One timer serves all copies that have work. An idle copy has no timer and sends nothing.
+Each replica is a pure `StreamCopy`. `CopyHolder` connects them to the disk, the network and consensus. When a replica
+becomes the leader, the driver creates the `LedLog` that serves that log's requests.
+
+One timer serves all replicas that have work. An idle replica has no timer and sends nothing. A background task *sweeps*
+the logs: it folds committed changes into their state, and trims old batches. It also scrubs the store once a day.
+
+After a restore or a rollback of the disk, replicas may lack acknowledged writes (see `Trust`). The store is trusted
+again only when its metadata is known to be current and every replica is trusted, so that the distrust survives another
+restart.
 """
 
 import asyncio
@@ -31,12 +39,13 @@ _SWEEP_S_MAX: Final = 60.0  # the wall clock may jump, and other programs may fi
 _SWEEP_LOGS_MAX: Final = 128  # in one transaction, during which appends wait
 _FETCHES_MAX: Final = 4
 _SCRUB_EVERY_S: Final = 86_400.0
-_COPIED_WAIT_S: Final = 15.0  # for the other copies or a leader, before a copied store counts as current
-_NOTES_PER_S: Final = 20  # rows with a new `committed` that this node writes to consensus
+# a copied store waits this long for the other replicas or a leader, and then counts as current
+_COPIED_WAIT_S: Final = 15.0
+_NOTES_PER_S: Final = 20  # metadata records with a new `committed` that this node writes to consensus
 
 
 class LedLog(Protocol):
-    """A log on its leader, as the holder drives it. `LedStream` describes the members."""
+    """The leader's side of one log, as the driver uses it. `LedStream` describes the members."""
 
     is_ready: bool
 
@@ -50,18 +59,26 @@ Led = TypeVar("Led", bound=LedLog)
 
 
 class CopyHolder(Generic[Led]):
-    """The `CopyHost` of a node, on the user's loop.
+    """Drives all replicas of one store, on the user's loop. It implements `CopyHost`.
+
+    Args:
+        wall: Returns the wall time.
+        lead: Creates a leader from its replica, the result of the store's `load`, and this driver.
+        send: Sends a message to a node id.
+        propose: Proposes a metadata record to consensus.
+        name_of: Returns the name of a replica's node.
+        ask: Sends a request to a log's leader. It gets the log's name, the request's name and the payload.
 
     Attributes:
-        copies: This node's copies by stream name.
-        led: The streams that this node leads.
-        on_leading: Called when a leadership is ready for requests.
+        copies: This node's replicas, by log name.
+        led: The leaders on this node, by log name.
+        on_leading: Called when a leader is ready for requests.
         on_verdict: Called when `trust` has changed.
-        on_unanswered: Called with a stream whose follower leaves this node without an answer.
+        on_unanswered: Called with the name of a log whose follower does not reply to this node.
         is_upgraded: Returns whether no member will run an earlier version again.
         is_time_confirmed: Returns whether the time rests on more than this machine's clock.
-        has_current_rows: Whether this node has every row that it has ever stored.
-        trust: Whether every copy holds all that it has acknowledged.
+        has_current_rows: Whether this node's metadata is at least as new as any that it has ever stored.
+        trust: Whether every replica holds all that it has acknowledged.
     """
 
     def __init__(
@@ -94,11 +111,11 @@ class CopyHolder(Generic[Led]):
         self.is_time_confirmed: Callable[[], bool] = lambda: True
         self.trust = disk.store.trust
         self.has_current_rows = not self.trust
-        self._doubted: set[str] = set()  # the names of the copies that have not caught up
+        self._doubted: set[str] = set()  # the names of the replicas that have not caught up
         self._health = CopyHealth()
         self._busy: dict[str, StreamCopy] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._sweeps_at: dict[str, float] = {}  # wall time by stream name
+        self._sweeps_at: dict[str, float] = {}  # the wall time of each log's next sweep
         self._swept: dict[str, tuple[StreamRow, int]] = {}  # the inputs of the last sweep
         self._has_work = asyncio.Event()
         self._fetches = asyncio.Semaphore(_FETCHES_MAX)
@@ -107,11 +124,11 @@ class CopyHolder(Generic[Led]):
             _log.error("%s is older than it was; its copies count again when they have caught up", disk.store.path)
 
     def restore(self, row: StreamRow, ends: dict[int, int], commit: int) -> None:
-        """Add a copy with the log that the disk holds."""
+        """Add a replica whose log is already on the disk, at startup."""
         self._add(row, ends, commit).on_restart(self.trust)
 
     def on_current_rows(self) -> None:
-        """Note that the rows are no older than this process, so the copies have every promise that they made."""
+        """Record that the metadata was checked against consensus, so the replicas know all their seals."""
         self.has_current_rows = True
         for name in sorted(self._doubted):
             self.copies[name].has_current_row = True
@@ -123,12 +140,12 @@ class CopyHolder(Generic[Led]):
     def close(self) -> None:
         """End all leaderships."""
         cancel(self._timer)
-        self.has_current_rows = False  # a copy that is dropped now has not caught up
+        self.has_current_rows = False  # a replica that is dropped now has not caught up
         for name in list(self.copies):
             self._drop(name)
 
     def on_row(self, former: StreamRow, row: StreamRow) -> None:
-        """Store the row that replaces `former`, and add or remove this node's copy as the row says."""
+        """Store the metadata record that replaces `former`, and add or remove this node's replica accordingly."""
         if (copy := self.copies.get(row.name)) is not None:
             copy.check_history(row)
             if copy.row.uid != row.uid or self.me not in row.holders:
@@ -147,7 +164,7 @@ class CopyHolder(Generic[Led]):
             self.disk.write(row)
 
     def on_health(self, health: CopyHealth) -> None:
-        """Let every copy react to a change of the members or their disks."""
+        """Let every replica react to a change of the members or their disks."""
         self._health = health
         for copy in list(self.copies.values()):
             if copy.leads and len(copy.row.copies) < COPIES_DEFAULT:  # it may have to pause before its next append
@@ -155,13 +172,13 @@ class CopyHolder(Generic[Led]):
             self._review(copy)
 
     def on_message(self, message: CopyMessage) -> None:
-        """Pass a message to its copy."""
+        """Pass a message to its replica."""
         if (copy := self.copies.get(message.stream)) is not None:
             self.touch(copy)
             copy.on_message(message, self._loop.time())
 
     def refusal(self, row: StreamRow) -> str:
-        """Return why disks keep a stream that this node leads from taking events, or an empty string."""
+        """Return why full or failing disks keep a log that this node leads from taking writes, or an empty string."""
         health = self._health
         refusing = health.full - health.hanging  # publishers wait for a disk that hangs
         full = [self._name_of(copy) for copy in row.copies if copy in refusing]
@@ -169,7 +186,7 @@ class CopyHolder(Generic[Led]):
             return ""
         return f"the disk is full or failing on {', '.join(full)}" + (self.disk.problem and f": {self.disk.problem}")
 
-    # -- the effects of a copy
+    # -- the effects of a replica: see `CopyHost`
 
     def send(self, to: str, message: CopyMessage) -> None:
         self._send(node_of(to), message)
@@ -218,14 +235,14 @@ class CopyHolder(Generic[Led]):
                 self.on_leading(led)
 
     async def _fetch(self, copy: StreamCopy, to: str, round: int, after: int, applied: int) -> None:
-        with contextlib.suppress(Error):  # the copy asks again
+        with contextlib.suppress(Error):  # the replica requests the batches again
             async with self._fetches:
                 if copy.awaits(to, round):
                     base, batches = await self.disk.run(self.disk.store.fetch, copy.row.uid, after, applied)
                     copy.on_fetched(to, round, base, batches, self._loop.time())
 
     async def _audit(self, copy: StreamCopy, row: StreamRow, index: int) -> None:
-        """Compare one batch with the leader's. It finds a fork of which the rows have no record."""
+        """Compare one batch with the leader's. This detects a fork that the metadata does not show."""
         with contextlib.suppress(Error):  # an earlier version has no fingerprints
             theirs = await self._ask(row.name, "fingerprint", index)
             mine = await self.disk.run(self.disk.store.fingerprint, row.uid, index)
@@ -237,6 +254,7 @@ class CopyHolder(Generic[Led]):
                     self.touch(copy)
 
     async def _lead(self, copy: StreamCopy, row: StreamRow) -> None:
+        """Load the log and create its leader. Retry after errors, until the epoch ends or the replica is dropped."""
         def is_current() -> bool:
             return self.copies.get(row.name) is copy and copy.row.epoch == row.epoch
 
@@ -261,10 +279,12 @@ class CopyHolder(Generic[Led]):
             self._loop.call_soon(self.on_verdict)
 
     def _settle_trust(self) -> None:
+        """Trust the store again if its metadata is current and all replicas have caught up."""
         if self.has_current_rows and not self._doubted:
             self._set_trust(Trust.CURRENT)
 
     async def _end_patience(self) -> None:
+        """Trust the replicas of a copied store after `_COPIED_WAIT_S`, even if no leader has checked them."""
         await asyncio.sleep(_COPIED_WAIT_S)
         for copy in [self.copies[name] for name in sorted(self._doubted)]:
             if copy.trust is Trust.COPIED:
@@ -285,17 +305,19 @@ class CopyHolder(Generic[Led]):
     # -- timers
 
     def _review(self, copy: StreamCopy) -> None:
+        """Schedule a replica's tick, and tell its leader on this node whether full disks refuse writes."""
         self.touch(copy)
         if (led := self.led.get(copy.row.name)) is not None:
             led.refuse(self.refusal(copy.row))
 
     def touch(self, copy: StreamCopy) -> None:
-        """Tend a copy at the next tick."""
+        """Include a replica in the next tick."""
         self._busy[copy.row.name] = copy
         if self._timer is None:
             self._timer = self._loop.call_later(_TEND_S, self._tend)
 
     def _tend(self) -> None:
+        """Tick each busy replica, and schedule a sweep of each log that has changed."""
         busy, self._busy, self._timer = self._busy, {}, None
         now, note_every_s = self._loop.time(), max(1.0, len(busy) / _NOTES_PER_S)
         for name, copy in busy.items():
@@ -306,6 +328,7 @@ class CopyHolder(Generic[Led]):
                 self._has_work.set()
 
     async def _sweep_forever(self) -> None:
+        """Sweep the due logs, shrink and measure the store, and scrub it once a day. Sleep while nothing is due."""
         disk, scrubs_at, is_scrubbing = self.disk, 0.0, False
         while True:
             await asyncio.sleep(_SWEEP_S)

@@ -20,7 +20,7 @@ __all__ = ("counted", "read_incidents", "utc_text", "write_incident")
 
 _log = logging.getLogger("fdn.services.streams.holder")
 _FILE_BYTES_MAX: Final = 128 * 1024 * 1024
-_FILES_MAX: Final = 100  # that are reported
+_FILES_MAX: Final = 100  # the most files that are reported
 
 
 def write_incident(store: Path, incident: Incident, records: Iterable[Mapping[str, Any]] = ()) -> None:

@@ -1,7 +1,11 @@
-"""Sends requests to the leader of a stream or a partition, and repeats them until some leader answers.
+"""The requester's side of requests to a log's leader: retries, deadlines and flow control.
 
-A standing request is a long poll. Once its leader has confirmed it, it has no repetition and no deadline: one renewal
-for each leader keeps all standing requests open. A leader of an earlier release refuses the renewal, and answers soon.
+A request goes to the leader of a stream or a partition, and is retried until some leader replies. Delivery is at least
+once.
+
+A message with `stands` is a long poll. Once its leader has confirmed it, it has no retries and no deadline: one
+periodic *renewal* per leader keeps all long polls open. A leader of an earlier release refuses the renewal, and replies
+to the poll soon. `fdn.services.log.standing` is the leader's side.
 """
 
 import asyncio
@@ -23,9 +27,9 @@ from fdn.values.numbering import process_numbers
 
 __all__ = ("LeaderRequests",)
 
-_SILENT: Final = Backoff(1.0, 8.0)  # before the first repetition of an unanswered request
-_STARVED_S: Final = 12.0  # longer than a renewal takes to confirm a standing request
-_REFUSED: Final = Backoff(0.005, 1.0)  # before the first repetition to a node that does not lead yet
+_SILENT: Final = Backoff(1.0, 8.0)  # before the retry of an unanswered request
+_STARVED_S: Final = 12.0  # longer than a renewal takes to confirm a long poll
+_REFUSED: Final = Backoff(0.005, 1.0)  # before the retry at a node that does not lead yet
 _SLOW_REQUEST_BYTES_PER_S: Final = 1024 * 1024
 _SLOW_WINDOW_BYTES_PER_S: Final = 4 * 1024 * 1024
 _TICK_S_MIN: Final = 0.05
@@ -42,7 +46,7 @@ class _OpenRequest:
     deadline_at: float
     stands: bool
     is_admitted: bool = False
-    node: str = ""  # the node that was asked last
+    node: str = ""  # the node to which it was last sent
     sends: int = 0
     repeats_at: float = math.inf
     silent_s: float = _SILENT.first_s
@@ -50,7 +54,7 @@ class _OpenRequest:
 
 
 class _Window:
-    """The open requests of one log, and those among them that wait for room."""
+    """The open requests of one log, and those among them that wait for capacity in the window."""
 
     __slots__ = ("admitted_bytes", "open", "waiting")
 
@@ -61,18 +65,18 @@ class _Window:
 
 
 class LeaderRequests:
-    """A node's open requests. One timer serves all their repetitions and deadlines.
+    """A node's open requests to leaders. One timer serves all their retries and deadlines.
 
     Args:
         leader_of: Returns the node id of a log's leader, or an empty string.
         send: Gets a node id, a message, and the message's size in bytes.
         on_unanswered: Called with a leader that has left a request unanswered for long, and with its log.
-        late: Returns the error for a log that has not answered in time.
+        late: Returns the error for a log that has not replied in time.
         renew: Sends a renewal to a node id.
         window_bytes: The size of one log's unanswered requests, above which further requests wait.
 
     Attributes:
-        is_starved: Returns whether the machine lacks processors. Early repetitions would slow the leader further.
+        is_starved: Returns whether the machine lacks CPU time. Early retries would slow the leader further.
     """
 
     def __init__(
@@ -95,8 +99,8 @@ class LeaderRequests:
         self._window_bytes = window_bytes
         self._numbers = process_numbers(rng)
         self._open: dict[int, _OpenRequest] = {}
-        self._ticking: dict[int, _OpenRequest] = {}  # all but the confirmed standing requests
-        self._standing: dict[str, set[int]] = {}  # by the node that was asked last
+        self._ticking: dict[int, _OpenRequest] = {}  # all open requests except the confirmed long polls
+        self._standing: dict[str, set[int]] = {}  # the long polls' numbers, by their leader
         self._renewals: dict[int, tuple[str, frozenset[int]]] = {}  # the unanswered ones, by number
         self._send_renewal = renew
         self._renewing: asyncio.TimerHandle | None = None
@@ -112,7 +116,7 @@ class LeaderRequests:
         return next(self._numbers)
 
     def request(self, log: str, name: str, payload: Any) -> LeaderRequest:
-        """Return a new message that asks a leader for `name`."""
+        """Build the message for the request `name` to a log's leader. This sends nothing."""
         return LeaderRequest(
             log, self.next_number(), name, msgspec.Raw(_encode(payload)), getattr(payload, "stands", False)
         )
@@ -120,7 +124,7 @@ class LeaderRequests:
     def begin(
         self, log: str, message: Any, size: int, done: Callable[[Any], None], timeout_s: float = math.inf
     ) -> None:
-        """Send a message. `done` gets the answer or an `Error` later, unless the caller cancels the message."""
+        """Send a message. `done` gets the reply or an `Error` later, unless the caller cancels the message."""
         stands = getattr(message, "stands", False)
         entry = _OpenRequest(log, message, size, done, timeout_s, self._loop.time() + timeout_s, stands)
         window = self._windows.get(log) or self._windows.setdefault(log, _Window())
@@ -130,7 +134,7 @@ class LeaderRequests:
         self._tick_by(entry.deadline_at)
 
     async def ask(self, log: str, message: Any, size: int, timeout_s: float) -> Any:
-        """Send a message, and return the leader's answer or raise its error."""
+        """Send a message, and return the leader's reply or raise its error."""
         answered: asyncio.Future[Any] = self._loop.create_future()
         self.begin(log, message, size, lambda it: None if answered.done() else answered.set_result(it), timeout_s)
         try:
@@ -143,7 +147,7 @@ class LeaderRequests:
         return answer
 
     def cancel(self, number: int) -> None:
-        """Stop repeating a request. Idempotent."""
+        """Stop retrying a request. Idempotent."""
         if (entry := self._open.pop(number, None)) is None:
             return
         window = self._windows[entry.log]
@@ -168,7 +172,7 @@ class LeaderRequests:
                     self._transmit(window, entry)
 
     def on_answer(self, sender: str, number: int, body: Any, wire_error: dict[str, Any] | None) -> None:
-        """Take an answer, if it comes from the node that was asked last."""
+        """Handle a reply. It counts only if it comes from the node to which the request or renewal was last sent."""
         entry = self._open.get(number)
         if entry is None or entry.node != sender:
             if number in self._renewals and wire_error is None and self._renewals[number][0] == sender:
@@ -185,7 +189,7 @@ class LeaderRequests:
         entry.done(body if error is None else may_have_run(error) if entry.sends > 1 else error)
 
     def fail(self, log: str, error: Callable[[], Error]) -> None:
-        """End the requests of one log."""
+        """Fail all requests of one log."""
         if (window := self._windows.get(log)) is not None:
             window.waiting.clear()
             for number, entry in list(window.open.items()):
@@ -193,7 +197,7 @@ class LeaderRequests:
                 entry.done(error())
 
     def close(self, error: Callable[[], Error]) -> None:
-        """End all requests, and the timer."""
+        """Fail all requests, and stop the timers."""
         for timer in filter(None, (self._timer, self._renewing)):
             timer.cancel()
         self._ticks_at = -math.inf
@@ -201,6 +205,7 @@ class LeaderRequests:
             self.fail(log, error)
 
     def _admit(self, window: _Window) -> None:
+        """Send a log's waiting requests while its window has capacity."""
         waiting = window.waiting
         while waiting:
             is_open = waiting[0].message.number in window.open
@@ -213,6 +218,7 @@ class LeaderRequests:
                 self._transmit(window, entry)
 
     def _transmit(self, window: _Window, entry: _OpenRequest) -> None:
+        """Send a request to the current leader, and schedule its retry. Without a leader, it waits for `on_leader`."""
         former, entry.node = entry.node, self._leader_of(entry.log)
         if entry.stands:
             self._stand(entry, former)
@@ -227,6 +233,7 @@ class LeaderRequests:
             entry.silent_s = _SILENT.after(entry.silent_s)
 
     def _stand(self, entry: _OpenRequest, former: str) -> None:
+        """Move a long poll from the node `former` to its current leader, and schedule a renewal."""
         self._standing.get(former, set()).discard(entry.message.number)
         if entry.node:
             # The first renewal comes soon: it also ends the requests of this node's former process.
@@ -241,6 +248,7 @@ class LeaderRequests:
             self._renewing = self._loop.call_at(at, self._renew, context=contextvars.Context())
 
     def _renew(self) -> None:
+        """Send each leader the list of its long polls. Retry the polls of each renewal that is still unanswered."""
         self._renewing = None
         for node, numbers in self._renewals.values():
             self._on_renewed(node, frozenset(), sorted(numbers))
@@ -251,6 +259,7 @@ class LeaderRequests:
             self._renew_within(RENEW_S)
 
     def _on_renewed(self, node: str, listed: frozenset[int], missing: list[int]) -> None:
+        """Stop the timers of the long polls that a leader has confirmed, and retry the `missing` ones."""
         confirmed = listed.difference(missing)
         for number in [number for number, it in self._ticking.items() if number in confirmed and it.node == node]:
             del self._ticking[number]
@@ -260,7 +269,7 @@ class LeaderRequests:
                 self._repeat_after(entry, 0.0)
 
     def _resume(self, entry: _OpenRequest) -> None:
-        """Give a confirmed standing request its repetitions and a deadline again."""
+        """Give a confirmed long poll its retries and a deadline again."""
         if entry.message.number not in self._ticking:
             self._ticking[entry.message.number] = entry
             entry.deadline_at = self._loop.time() + entry.timeout_s

@@ -1,6 +1,8 @@
-"""The driver of a node's replicated logs: their catalog, store, copies and messages, and the health of all stores.
+"""The base class of the parts that run replicated logs in a node.
 
-Streams and partitions each derive a part from it, with their own file, rows and protocol.
+Streams and partitions each derive a part from it, with their own file, metadata records and protocol. `LogsPart`
+connects the catalog, the store, the replicas and the network. It gossips the state of this node's store, and derives
+the health of all stores from the members' gossip. Failover and placement act on that health.
 """
 
 import asyncio
@@ -59,15 +61,17 @@ __all__ = ("LogsPart",)
 _log = logging.getLogger("fdn.services.streams.logs")
 _CORE: Final = int(Kind.CORE)
 _RETRY_S: Final = 0.5
-_MANY: Final = 32  # members
+_MANY: Final = 32  # members; a cluster with more counts as large
 _POLL_S: Final = 0.02
 _PULL_S: Final = 2.0
-_SLOW_KEPT_S: Final = 300.0  # without a write, after which a slow store gets a new chance
+_SLOW_KEPT_S: Final = 300.0  # a slow store that has not written for this long is no longer considered slow
 _PATIENCE: Final = 0.8  # of `calls.timeout_s`, so that the caller still gets the reason
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class _StoreRecord(msgspec.Struct, array_like=True, frozen=True):
+    """The state of a member's catalog and store, as that member gossips it."""
+
     serial: int  # of the member's catalog
     store: str  # the id of its store; empty without a data directory
     is_full: bool
@@ -79,17 +83,17 @@ class _StoreRecord(msgspec.Struct, array_like=True, frozen=True):
 
 
 class LogsPart(Part, Generic[Led]):
-    """Connects a catalog and this node's copies, on the user's loop. `Led` is a log on its leader.
+    """Connects a catalog and this node's replicas, on the user's loop. `Led` is the class of a log's leader.
 
     Attributes:
-        NOUN: What messages call one log. It also names the protocol, the rows and the request for the catalog.
+        NOUN: What messages call one log. It also names the protocol, the metadata and the request for the catalog.
         MESSAGES: Decodes the protocol's messages.
         BACKUP_SERVER: The subclass of `LogBackupServer`, as `module:Class`.
         is_behind: Whether a member or consensus may know a newer declaration.
         health: The state of the members' stores.
         faults: The `StoreFault` of each member that has one, by node id.
-        is_slow: Whether this node's writes take far longer than those of the other copies.
-        watch: Knows the members that answer no message of the protocol.
+        is_slow: Whether this node's writes take far longer than those of the other replicas.
+        watch: Detects the members that reply to no message of the protocol.
     """
 
     NOUN: ClassVar[str]
@@ -129,7 +133,7 @@ class LogsPart(Part, Generic[Led]):
         self._unfit_since: dict[str, float] = {}
         self._repair_timer: asyncio.TimerHandle | None = None
         self._catch_up = CatalogCatchUp(self.catalog, kernel.rng, self._ask_for_rows, self.route)
-        self._has_unchecked_rows = False  # until the first read ends, the disk's rows may be of a discarded history
+        self._has_unchecked_rows = False  # until consensus is read, the stored metadata may be of a discarded history
         self._planned = 0
         self._serial_changed = asyncio.Event()
         self._has_logs = asyncio.Event()
@@ -146,18 +150,18 @@ class LogsPart(Part, Generic[Led]):
     # -- for subclasses
 
     def _lead(self, copy: StreamCopy, loaded: Any, holder: CopyHolder[Led]) -> Led:
-        """Begin a leadership with the result of the store's `load`."""
+        """Create the leader of a log from the result of the store's `load`."""
         raise NotImplementedError
 
     def _on_leading(self, led: Led) -> None:
-        """Note that a leadership is ready for requests."""
+        """React to a leader that has become ready for requests."""
 
     def _on_request(self, sender: str, request: LeaderRequest) -> None:
-        """Answer a member's request, whether or not this node leads the log."""
+        """Handle a member's request, whether or not this node leads the log."""
         raise NotImplementedError
 
     def _on_behind(self) -> None:
-        """Note that `is_behind` has changed."""
+        """React to a change of `is_behind`."""
 
     def _adjusted(self, health: CopyHealth, view: View) -> CopyHealth:
         """Return the health that placement uses."""
@@ -168,10 +172,13 @@ class LogsPart(Part, Generic[Led]):
         raise NotImplementedError
 
     def route(self, name: str) -> None:
-        """Note that a log's row, or a member's plan for that log, has changed."""
+        """React to a change of a log's metadata, or of a member's plan for that log."""
 
     def _may_store(self, path: Path) -> bool:
-        """Return whether to open a store. A stateless node opens only an existing one, so that its copies can move."""
+        """Return whether to open a store.
+
+        A stateless node opens only an existing one, so that its replicas can move.
+        """
         return not self.kernel.settings.stateless or path.exists()
 
     async def _begin(self, store: StreamStore | None) -> None:
@@ -189,7 +196,10 @@ class LogsPart(Part, Generic[Led]):
         self._spawn(self._run())
 
     async def _await_serial(self, serial: int) -> str:
-        """Wait a moment for a declaration. Returns this node's store if that can take a copy."""
+        """Wait briefly for the declaration `serial`. Return this node's replica name if it can take a replica, or "".
+
+        The wait ends after `_PULL_S`, even if the catalog is still behind.
+        """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_PULL_S):
                 while self.catalog.serial < serial:
@@ -214,14 +224,17 @@ class LogsPart(Part, Generic[Led]):
         return is_found()
 
     async def _has_read_catalog(self) -> bool:
-        """Try to learn every declaration that the cluster has acknowledged."""
+        """Try to load every declaration that the cluster has acknowledged.
+
+        Return whether the catalog can be relied on.
+        """
         view = self.kernel.view()
         if not view.has_leader:
             return not self._has_logs.is_set() and self._is_new_cluster(view)
         try:
             await self.catalog.read_declarations()
         except Error as error:
-            return isinstance(error, Denied)  # such a member has only the gossip
+            return isinstance(error, Denied)  # a member that may not read consensus must rely on gossip
         return True
 
     def _stopped(self) -> Unreachable:
@@ -234,7 +247,7 @@ class LogsPart(Part, Generic[Led]):
         moves = await pending_moves(self)
         if moves or self._holder is None or not self.kernel.view().has_leader:
             return moves
-        # A declaration may list this copy although no member gossips it, because its author got no answer.
+        # A declaration may list this replica although no member gossips it, because its author got no reply.
         if not await self._has_read_catalog():
             return [PendingMove(f"the copies of new {self.NOUN}s", "consensus does not answer")]
         return await pending_moves(self)
@@ -243,7 +256,7 @@ class LogsPart(Part, Generic[Led]):
         return safety_of_stop(self)
 
     def give_up(self, node: str) -> None:
-        """End the wait of `streaming.repair_after_s` for the copies on a node that are unfit now."""
+        """Skip the wait of `streaming.repair_after_s` for the replicas on a node that are unfit now."""
         self._unfit_since |= {copy: -math.inf for copy in self._unfit_since if node_of(copy) == node}
         self._review()
 
@@ -263,10 +276,12 @@ class LogsPart(Part, Generic[Led]):
     async def ask_leader(
         self, name: str, request: str, payload: Any, reply: Any = Any, timeout_s: float | None = None
     ) -> Any:
-        """Ask a log's leader, at least once. A payload with `stands` makes a standing request.
+        """Send a request to a log's leader, at least once, and return the reply.
+
+        A payload whose attribute `stands` is true makes the request a long poll.
 
         Raises:
-            DeadlineExceeded: No leader answered in time.
+            DeadlineExceeded: No leader replied in time.
         """
         if self._is_closed:
             raise self._stopped()
@@ -275,7 +290,7 @@ class LogsPart(Part, Generic[Led]):
         return msgspec.msgpack.decode(await self._requests.ask(name, message, len(message.body), timeout_s), type=reply)
 
     def new_order(self) -> str:
-        """Return the id for an order that has come without one. See `fdn.services.log.orders`."""
+        """Return an id for an idempotent request that has come without one. See `fdn.services.log.orders`."""
         return f"{self._boot:x}-{self._requests.next_number():x}"
 
     def _late(self, name: str, hint: str = "see `fdn members`") -> DeadlineExceeded:
@@ -286,11 +301,11 @@ class LogsPart(Part, Generic[Led]):
         return node_of(self.catalog.row(name).leader)
 
     def name_of(self, copy: str) -> str:
-        """Return the name of the node that holds a copy."""
+        """Return the name of the node that holds a replica."""
         return node_of(copy).rpartition("-")[0]
 
     def why_late(self, name: str) -> str:
-        """Describe why a log does not answer."""
+        """Describe why a log does not reply."""
         row, up = self.catalog.row(name), self.health.up
         if reason := outage(self, row):
             return reason
@@ -301,13 +316,14 @@ class LogsPart(Part, Generic[Led]):
         return "it has no leader, and a failover needs a majority of the consensus voters"
 
     def is_seal_blocked(self, name: str) -> bool:
-        """Return whether this node's copy has found that the running copies may lack a committed batch."""
+        """Return whether this node's replica has found that the running replicas may lack a committed batch."""
         copy = self._holder and self._holder.copies.get(name)
         return bool(copy and copy.is_seal_blocked)
 
     # -- the catalog
 
     async def _open(self, disk: StreamDisk) -> None:
+        """Open the store, load its metadata into the catalog, and restore its replicas."""
         # The generation keeps a seeded test from giving an emptied store its former id.
         new_id = f"{(self.kernel.rng.getrandbits(48) + self.kernel.identity.generation):012x}"
         serial, rows = await disk.run(disk.store.open, new_id)
@@ -329,12 +345,16 @@ class LogsPart(Part, Generic[Led]):
                 holder.restore(row, *shapes[row.uid])
 
     async def _until_ready(self) -> None:
-        """Poll, because `on_ready` comes after the lifespans, which may publish. A long join is polled rarely."""
+        """Wait until the node is ready, polling less often as a join takes longer.
+
+        `on_ready` would come too late: it follows the lifespans, which may already publish.
+        """
         began = self._loop.time()
         while not self.kernel.is_ready():  # noqa: ASYNC110
             await asyncio.sleep(min(max(_POLL_S, (self._loop.time() - began) / 4), _PULL_S))
 
     async def _run(self) -> None:
+        """Follow the catalog in consensus, and pull it from members whenever that fails."""
         await self._until_ready()
         self._spawn(self.catalog.propose_forever())
         await self._has_logs.wait()  # a cluster without logs needs no consensus
@@ -345,7 +365,7 @@ class LogsPart(Part, Generic[Led]):
             await asyncio.sleep(_RETRY_S)
 
     async def _read_rows_anew(self) -> int:
-        """Compare all rows with consensus, and return its revision."""
+        """Reconcile all metadata with consensus, and return its revision."""
         try:
             revision = await self.catalog.read_all()
         finally:
@@ -416,14 +436,18 @@ class LogsPart(Part, Generic[Led]):
         }
 
     def is_crowd(self) -> bool:
-        """Whether the cluster has so many members that each must spare the others its messages."""
+        """Return whether the cluster has so many members that each node must limit its messages."""
         return len(self.kernel.view().members) > _MANY
 
     def _is_starved_crowd(self) -> bool:
-        """Whether repetitions and pings must slow down. Those of a small cluster add no load, and end its outages."""
+        """Return whether retries and pings must slow down, because a large cluster's machine lacks CPU time.
+
+        In a small cluster they add no load, and they end outages.
+        """
         return self.kernel.control.is_starved() and self.is_crowd()
 
     def _gossip(self) -> None:
+        """Publish the state of this node's catalog and store, and recompute the health."""
         if self._is_started and not self._is_closed:
             record = self._record()
             if not record.store and record.serial <= self._catch_up.wanted and self.is_crowd():
@@ -434,7 +458,7 @@ class LogsPart(Part, Generic[Led]):
             self._review()
 
     def _gossip_stuck(self) -> None:
-        """Announce a hanging disk from the control plane's loop, while the user's loop stands still."""
+        """Announce a hanging disk from the control plane's loop, while the user's loop is blocked."""
         record = msgspec.structs.replace(self._record(), is_full=True, fault=StoreFault.HANGING, is_stuck=True)
         self.publish_record(_encode(record))
 
@@ -449,10 +473,12 @@ class LogsPart(Part, Generic[Led]):
                     yield node, msgspec.msgpack.decode(data, type=_StoreRecord)
 
     def _review(self) -> None:
+        """Recompute the health of the stores from the current membership view."""
         if not self._is_closed:
             self.on_view(self.kernel.view())
 
     def on_view(self, view: View) -> None:
+        """Derive the stores' health from the members' gossip, and start a catch-up if the catalog is behind."""
         self._pieces.keep(view.members)
         records = dict(self._decoded({**self.records(view), self._node: _encode(self._record())}, view))
         serving = {node for node in records if view.members[node].status == "alive"}
@@ -516,7 +542,7 @@ class LogsPart(Part, Generic[Led]):
             self._loop.call_soon(self._gossip)
 
     def _lost(self, fit: frozenset[str]) -> frozenset[str]:
-        """Return the copies that have been unfit for too long, and set a timer for the next one."""
+        """Return the replicas that have been unfit for `streaming.repair_after_s`, and set a timer for the next one."""
         now, after_s = self._loop.time(), self.settings.repair_after_s
         listed = set().union(*{copy.row.copies for copy in self._holder.copies.values()}) if self._holder else set()
         self._unfit_since = {copy: self._unfit_since.get(copy, now) for copy in listed - fit}
@@ -527,13 +553,14 @@ class LogsPart(Part, Generic[Led]):
         return frozenset(copy for copy, since in self._unfit_since.items() if since + after_s <= now)
 
     def _is_trusted(self, node: str) -> bool:
-        """Return whether a member may store copies and pass rows on, because it may change every row anyway."""
+        """Return whether a member may store replicas and pass metadata on, because it may write all metadata anyway."""
         allows = self.kernel.allows
         return allows is None or allows(node, "write", self._prefix + ">")
 
     # -- messages
 
     def _send(self, node: str, message: msgspec.Struct) -> None:
+        """Send a message on the events channel, in chunks if it is too large. It may be lost."""
         self._messages_sent += 1
         if node == self._node:
             self._loop.call_soon(self._on_message, node, message)
@@ -543,7 +570,7 @@ class LogsPart(Part, Generic[Led]):
         try:
             self.kernel.data.links.link(node, Channel.EVENTS).send_exempt(envelope)
         except Unreachable:
-            pass  # the sender of each request repeats it
+            pass  # the sender of each request retries it
         except OversizedEnvelope:
             try:
                 for piece in pieces_of(self._boot + self._messages_sent, encoded):

@@ -22,59 +22,62 @@ __all__ = (
 
 
 class _BetweenCopies(msgspec.Struct, array_like=True, frozen=True):
+    """The fields that begin every message between two replicas of a log."""
+
     stream: str
     uid: str
     epoch: int
-    sender: str  # a copy
+    sender: str  # the name of a replica
 
 
 class SealLog(_BetweenCopies, tag=1, frozen=True):
-    """Asks a copy to store `row`, after which the copy takes no batch from an earlier leader."""
+    """Asks a replica to store `row`, after which the replica takes no batch from an earlier leader."""
 
     row: StreamRow
-    weighs_trust: bool = False  # an earlier version would count a copy that has gone back in time
+    # whether the sender checks `SealedLog.trust`; an earlier version would count a rolled-back replica
+    weighs_trust: bool = False
 
 
 class SealedLog(_BetweenCopies, tag=2, frozen=True):
-    """Reports the epoch and the index of a sealed copy's last batch."""
+    """Reports the epoch and the index of a sealed replica's last batch."""
 
     end: tuple[int, int]
     boot: int
     trust: int = 0  # a `fdn.consensus.storage.mark.Trust`
-    is_unchecked: bool = False  # whether the copy has restarted, and no leader has looked at it since
-    follows: LogLeadership | None = None  # the last one in the copy's row
-    forked_epoch: int = 0  # the copy has discarded its log, and had acknowledged nothing from this epoch on
+    is_unchecked: bool = False  # whether the replica has restarted, and no leader has checked it since
+    follows: LogLeadership | None = None  # the last leadership in the replica's metadata
+    forked_epoch: int = 0  # the replica has discarded its log, and had acknowledged nothing from this epoch on
 
 
 class Replicate(_BetweenCopies, tag=3, frozen=True):
-    """Carries the batches that follow the epoch and index `after`. Without batches it probes the copy."""
+    """Carries the batches that follow the epoch and index `after`. Without batches it probes the replica."""
 
     round: int
     after: tuple[int, int]
     commit: int
     batches: list[EventBatch]
-    base: LogBase | None = None  # for a copy that needs removed batches or folded changes
-    row: StreamRow | None = None  # until the copy has confirmed this version
+    base: LogBase | None = None  # for a replica that needs removed batches or folded changes
+    row: StreamRow | None = None  # the log's metadata, until the replica has confirmed this version
     boot: int = 0  # of the leader; an earlier release sends none
 
 
 class Replicated(_BetweenCopies, tag=4, frozen=True):
-    """Acknowledges everything on a copy's disk. `ends` maps each epoch to the index of its last batch there."""
+    """Acknowledges everything on a replica's disk. `ends` maps each epoch to the index of its last batch there."""
 
     round: int
     version: int
     ends: dict[int, int]
-    applied: int = 0  # the index of the newest state that the copy has taken from a base
+    applied: int = 0  # the index of the newest state that the replica has taken from a base
 
 
 class LeaderRequest(msgspec.Struct, array_like=True, frozen=True, tag=5):
-    """A member's request to a stream's leader. A repetition has the same `number`."""
+    """A member's request to a log's leader. A retry has the same `number`."""
 
     stream: str
     number: int
     request: str
     body: msgspec.Raw
-    stands: bool = False  # see `fdn.services.log.standing`
+    stands: bool = False  # whether it is a long poll; see `fdn.services.log.standing`
 
 
 class LeaderAnswer(msgspec.Struct, array_like=True, frozen=True, tag=6):
@@ -86,7 +89,7 @@ class LeaderAnswer(msgspec.Struct, array_like=True, frozen=True, tag=6):
 
 
 class MessagePiece(msgspec.Struct, array_like=True, frozen=True, tag=7):
-    """One of `count` pieces of an encoded message. The pieces of one message share `number`."""
+    """One of `count` chunks of an encoded message. The chunks of one message share `number`."""
 
     number: int
     index: int

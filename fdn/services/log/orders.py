@@ -1,7 +1,8 @@
-"""The answers to a log's latest orders, stored with their effects. Pure.
+"""Deduplication of idempotent requests: the replies to a log's latest requests, stored with their effects. Pure.
 
-An order is a request whose second run would differ from its first, such as a cancellation. Its sender gives it an id.
-A leader that finds the id repeats the first answer, and changes nothing. Only a size limits the answers, and no clock.
+A second run of some requests, such as a cancellation, would differ from the first. Their sender gives them a request
+id. A leader that finds the id returns the first reply, and changes nothing. The cache is limited only by size, and
+never by time.
 """
 
 import collections
@@ -12,15 +13,15 @@ from typing import Final
 __all__ = ("OrderAnswers",)
 
 _DIGEST_BYTES: Final = 16
-_ROW_BYTES: Final = 32  # of a key
+_ROW_BYTES: Final = 32  # the size that is counted for a key
 
 
 class OrderAnswers:
-    """The stored answers of one leadership. A key is `prefix` and a number; a value is an id's digest and an answer.
+    """The stored replies of one leader. A key is `prefix` and a number; a value is a request id's digest and a reply.
 
     Args:
-        rows: The stored rows with that prefix.
-        bytes_max: The size above which the oldest answers are forgotten. The newest answer always stays.
+        rows: The stored entries with that prefix.
+        bytes_max: The size above which the oldest replies are evicted. The newest reply always stays.
     """
 
     def __init__(self, prefix: str, rows: Iterable[tuple[str, bytes]], bytes_max: int) -> None:
@@ -31,12 +32,15 @@ class OrderAnswers:
         self._size = sum(_ROW_BYTES + len(value) for _, value in self._rows)
 
     def find(self, order: str) -> bytes | None:
-        """Return the first answer to an order, or None. It may be uncommitted, like any row that a leader reads."""
+        """Return the first reply to a request id, or None. It may be uncommitted, like anything that a leader reads."""
         value = self._answers.get(_digest(order))
         return None if value is None else value[_DIGEST_BYTES:]
 
     def keep(self, order: str, answer: bytes) -> dict[str, bytes | None]:
-        """Return the changes that store an answer. Write them in the same turn of the loop as the order's effect."""
+        """Cache a reply, and return the changes that store it and evict old ones.
+
+        Write the changes in the same turn of the event loop as the request's effect.
+        """
         number = int(self._rows[-1][0].removeprefix(self._prefix), 16) + 1 if self._rows else 0
         key = f"{self._prefix}{number:012x}"
         value = _digest(order) + answer

@@ -1,4 +1,4 @@
-"""Splits and joins stream messages above `data.body_bytes_max`, which limits an event and not a batch of events."""
+"""Chunking of log messages above `data.body_bytes_max`. That setting limits one event, and a batch may exceed it."""
 
 from collections.abc import Container, Iterator
 from typing import Any, Final
@@ -12,15 +12,15 @@ from fdn.transports.parcel import Parcel
 
 __all__ = ("PieceJoiner", "pieces_of", "stored_body")
 
-_PIECE_BYTES: Final = 32 * 1024  # fits one frame under any settings, so a link keeps the pieces in order
+_PIECE_BYTES: Final = 32 * 1024  # fits one frame under any settings, so a link keeps the chunks in order
 _PIECES_MAX: Final = 2000  # a link queues 64 MiB
 
 
 def pieces_of(number: int, encoded: bytes) -> Iterator[MessagePiece]:
-    """Yield the pieces of an encoded message.
+    """Yield the chunks of an encoded message.
 
     Raises:
-        ValueError: The message needs too many pieces.
+        ValueError: The message needs too many chunks.
     """
     starts = range(0, len(encoded), _PIECE_BYTES)
     if len(starts) > _PIECES_MAX:
@@ -30,13 +30,16 @@ def pieces_of(number: int, encoded: bytes) -> Iterator[MessagePiece]:
 
 
 class PieceJoiner:
-    """Holds at most one incomplete message for each member. A gap drops the message, which the protocol repeats."""
+    """Reassembles chunked messages, at most one per sender.
+
+    A gap drops the message, which the protocol then resends.
+    """
 
     def __init__(self) -> None:
         self._incomplete: dict[str, tuple[int, list[bytes]]] = {}
 
     def add(self, sender: str, piece: MessagePiece) -> bytes | None:
-        """Take a piece, and return the encoded message if the piece completes it."""
+        """Add a chunk, and return the encoded message if the chunk completes it."""
         number, held = self._incomplete.pop(sender, (piece.number, []))
         if number != piece.number or not piece.index:
             held = []
@@ -49,7 +52,7 @@ class PieceJoiner:
         return None
 
     def keep(self, members: Container[str]) -> None:
-        """Drop the pieces of all senders except `members`."""
+        """Drop the chunks of all senders except `members`."""
         self._incomplete = {sender: held for sender, held in self._incomplete.items() if sender in members}
 
 

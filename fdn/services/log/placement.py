@@ -1,4 +1,4 @@
-"""Chooses the nodes that store a stream. Pure: the caller supplies the health of all copies."""
+"""Replica placement: chooses the nodes that store a log. Pure: the caller supplies the health of all replicas."""
 
 import hashlib
 from collections.abc import Collection, Iterable
@@ -24,16 +24,16 @@ COPIES_DEFAULT: Final = 3
 
 
 class CopyHealth(msgspec.Struct, frozen=True):
-    """What membership says about the cluster's stores. Only progress depends on it, never safety.
+    """The health of the cluster's stores, as sets of replica names. Only progress depends on it, never safety.
 
     Attributes:
-        up: Copies on living members.
-        fit: Copies that can take work: up, not suspected, not stalled, not silent, not draining and not full.
-        full: Copies that are up, and whose disk is full or failing.
-        lost: Copies that have been unfit for `streaming.repair_after_s`, or whose node has left or retires.
-        retiring: Copies on nodes that retire. They are unfit and lost.
-        damaged: Copies in `full` whose store has failed a checksum.
-        hanging: Copies in `full` whose disk finishes nothing.
+        up: Replicas on living members.
+        fit: Replicas that can take work: up, not suspected, not stalled, not silent, not draining and not full.
+        full: Replicas that are up, and whose disk is full or failing.
+        lost: Replicas that have been unfit for `streaming.repair_after_s`, or whose node has left or retires.
+        retiring: Replicas on nodes that retire. They are unfit and lost.
+        damaged: Replicas in `full` whose store has failed a checksum.
+        hanging: Replicas in `full` whose disk finishes nothing.
     """
 
     up: frozenset[str] = frozenset()
@@ -51,15 +51,15 @@ def is_majority(some: Collection[str], copies: Collection[str]) -> bool:
 
 
 def ranked(name: str, copies: Iterable[str]) -> list[str]:
-    """Order copies by rendezvous hash, which spreads streams and their leaders evenly."""
+    """Order replicas by rendezvous hash, which spreads logs and their leaders evenly."""
     return sorted(copies, key=lambda copy: hashlib.blake2b(f"{name} {copy}".encode(), digest_size=8).digest())
 
 
 def wanted_copies(row: StreamRow, health: CopyHealth) -> tuple[str, ...]:
-    """Return the copies that a led stream should have.
+    """Return the replicas that a log with a leader should have.
 
-    A lost copy stays until another node can replace it, or its own node has a new store. A retiring copy stays only if
-    no other copy is fit.
+    A lost replica stays until another node can replace it, or its own node has a new store. A retiring replica stays
+    only if no other replica is fit.
     """
     count = row.policy.copies or COPIES_DEFAULT
     heirs = health.fit.intersection([row.heir])
@@ -83,9 +83,10 @@ def wanted_copies(row: StreamRow, health: CopyHealth) -> tuple[str, ...]:
 
 
 def renamed(row: StreamRow, copies: Iterable[str]) -> StreamRow:
-    """Return the row with the present names of `copies`, and the same version.
+    """Return the metadata with the current names of `copies`, and the same version.
 
-    A node that has lost its consensus log gets a new id. Its store keeps its own id, and all that it has promised.
+    A node that has lost its consensus log gets a new id, which changes the name of its replicas. Its store keeps its
+    own id, and all that it has acknowledged.
     """
     present = {_store_of(copy): copy for copy in copies}
     old, new = (
@@ -96,33 +97,35 @@ def renamed(row: StreamRow, copies: Iterable[str]) -> StreamRow:
 
 
 def recovered(row: StreamRow, up: Collection[str]) -> StreamRow | None:
-    """Return the row whose only copies are the surviving ones, or None if no copy survives."""
+    """Return the metadata that lists only the surviving replicas, or None if no replica survives."""
     present = renamed(row, up)
     survivors = tuple(copy for copy in present.copies if copy in up)
     if is_majority(survivors, row.copies) and (row.leader or survivors == row.copies) and present is row:
         return row
-    # A copy that was still being filled is better than none.
+    # A replica that was still being filled is better than none.
     if not (survivors := survivors or tuple(copy for copy in present.moving_to if copy in up)):
         return None
     return row.changed(epoch=row.epoch + 1, leader="", boot=0, copies=survivors, moving_to=(), committed=(0, 0))
 
 
 def _store_of(copy: str) -> tuple[str, str]:
+    """Return a replica's node name and store id, which both survive a change of the node's id."""
     node, _, store = copy.partition("/")
     return node.rpartition("-")[0], store
 
 
 def switched(row: StreamRow) -> StreamRow:
-    """Return the row in which `moving_to` has replaced the copies. A leader that is not among them ends its epoch."""
+    """Return the metadata in which `moving_to` has replaced the replicas. The epoch ends if its leader is dropped."""
     if row.leader in row.moving_to:
         return row.changed(copies=row.moving_to, moving_to=())
     return row.changed(copies=row.moving_to, moving_to=(), epoch=row.epoch + 1, leader="", boot=0)
 
 
 def without_lost_half(row: StreamRow, me: str, health: CopyHealth) -> StreamRow | None:
-    """Return the row in which `me` goes on alone, if the other of two copies is gone.
+    """Return the metadata in which `me` continues alone, if the other of two replicas is gone; otherwise None.
 
-    Each committed batch is on both copies, so nothing is lost. A stream with an explicit `copies` waits instead.
+    Each committed batch is on both replicas, so nothing is lost. A log whose policy sets the number of replicas waits
+    instead.
     """
     gone = [copy for copy in row.copies if copy in health.lost and copy not in health.up]
     if row.policy.copies or len(row.copies) != 2 or len(gone) != 1 or me not in health.fit.intersection(row.copies):

@@ -1,4 +1,4 @@
-"""Puts the state of stores and copies into words, for `fdn stream ls`, for errors, and for the list of problems."""
+"""Describes the state of stores and replicas, for `fdn stream ls`, for errors, and for the list of problems."""
 
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -46,7 +46,7 @@ def store_fault(disk: StreamDisk | None, holder: CopyHolder[Any] | None) -> Stor
 
 
 def shortfall(part: "LogsPart[Any]", row: StreamRow) -> str:
-    """Describe what is wrong with a stream's copies; an empty string if nothing is."""
+    """Describe what is wrong with a log's replicas; an empty string if nothing is."""
     texts = []
     for copy in row.copies:
         name, fault = part.name_of(copy), part.faults.get(node_of(copy), StoreFault.NONE)
@@ -64,13 +64,13 @@ def shortfall(part: "LogsPart[Any]", row: StreamRow) -> str:
 
 
 def working_copies(part: "LogsPart[Any]", row: StreamRow) -> list[str]:
-    """Return the copies that store the leader's batches. A copy with an incident file does."""
+    """Return the replicas that can store the leader's batches. An incident file does not exclude a replica."""
     running = (it for it in row.copies if it in part.health.up and it not in part.health.full)
     return [it for it in running if node_of(it) not in part.watch.silent]
 
 
 def outage(part: "LogsPart[Any]", row: StreamRow) -> str:
-    """Describe why a stream's copies can commit nothing; an empty string if they can."""
+    """Describe why a log's replicas can commit nothing; an empty string if they can."""
     health = part.health
     if not is_majority(working_copies(part, row), row.copies):
         needed = f"a majority of its {len(row.copies)} copies" if len(row.copies) > 1 else "its only copy"
@@ -83,12 +83,12 @@ def outage(part: "LogsPart[Any]", row: StreamRow) -> str:
 
 
 def is_joining(part: "LogsPart[Any]") -> bool:
-    """Return whether this node has only just started, and so cannot tell which copies run."""
+    """Return whether this node has only just started, and so cannot know which replicas run."""
     return len(part.health.up) <= 1 and part.kernel.loop.time() - part.kernel.started_at < _HOLD_S
 
 
 def absent_nodes(part: "LogsPart[Any]", copies: Sequence[str]) -> list[str]:
-    """Return the ids of the problems that would explain the copies that are down or silent."""
+    """Return the ids of the problems that would explain the replicas that are down or silent."""
     down = [part.name_of(it) for it in copies if it not in part.health.up and not _is_superseded(part, it)]
     silent = [part.name_of(it) for it in copies if it in part.health.up and node_of(it) in part.watch.silent]
     lost = [f"{kind}:{name}" for kind in ("node_gone", "crash_loop") for name in down + silent]
@@ -96,7 +96,7 @@ def absent_nodes(part: "LogsPart[Any]", copies: Sequence[str]) -> list[str]:
 
 
 def _is_superseded(part: "LogsPart[Any]", copy: str) -> bool:
-    """Return whether the node of a copy runs with another store, as after a repair."""
+    """Return whether the node of a replica runs with another store, as after a repair."""
     return copy not in part.health.up and part.name_of(copy) in map(part.name_of, part.health.up)
 
 
@@ -126,7 +126,7 @@ def store_problems(node: str, disk: StreamDisk, holder: CopyHolder[Any] | None, 
 
 
 def slow_store(part: "LogsPart[Any]", disk: StreamDisk) -> Iterator[Problem]:
-    """Yield the problem of a store that is far slower than the other copies."""
+    """Yield the problem of a store that is far slower than the other replicas' stores."""
     node, noun, write_s = part.kernel.identity.name, part.NOUN, disk.pace.slow_s
     if part.is_slow and write_s:
         yield Problem(

@@ -1,7 +1,7 @@
-"""Finds members that are alive and yet answer no stream message, as behind a blocked events port.
+"""Detects members that are alive, but reply to no message of the log protocol, as behind a blocked events port.
 
-A doubt begins with an unanswered request, so an idle cluster sends nothing. A ping is a request for no stream, which
-every version refuses at once.
+The cluster's failure detector uses another channel, and misses such a member. Pings begin only after an unanswered
+request, so an idle cluster sends nothing. A ping is a request for no stream, which every version refuses at once.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ from fdn.transports.wire.envelope import NIL
 
 __all__ = ("DOUBT", "ProgressWatch")
 
-DOUBT: Final = "doubt"  # asks a copy to check the stream's leader
+DOUBT: Final = "doubt"  # the request that makes a replica check its log's leader
 _PING: Final = LeaderRequest("", 0, "ping", NIL)
 _TICK_S: Final = 0.5
 _STARVED_TICK_S: Final = 5.0
@@ -23,13 +23,13 @@ _TELL_AFTER_S: Final = 1.0
 
 
 class ProgressWatch:
-    """One node's doubts. It counts ticks and not time, so that its own pause accuses nobody.
+    """Pings the nodes that this node suspects. It counts ticks and not time, so that its own pause accuses nobody.
 
     Attributes:
-        silent: The nodes that have answered no ping for `silent_after_s`.
-        shunned: The silent nodes during whose silence another node has answered. A node whose own port is blocked
-            hears no answer at all, and therefore deposes no leader.
-        is_starved: Returns whether the machine lacks processors. The ticks are then rarer.
+        silent: The nodes that have replied to no ping for `silent_after_s`.
+        shunned: The silent nodes during whose silence another node has replied. They count as unfit. A node whose own
+            port is blocked gets no reply at all, and therefore deposes no leader.
+        is_starved: Returns whether the machine lacks CPU time. The ticks are then rarer.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class ProgressWatch:
         self._timer: asyncio.TimerHandle | None = None
 
     def doubt(self, node: str, stream: str = "") -> None:
-        """Ping a node until it answers. If it leads `stream` and stays silent, tell that stream's other copies."""
+        """Ping a node until it replies. If it leads `stream` and stays silent, notify that log's other replicas."""
         if node == self._me:
             return
         self._waited_s.setdefault(node, 0.0)
@@ -66,12 +66,12 @@ class ProgressWatch:
             self._timer = self._loop.call_later(0.0, self._tick)
 
     def on_doubt(self, stream: str) -> None:
-        """Ping all copies of a stream."""
+        """Ping all replicas of a log."""
         for copy in self._row_of(stream).copies:
             self.doubt(node_of(copy))
 
     def on_answer(self, node: str) -> None:
-        """Take the answer to a ping."""
+        """Handle the reply to a ping. It also shows that this node's own port works."""
         self._forget(node)
         self._witnessed = set(self._waited_s)
 

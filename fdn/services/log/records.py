@@ -1,4 +1,8 @@
-"""The values that streams store: events, batches, and each stream's row in consensus."""
+"""The values that replicated logs store: events, batches, and each log's metadata record in consensus.
+
+Besides events, a log has a key-value *state*. Batches carry changes to it, and a replica *folds* committed changes into
+its stored state. Retention then removes old batches, and the *base* stands for them.
+"""
 
 from collections.abc import Mapping
 from typing import Any, Final, Literal
@@ -25,7 +29,7 @@ __all__ = (
     "overlap",
 )
 
-FOLDED: Final = b"\x80"  # the `changes` of a batch whose changes only the state holds: an empty map
+FOLDED: Final = b"\x80"  # an empty map: the `changes` of a batch whose real changes exist only in the state
 
 
 class NewEvent(msgspec.Struct, array_like=True, gc=False):
@@ -89,12 +93,13 @@ class LogBase(msgspec.Struct, frozen=True):
 
 
 class Incident(msgspec.Struct, frozen=True):
-    """A finding that a stream has lost acknowledged events, or may have.
+    """A finding that a log has lost acknowledged writes, or may have.
 
     Attributes:
-        kind: `diverged` if a copy has discarded another history; `rolled_back` if no majority of copies was intact.
-        after: The index up to which the copy's batches are not in question.
-        text: What is known of the loss. The store words it.
+        kind: `diverged` if a replica has discarded another history; `rolled_back` if no majority of replicas was
+            intact.
+        after: The index up to which the replica's batches are not in question.
+        text: A description of the loss, which the store fills in.
         is_exact: Whether the other history is known to lack every batch after the index `after`.
     """
 
@@ -130,7 +135,7 @@ class AppDeclaration(msgspec.Struct, frozen=True):
 
 
 class LogLeadership(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The fields of a row that has named a leader. `boot` is random, so no other history has the same values."""
+    """One leadership, as a metadata record named it. `boot` is random, so no other history has the same values."""
 
     uid: str
     epoch: int
@@ -139,10 +144,10 @@ class LogLeadership(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class RowHistory(msgspec.Struct, array_like=True, frozen=True):
-    """Where a row comes from. The times are Unix milliseconds, and never fall within one history.
+    """The lineage of a metadata record. The times are Unix milliseconds, and never fall within one history.
 
     Attributes:
-        leaderships: The latest leaderships under the row's name, also of deleted logs, the oldest first.
+        leaderships: The latest leaderships under the record's name, also of deleted logs, the oldest first.
         written_ms: The time of the last change.
         led_ms: The time of the last change that named a leader.
         declared_ms: The time of the last change by an operator or an app.
@@ -155,25 +160,28 @@ class RowHistory(msgspec.Struct, array_like=True, frozen=True):
 
 
 class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
-    """All that consensus holds of a stream. A copy is named `NODE_ID/STORE_ID`, so an emptied disk is a new copy.
+    """The metadata record of a stream or a partition: all that consensus holds of that log.
+
+    A replica is named `NODE_ID/STORE_ID`, so an emptied disk is a new replica.
 
     Attributes:
-        uid: Distinguishes the stream from earlier streams with its name. Empty after deletion.
-        version: Rises by one with each change of the row.
+        uid: Distinguishes the log from earlier logs with its name. Empty after deletion.
+        version: Rises by one with each change of the record.
         epoch: Rises by one with each seal.
-        leader: The leading copy; empty while the log is being sealed.
-        boot: Names the leader's process. A restarted leader has lost unsynced batches, and must not continue its epoch.
+        leader: The leading replica; empty while the log is being sealed.
+        boot: Identifies the leader's process. A restarted leader has lost unsynced batches, and must not continue its
+            epoch.
         sealed: The index at which the previous epoch ended.
-        copies: The copies whose majority commits and seals.
-        moving_to: The copies that will replace `copies`; empty outside a repair.
+        copies: The replicas whose majority commits and seals.
+        moving_to: The replicas that will replace `copies`; empty outside a repair.
         purged: The sequence number up to which an operator has removed the events.
-        committed: The epoch and the index of a batch that was committed while a copy lacked it. A shorter log must
-            not lead, because the copies that held the batch may have gone back in time.
-        heir: The copy that should lead next. Only partitions have one.
+        committed: The epoch and the index of a batch that was committed while a replica lacked it. A shorter log must
+            not lead, because the replicas that held the batch may have been rolled back.
+        heir: The replica that should lead next. Only partitions have one.
         restoring: Whether `fdn restore` is filling the log, which serves nobody meanwhile.
         gaps: The sequence numbers that restores have skipped, in rising order. A pair `(a, b)` covers `a + 1` to `b`.
         apps: The last declaration of each app that declares the stream, the oldest first.
-        history: Tells this row from the rows of another history, whose version and epoch may be the same.
+        history: Distinguishes this record from those of another history, whose version and epoch may be the same.
     """
 
     name: str
@@ -196,7 +204,7 @@ class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def holders(self) -> tuple[str, ...]:
-        """Every copy that stores batches."""
+        """Every replica that stores batches, including those that are still being filled."""
         return tuple(dict.fromkeys(self.copies + self.moving_to))
 
     def count(self, after: int, last: int) -> int:
@@ -206,7 +214,7 @@ class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
         return last - after - sum(max(0, min(high, last) - max(low, after)) for low, high in self.gaps)
 
     def before(self, last: int, count: int) -> int:
-        """Return the sequence number that `count` events follow, up to `last`."""
+        """Return the sequence number after which `count` events remain up to `last`, allowing for `gaps`."""
         after = last - count
         for low, high in reversed(self.gaps):
             if after < high <= last:
@@ -221,7 +229,7 @@ class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
         return sequence
 
     def changed(self, **fields: Any) -> "StreamRow":
-        """Return the next version of this row."""
+        """Return the next version of this record, with these fields replaced."""
         return msgspec.structs.replace(self, version=self.version + 1, **fields)
 
 
@@ -240,7 +248,7 @@ def events_of(batch: EventBatch) -> list[StoredEvent]:
 
 
 def node_of(copy: str) -> str:
-    """Return the id of the node that holds a copy."""
+    """Return the id of the node that holds a replica."""
     return copy.partition("/")[0]
 
 

@@ -1,11 +1,18 @@
-"""One copy of one stream: replication, sealing and repair, without sockets, files or clocks.
+"""One replica of one log: replication, sealing and repair, without sockets, files or clocks.
 
-Consensus orders the versions of the stream's row, and the log itself needs no election (virtual consensus, as in
-Delos). A node and the simulator run this same code through `CopyHost`.
+Consensus orders the versions of the log's metadata record, so the log itself needs no election (virtual consensus, as
+in Delos). A node and the simulator run this same code through `CopyHost`.
 
-A disk may go back in time. A copy that knows so counts for no seal until it has caught up. For a copy that cannot know,
-the leader notes in the row how far a bare majority has committed, and no shorter log may lead.
-If most disks go back, the log forks. `fdn.services.log.history` says which history holds, and the other is discarded.
+- Replication: the leader sends batches to its followers, and commits what a majority has on disk. As in Raft, batches
+  of earlier epochs commit only together with a batch of the current epoch.
+- Failover: a replica raises the epoch in consensus, and *seals* a majority. A sealed replica refuses earlier epochs, so
+  the former leader cannot commit again. The longest sealed log of the newest epoch then leads.
+- Repair: the leader lists the wanted replicas in `moving_to`, fills them, and then switches to them.
+
+A disk may be rolled back. A replica that knows this counts for no seal until it has caught up. For a replica that
+cannot know, the leader records in the metadata how far a bare majority has committed, and no shorter log may lead. If
+most disks are rolled back, the log forks. `fdn.services.log.history` decides which history wins, and the other is
+discarded.
 """
 
 import itertools
@@ -33,9 +40,10 @@ __all__ = ("CopyHost", "LogWrite", "StreamCopy")
 _RESEND_S: Final = 0.3
 _RESEND_S_MAX: Final = 2.0
 _SLOW_BYTES_PER_S: Final = 1024 * 1024  # a large message gets this much more time before a probe
-_TURN_S: Final = 1.0  # between the attempts of one copy and the next to seal a log
-_DOUBT_S: Final = 6.0  # for which a seal that rests on a restarted copy waits for the other fit copies
-_GROWTH_PAUSE_S: Final = 1.5  # the longest pause of appends while a log gains the copies that survive a failure
+_TURN_S: Final = 1.0  # between the attempts of one replica and the next to seal a log
+_DOUBT_S: Final = 6.0  # how long a seal that depends on a restarted replica waits for the other fit replicas
+# the longest pause of appends while a log gains the replicas that let it survive a failure
+_GROWTH_PAUSE_S: Final = 1.5
 _TAIL_MAX: Final = 8  # batches that a leader holds in memory
 _SMALL_TAIL_MAX: Final = 64  # replaces `_TAIL_MAX` while the batches are small
 _SMALL_BYTES: Final = 4096
@@ -60,10 +68,10 @@ class LogWrite(msgspec.Struct, frozen=True):
 
 
 class CopyHost(Protocol):
-    """The effects of a copy. Each method returns at once."""
+    """The effects of a replica, which its driver implements. Each method returns at once."""
 
     def send(self, to: str, message: CopyMessage) -> None:
-        """Send a message, which may be lost, repeated or overtaken."""
+        """Send a message, which may be lost, duplicated or reordered."""
 
     def write(self, copy: "StreamCopy", write: LogWrite | StreamRow) -> None:
         """Write in order, and call `on_synced` later, once for each write."""
@@ -75,47 +83,51 @@ class CopyHost(Protocol):
         """Compare a batch with the leader's, and call `on_contradiction` later if they differ."""
 
     def on_trust(self, copy: "StreamCopy") -> None:
-        """Note that `trust` has changed. Store a lower trust before the copy's next write."""
+        """React to a change of `trust`. Store a lower trust before the replica's next write."""
 
     def on_lagging(self, copy: "StreamCopy", follower: str, has_lost: bool) -> None:
-        """Note that a follower does not answer, or has lost batches that it had acknowledged."""
+        """Report a follower that does not reply, or that has lost batches that it had acknowledged."""
 
     def propose(self, row: StreamRow) -> None:
-        """Store `row` in consensus if the previous version is still there."""
+        """Store a metadata record in consensus, if its previous version is still the current one."""
 
     def on_role(self, copy: "StreamCopy") -> None:
-        """Note that `leads` has changed. A new leader must `append` a batch before anything commits."""
+        """React to a change of `leads`. A new leader must `append` a batch before anything commits."""
 
     def on_commit(self, copy: "StreamCopy") -> None:
-        """Note that a leader's `commit` or `may_append` has changed."""
+        """React to a change of a leader's `commit` or `may_append`."""
 
 
 @dataclass(slots=True)
 class _Follower:
-    goal: int  # the index at which a new copy has caught up
+    """The leader's record of one follower. One exchange, called a *round*, is in flight at a time."""
+
+    goal: int  # the index at which a new replica has caught up
     match: int = -1  # the index up to which its disk equals the leader's log
-    peak: int = -1  # `match` as of its last answer to a round
+    peak: int = -1  # `match` as of its last reply to a round
     applied: int = 0  # the index of the state that it has taken
-    version: int = 0  # of its row; 0 until its first answer
-    told: int = -1  # the commit index that it was sent
+    version: int = 0  # of its metadata; 0 until its first reply
+    told: int = -1  # the commit index that it was last sent
     round: int = 0  # of the unanswered message, or 0
     due_at: float = 0.0
     pause_s: float = _RESEND_S
 
 
 class StreamCopy:
-    """The protocol state of one copy. Call `on_row` with each newer row, and `tend` until it returns False.
+    """The protocol state of one replica. Call `on_row` with each newer metadata record, and `tend` until it is idle.
 
     Args:
-        me: This copy's name.
-        boot: A number that no earlier object of this copy had.
-        row: The row on this disk.
+        me: This replica's name.
+        boot: A number that no earlier incarnation of this replica had.
+        row: The metadata record on this disk.
         ends: The index of each epoch's last batch on this disk, in rising order; `{0: 0}` for an empty log.
         commit: An index that is known to be committed.
 
     Attributes:
-        trust: Whether this copy holds every batch that it has ever acknowledged.
-        has_current_row: Whether `row` is at least as new as every row that this copy has ever stored.
+        last: The index of the last batch.
+        synced: The index up to which the log is on this disk.
+        trust: Whether this replica holds every batch that it has ever acknowledged.
+        has_current_row: Whether `row` is at least as new as every record that this replica has ever stored.
         is_seal_blocked: Whether a majority is sealed, and yet may lack a committed batch.
         is_held: Whether a backup keeps the leader from appending.
     """
@@ -137,12 +149,12 @@ class StreamCopy:
         self._applied = 0
         self._forked_epoch = 0  # as in `SealedLog`
         self._reported_epoch = 0
-        self._lagged = 0  # the commit index at the previous look at the followers
+        self._lagged = 0  # the commit index at the previous check for lagging followers
         self._notes_at = 0.0
         self._led_epoch = 0
         self._trimmed_to = 0  # by retention, during the present leadership
         self._health = CopyHealth()
-        self._unsynced: list[int] = []  # for each write under way, the index that it makes durable
+        self._unsynced: list[int] = []  # for each write in flight, the index that it makes durable
         self._writes_done = 0
         self._replies: dict[str, tuple[int, CopyMessage]] = {}  # each waits for a number of writes
         self._seals: dict[str, SealedLog] = {}
@@ -159,7 +171,8 @@ class StreamCopy:
     @property
     def may_append(self) -> bool:
         """Whether the leader's previous batch is committed, and its own disk keeps up."""
-        is_paused = self.is_held or (self._awaits_copies and self.commit > self.row.sealed)  # after the first batch
+        # a pause for growth begins only after the epoch's first batch
+        is_paused = self.is_held or (self._awaits_copies and self.commit > self.row.sealed)
         return self.commit == self.last and self.last - self.synced < _TAIL_MAX and not is_paused
 
     @property
@@ -172,12 +185,12 @@ class StreamCopy:
         return {copy: max(0, self.commit - max(0, each.match)) for copy, each in self._followers.items()}
 
     def on_restart(self, trust: Trust) -> None:
-        """Note that this copy had an earlier process, so the leader may believe that it holds more than it does."""
+        """Record that this replica has restarted, so the leader may overestimate its log."""
         self._greets_at, self.has_current_row = 0.0, not trust
         self.set_trust(trust)
 
     def set_trust(self, trust: Trust) -> None:
-        """Change `trust`. A trusted copy needs no proof that its row is current."""
+        """Change `trust`. A trusted replica needs no proof that its metadata is current."""
         self.has_current_row |= not trust
         self._forked_epoch = 0
         if trust != self.trust:
@@ -185,12 +198,12 @@ class StreamCopy:
             self._host.on_trust(self)
 
     def on_contradiction(self, index: int) -> None:
-        """Put this log aside and begin anew, because the leader has another committed batch at `index`."""
+        """Discard this log, because the leader has another committed batch at `index`."""
         epoch = self._place(index)[0]
         self._discard(max((end for each, end in self._ends.items() if each < epoch), default=0))
 
     def check_history(self, row: StreamRow) -> None:
-        """Put this log aside if the next row disowns its leaders, or has sealed the log before a committed batch."""
+        """Discard this log if the next metadata is of another history, or seals before a committed batch."""
         later = new_leaderships(self.row, row) if row.uid == self.row.uid else []
         if is_fork(self.row, row):
             shared, held = shared_index(self.row, row), self.last
@@ -200,16 +213,20 @@ class StreamCopy:
             self._discard(shared, later[0].epoch if later else 0, is_exact=shared > 0 or row.uid != self.row.uid)
 
     def on_emptied(self, forked_epoch: int) -> None:
-        """Note that another history has cost this copy its batches. A log that reaches `forked_epoch` has them all."""
+        """Record that this replica has lost its batches to another history. It is untrusted until it has caught up.
+
+        It had acknowledged nothing from `forked_epoch` on, so it still counts for a seal whose longest log reaches that
+        epoch.
+        """
         has_lost_more = self.trust is Trust.ROLLED_BACK
         self.set_trust(Trust.ROLLED_BACK)
         self._forked_epoch = 0 if has_lost_more else forked_epoch
         self._greets_at = 0.0
 
     def on_row(self, row: StreamRow) -> None:
-        """Take a newer row that lists this copy. Storing the row is the promise to refuse earlier epochs."""
+        """Adopt a newer metadata record that lists this replica. Storing it is the promise to refuse earlier epochs."""
         if row != msgspec.structs.replace(self.row, version=row.version, committed=row.committed, history=row.history):
-            self._acts_at = None  # a leader's notes must not put off its replacement
+            self._acts_at = None  # a leader's updates of `committed` must not delay its replacement
         self.row, self._seals, self._is_joint, self.is_seal_blocked = row, {}, False, False
         self._write(row)
         if self.leads and (not self._is_named(row) or row.epoch != self._led_epoch):
@@ -243,10 +260,10 @@ class StreamCopy:
         self._write(LogWrite(self.row.uid, [batch]))
 
     def on_message(self, message: CopyMessage, now: float) -> None:
-        """Take another copy's message. Pass a newer row in the message to `on_row` first."""
+        """Handle another replica's message. Pass a newer metadata record in the message to `on_row` first."""
         if not self._is_current(message):
             if isinstance(message, Replicate) and self.row.leader and message.epoch < self.row.epoch:
-                self._host.send(message.sender, SealLog(*self._header(), self.row, True))  # tells a former leader
+                self._host.send(message.sender, SealLog(*self._header(), self.row, True))  # notify a deposed leader
             return
         if isinstance(message, Replicate):
             self._on_replicate(message, now)
@@ -259,7 +276,7 @@ class StreamCopy:
             self._on_sealed(message, now)
 
     def on_synced(self) -> None:
-        """Note that the oldest write under way is on the disk."""
+        """Record that the oldest write in flight is on disk, and send the replies that waited for it."""
         self.synced = self._unsynced.pop(0)
         self._writes_done += 1
         for to, (writes, message) in list(self._replies.items()):
@@ -286,7 +303,7 @@ class StreamCopy:
         return follower in self._followers and self._followers[follower].round == round
 
     def tend(self, health: CopyHealth, now: float, note_every_s: float = 1.0) -> bool:
-        """Resend, seal and repair as needed. Returns False if nothing is to do until the next input."""
+        """Resend, seal and repair as needed. Return False if there is nothing to do until the next input."""
         self._health = health
         if not self.trust and (alone := without_lost_half(self.row, self.me, health)) is not None:
             self._host.propose(alone)
@@ -312,7 +329,7 @@ class StreamCopy:
             self._tail = []
         return is_busy or bool(self._unsynced)
 
-    # -- every copy
+    # -- every replica
 
     def _header(self) -> tuple[str, str, int, str]:
         return self.row.name, self.row.uid, self.row.epoch, self.me
@@ -321,6 +338,7 @@ class StreamCopy:
         return message.epoch == self.row.epoch and message.uid == self.row.uid
 
     def _is_named(self, row: StreamRow) -> bool:
+        """Return whether the metadata names this incarnation of this replica as the leader."""
         return row.leader == self.me and row.boot == self._boot
 
     def _place(self, index: int) -> tuple[int, int]:
@@ -343,16 +361,20 @@ class StreamCopy:
         return mine != oldest or epoch > mine or index == end
 
     def _proven_commit(self) -> int:
-        """Return the highest index that is surely committed. Except in a restore, a leader appends after a commit."""
+        """Return the highest index that is surely committed.
+
+        Except in a restore, a leader appends only after its previous batch is committed. So a batch that another of its
+        epoch follows was committed.
+        """
         spans = () if self.row.restoring else itertools.pairwise([0, *self._ends.values()])
         return max([self.commit, *(end - 1 for before, end in spans if end - 1 > before)])
 
     def _discard(self, after: int, forked_epoch: int = 0, *, is_exact: bool = False) -> None:
-        """Record the batches after an index, and empty the log: its state may have folded them."""
+        """Write the batches after an index to an incident file, and empty the log: its state may have folded them."""
         self._truncate(0)
         self._ends = {0: 0}
         self.last = self.commit = self._applied = 0
-        self._boot += 1  # no answer for the former log may make this copy the leader
+        self._boot += 1  # no reply about the former log may make this replica the leader
         self._replies.clear()
         self.on_emptied(forked_epoch)
         incident = Incident(self.row.name, "diverged", self.row.epoch, after, is_exact=is_exact)
@@ -372,7 +394,10 @@ class StreamCopy:
     # -- a follower
 
     def _greet(self, now: float) -> bool:
-        """Make the leader forget what it knows of this log, until it asks and this copy has caught up."""
+        """After a restart or a discard, make the leader forget its view of this log. Return whether to tick again.
+
+        The unsolicited `Replicated` is repeated until the leader has sent a `Replicate` and this replica is trusted.
+        """
         if self._greets_at is None or self.row.leader not in self._health.up or self.row.leader == self.me:
             return False
         if now >= self._greets_at and self.has_current_row:
@@ -381,8 +406,9 @@ class StreamCopy:
         return True
 
     def _on_replicate(self, message: Replicate, now: float) -> None:
+        """Check the leader's batches against this log, store the new ones, and reply once they are on disk."""
         row = self.row
-        if not self.has_current_row:  # this copy may have promised to refuse this leader
+        if not self.has_current_row:  # this replica may have promised to refuse this leader
             return
         if message.sender != row.leader or message.boot not in (row.boot, 0):
             return  # another history has an epoch with the same number
@@ -437,6 +463,11 @@ class StreamCopy:
     # -- sealing
 
     def _tend_leadership(self, now: float) -> bool:
+        """Start or continue a failover if the log needs a new leader. Return whether it does.
+
+        The replicas act one after another, `_TURN_S` apart. A replica first raises the epoch, and then requests the
+        seals.
+        """
         row, health = self.row, self._health
         if row.leader in health.up and row.leader != self.me:
             can_relieve = row.leader in health.damaged and self.me in health.fit and is_majority(health.up, row.copies)
@@ -472,7 +503,10 @@ class StreamCopy:
         )
 
     def _on_sealed(self, message: SealedLog, now: float) -> None:
-        """Give each fit copy time to answer, because a sealed one may have gone back in time unknowingly."""
+        """Collect a seal, and name the next leader when enough have arrived.
+
+        Each fit replica gets time to reply, because a sealed one may have been rolled back without knowing.
+        """
         if message.follows is not None and last_leadership(self.row) not in (message.follows, None):
             return  # the sender's log belongs to another history
         if not self._seals:
@@ -496,6 +530,7 @@ class StreamCopy:
         return None if self.is_seal_blocked else best
 
     def _name_leader(self, best: SealedLog) -> None:
+        """Propose `best` as the leader. Record an incident if its log may lack acknowledged writes."""
         row = self.row
         lost = sum(it.trust == Trust.ROLLED_BACK for it in self._seals.values())
         if (best.end < row.committed or 2 * lost > len(row.copies)) and self._reported_epoch != row.epoch:
@@ -508,7 +543,7 @@ class StreamCopy:
     # -- the leader
 
     def _is_fed(self, copy: str) -> bool:
-        """Spare a full disk while the other copies form a majority."""
+        """Return whether to replicate to a follower. A full disk is skipped while the fit replicas are a majority."""
         health = self._health
         return copy in health.up and not (copy in health.full and is_majority(health.fit, self.row.copies))
 
@@ -522,7 +557,7 @@ class StreamCopy:
         return ready[:needed] if len(ready) >= needed else None
 
     def _is_due(self, copy: str, follower: _Follower) -> bool:
-        """Let small batches gather for the followers outside the majority, until the next `tend` at the latest."""
+        """Return whether to send to a follower now. Outside the fastest majority, small batches wait for `tend`."""
         return self._eager is None or copy in self._eager or self.last - follower.match >= _SMALL_TAIL_MAX // 2
 
     def _begin_round(self, follower: _Follower, now: float) -> None:
@@ -530,6 +565,7 @@ class StreamCopy:
         follower.due_at = now + _RESEND_S_MAX
 
     def _feed(self, copy: str, follower: _Follower, now: float) -> None:
+        """Begin a round that sends a follower its missing batches, from memory or from the disk."""
         if follower.round or follower.match >= self.last or not self._is_fed(copy):
             return
         self._begin_round(follower, now)
@@ -581,7 +617,11 @@ class StreamCopy:
         self._host.on_commit(self)
 
     def _note_commit(self, now: float, every_s: float) -> bool:
-        """Write the commit index to the row while a copy lags. Returns whether a copy lacks a commit with no note."""
+        """Write the commit index to the metadata while a replica lags.
+
+        Returns:
+            Whether a replica lacks a committed batch that the metadata does not cover yet.
+        """
         row = self.row
         held = min((it.peak for copy, it in self._followers.items() if copy in row.copies), default=self.commit)
         if self.commit <= max(held, row.sealed + 1, row.committed[1]):
@@ -595,7 +635,10 @@ class StreamCopy:
         return True
 
     def _tend_copies(self, now: float) -> bool:
-        """Move the stream to the wanted copies: name them, fill them, then let them replace the present ones."""
+        """Move the log to the wanted replicas: list them, fill them, then switch to them.
+
+        Return whether a move is due.
+        """
         row = self.row
         wanted = wanted_copies(row, self._health)
         self._pause_for_growth(len(row.copies) < COPIES_DEFAULT <= len(wanted), now)
@@ -607,12 +650,12 @@ class StreamCopy:
             if target != row.moving_to:
                 self._host.propose(row.changed(moving_to=target))
             elif self._may_switch():
-                # A new copy may go back to the time before it was filled.
+                # Record the commit index, because a new replica may be rolled back to before it was filled.
                 self._host.propose(msgspec.structs.replace(switched(row), committed=self._place(self.commit)))
         return True
 
     def _pause_for_growth(self, is_growing: bool, now: float) -> None:
-        """Acknowledge nothing for a moment while the log moves to three copies: its users count on all three nodes."""
+        """Pause appends briefly while the log grows to three replicas, because its users rely on all three nodes."""
         if not is_growing:
             self._growth_began_at = None
         elif self._growth_began_at is None:
@@ -623,7 +666,11 @@ class StreamCopy:
             self._host.on_commit(self)
 
     def _may_switch(self) -> bool:
-        """Return whether `moving_to` may replace the copies. The proposal may succeed unseen, so both sets commit."""
+        """Return whether `moving_to` may replace the replicas.
+
+        Once the new replicas have caught up, each commit needs a majority of both sets, because the proposal may
+        succeed without this leader's knowledge.
+        """
         row = self.row
         if all(each.match >= each.goal for copy, each in self._followers.items() if copy not in row.copies):
             self._is_joint = True

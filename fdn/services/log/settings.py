@@ -36,7 +36,7 @@ class StreamingSettings:
     ids_max: int = within(1_000_000, 1, 20_000_000)
     # Size of one stream's subscription positions and dead letters.
     state_bytes_max: int = within(32 * _MIB, 1024, 512 * _MIB)
-    # Size of the answers to its latest orders that a stream or a partition keeps, so that a repeated order acts once.
+    # Size of the latest replies that a stream or a partition keeps, so that a retried idempotent request acts once.
     answer_bytes: int = within(_MIB, 1024, 256 * _MIB)
     # Number of requests from other members that the node works on at once.
     requests_max: int = within(65_536, 1, 10_000_000)

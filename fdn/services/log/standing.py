@@ -1,4 +1,7 @@
-"""The leader's side of standing requests: long polls that one heartbeat of their sender keeps open together."""
+"""The leader's side of long polls. One periodic renewal from a sender keeps all of its long polls open.
+
+`fdn.services.log.leader_requests` is the sender's side.
+"""
 
 import asyncio
 import contextvars
@@ -8,14 +11,14 @@ from typing import Any, Final
 
 __all__ = ("RENEW", "RENEW_S", "STANDING_S", "StandingRequests")
 
-RENEW: Final = "renew"  # lists the numbers of the sender's standing requests; the answer lists the unknown ones
+RENEW: Final = "renew"  # the request that lists a sender's long polls; the reply lists the unknown ones
 RENEW_S: Final = 8.0
-STANDING_S: Final = 3600.0  # for which a leader keeps a standing request
+STANDING_S: Final = 3600.0  # how long a leader keeps a long poll open
 _LEASE_S: Final = 2.5 * RENEW_S
 
 
 class StandingRequests:
-    """Cancels the work on a standing request when its sender gives it up, or falls silent."""
+    """Cancels the work on a long poll when its sender no longer lists it, or stops renewing."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -23,14 +26,14 @@ class StandingRequests:
         self._leases: dict[str, asyncio.TimerHandle] = {}
 
     def add(self, sender: str, number: int, work: "asyncio.Future[Any]") -> None:
-        """Watch the work on a request until it is done."""
+        """Track the work on a long poll until it is done."""
         self._open.setdefault(sender, {})[number] = work
         work.add_done_callback(functools.partial(self._forget, sender, number))
         if sender not in self._leases:
             self._prolong(sender)
 
     def renew(self, sender: str, numbers: Iterable[int]) -> list[int]:
-        """Keep only these requests of a sender. Return those that it must send again."""
+        """Keep only these long polls of a sender, and cancel its others. Return those that it must send again."""
         wanted, held = set(numbers), self._open.get(sender, {})
         for number in sorted(held.keys() - wanted):
             held[number].cancel()

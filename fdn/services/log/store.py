@@ -1,4 +1,9 @@
-"""A node's stream store: one SQLite file for all streams, one row for each batch. One thread uses it at a time."""
+"""A node's stream store: one SQLite file for all streams, one row for each batch. One thread uses it at a time.
+
+Besides the batches, the file holds the catalog's metadata records, and each log's key-value state. A *sweep* folds
+committed changes into that state, and applies retention. A log's *base* is the header of the newest batch that
+retention has removed, and its *tip* is its last batch. A mark file beside the store detects a rollback of the disk.
+"""
 
 import contextlib
 import itertools
@@ -31,7 +36,7 @@ _READ_BYTES: Final = 512 * 1024  # a read ends with the batch that passes this s
 _READ_BATCHES_MAX: Final = 4096
 _REMOVE_BYTES_MAX: Final = 256 * 1024 * 1024  # of one log in one sweep, during which appends wait
 _UNCONFIRMED_S: Final = 5.0  # between two sweeps that wait for the cluster's time
-_AHEAD_S: Final = 5.0  # from which a batch's time counts as wrong
+_AHEAD_S: Final = 5.0  # a batch's time counts as wrong if it is this far in the future
 _SCRUB_READS: Final = 8  # in one call
 _PAGE_BYTES: Final = 4096
 _SPARE_PAGES: Final = 32  # free pages that stay in the file, besides an eighth of it
@@ -57,10 +62,12 @@ StoreWrite = LogWrite | StreamRow | Trust | int  # a plain number is the catalog
 
 
 class _Facts(msgspec.Struct, frozen=True):
+    """The store's own metadata. `progress` uses the two counters, so that it never falls."""
+
     id: str
     serial: int
-    rewinds: int  # transactions that shortened a log, and the versions by which rows have fallen
-    versions: int = 0  # the sum of the rows' versions; not stored
+    rewinds: int  # transactions that shortened a log, plus the versions by which metadata records have fallen
+    versions: int = 0  # the sum of the metadata records' versions; not stored
 
 
 class StreamStore:
@@ -71,10 +78,10 @@ class StreamStore:
     Attributes:
         NOUN: What messages call one log.
         WORK: What messages call the content of the logs.
-        me: The name of this store's copies, after `open`.
+        me: The name of this store's replicas, after `open`.
         trust: Whether `open` found that the store may lack acknowledged writes.
         may_compact: Whether every member reads format 2, so that folded changes may leave their batches.
-        is_time_confirmed: Whether a sweep may delete by its own time from a log that has other copies.
+        is_time_confirmed: Whether a sweep may delete by its own time from a log that has other replicas.
     """
 
     NOUN = "stream"
@@ -100,11 +107,11 @@ class StreamStore:
 
     @property
     def progress(self) -> tuple[int, int]:
-        """A value that no transaction lowers, and that each stored row or batch raises."""
+        """A value that no transaction lowers, and that each stored metadata record or batch raises."""
         return self._facts.versions + self._facts.rewinds, sum(self._tips.values())
 
     def open(self, new_id: str) -> tuple[int, list[StreamRow]]:
-        """Open or create the file, and return the catalog's serial and rows.
+        """Open or create the file, and return the catalog's serial and metadata records.
 
         Raises:
             ConfigError: A newer version of fdn wrote the file.
@@ -186,7 +193,7 @@ class StreamStore:
         log, last = self._find(uid)
         state, tip = self._state(log), self._batches.header(log, last)
         apply_changes(state, self._changes(log, last)[0])
-        if log.applied > last:  # `recover` has chosen a copy that was still being filled
+        if log.applied > last:  # `recover` has chosen a replica that was still being filled
             self._set_log(replace(log, applied=last))
         return log.base, tip, state
 
@@ -286,7 +293,7 @@ class StreamStore:
         """Verify the small tables, and add the checksums that an earlier version has left out."""
         db = self._db
         facts = dict(db.execute("SELECT * FROM facts"))
-        # An earlier version raises only `serial`. A lower serial costs one more look at the catalog.
+        # An earlier version raises only `serial`. A lower serial costs one more read of the catalog.
         checked = checksums.decode_checked(facts["checked"], "the store's id") if "checked" in facts else None
         rows = dict(checksums.decode_row(*it) for it in db.execute("SELECT name, row FROM streams"))
         logs = dict(checksums.decode_log(*it) for it in db.execute("SELECT * FROM logs"))
@@ -310,6 +317,7 @@ class StreamStore:
         return list(rows)
 
     def _ends(self, log: LogRecord) -> dict[int, int]:
+        """Return the index of each epoch's last batch, in rising order."""
         end = self._batches.tip(log)
         ends = {end.epoch: end.index}
         while end.epoch > log.base.epoch:
@@ -343,7 +351,7 @@ class StreamStore:
         self._logs[log.uid] = log
 
     def _write_row(self, row: StreamRow) -> None:
-        """Store a row, and create or remove this node's log as the row says."""
+        """Store a metadata record, and create or remove this node's log accordingly."""
         db, uid = self._db, row.uid if self.me in row.holders else ""
         former = db.execute("SELECT name, row FROM streams WHERE name = ?", (row.name,)).fetchone()
         was = checksums.decode_row(*former)[0] if former else StreamRow(row.name)
@@ -360,6 +368,7 @@ class StreamStore:
             self._tips[uid] = 0
 
     def _write_log(self, write: LogWrite) -> None:
+        """Apply one `LogWrite`: its incident, its base or state, its truncation, and then its batches."""
         log, last = self._find(write.uid)
         if write.incident is not None and self.path != IN_MEMORY:
             self._record(write.incident, log, last)
@@ -382,6 +391,7 @@ class StreamStore:
             self._set_log(log)
 
     def _cleared(self, log: LogRecord) -> LogRecord:
+        """Delete a log's batches and state, and return its empty record."""
         self._batches.remove(log)
         self._db.execute("DELETE FROM state WHERE slot = ?", (log.slot,))
         self._note_rewind()
@@ -404,9 +414,10 @@ class StreamStore:
         return replace(log, applied=applied, digest=digest)
 
     def _sweep(self, row: StreamRow, commit: int, wall: float) -> tuple[EventBatch, float]:
+        """Fold, trim and compact one log. Return its new base, and the wall time of its next sweep."""
         log, last = self._find(row.uid, commit)
         table = self._batches
-        policy = row.policy.without_retention() if row.restoring else row.policy  # its row still lacks the gaps
+        policy = row.policy.without_retention() if row.restoring else row.policy  # the metadata still lacks the gaps
         old, tip = log, table.header(log, last)
         keep_s = policy.keep or math.inf
         sequence = max(row.purged or -1, row.before(tip.last, policy.events_max) if policy.events_max else -1)
@@ -438,7 +449,7 @@ class StreamStore:
         return base, due_at
 
     def _outlived(self, log: LogRecord, tip: EventBatch, wall: float, keep_s: float) -> tuple[int, float]:
-        """Return the last batch with a future time that has been here for `keep_s`, and when to ask again."""
+        """Return the last batch with a future time that has been here for `keep_s`, and when to check again."""
         if tip.time <= wall + _AHEAD_S or keep_s == math.inf:
             self._future.pop(log.uid, None)
             return 0, math.inf

@@ -1,4 +1,4 @@
-"""How long a store's writes take, and whether that is far longer than on the other copies. Pure."""
+"""Slow-disk detection: a store's write latency, and its comparison with the other replicas' stores. Pure."""
 
 import math
 from collections.abc import Iterable, Mapping
@@ -9,25 +9,26 @@ from fdn.services.log.records import StreamRow
 
 __all__ = ("SyncPace",)
 
-_FAR: Final = 4.0  # times as long
+_FAR: Final = 4.0  # a store is slow if its writes take this many times as long as the others'
 _STREAK_WRITES_MIN: Final = 2
-_STREAK_S_MIN: Final = 4.0  # in which the other copies have written the same batches, and gossiped their times
+_STREAK_S_MIN: Final = 4.0  # long enough for the other replicas to write the same batches, and gossip their latency
 _OUTLIER_S_MAX: Final = _STREAK_S_MIN / _FAR  # a busy machine delays single writes for up to this time
-_PEAK_S: Final = 10.0  # for which the longest write stands
+_PEAK_S: Final = 10.0  # how long the longest write remains the peak
 _LONG_PEAK_S: Final = 120.0
 _PEAK_MAX: Final = 64
 _LOGS_MAX: Final = 16
 
 
 class SyncPace:
-    """The recent writes of one store.
+    """The latency of one store's recent writes.
 
     Attributes:
-        peak: The longest recent write took up to `2 ** peak` ms; 0 if it was short. The node gossips this one byte.
-            A lone outlier does not count, because it would hide another copy's slow disk.
-        slow_s: The latest write, while an unbroken row of slow writes has lasted long enough; otherwise 0.
+        peak: The longest recent write took up to `2 ** peak` ms; 0 if it was short. The node gossips this one byte. A
+            lone outlier does not count, because it would hide another replica's slow disk.
+        slow_s: The duration of the latest write, once a streak of slow writes has lasted long enough; otherwise 0.
         written_at: The end of the latest write.
-        has_many_readers: Whether the cluster is large. `peak` then falls rarely: each change reaches all.
+        has_many_readers: Whether the cluster is large. `peak` then falls rarely, because each change is gossiped to all
+            members.
     """
 
     def __init__(self, slow_after_s: float) -> None:
@@ -41,7 +42,7 @@ class SyncPace:
         self._uids: set[str] = set()  # of the logs in the slow writes
 
     def note(self, seconds: float, uids: Iterable[str], now: float) -> bool:
-        """Take a write to these logs. Return whether the verdict or the gossip may have changed."""
+        """Record a write to these logs. Return whether `peak` has changed, or a slow streak has begun or ended."""
         before = self.peak, bool(self.slow_s)
         self.written_at = now
         counted_s = seconds if seconds >= _OUTLIER_S_MAX else min(seconds, self._previous_s)
@@ -60,12 +61,15 @@ class SyncPace:
         return before != (self.peak, bool(self.slow_s))
 
     def forget(self) -> None:
-        """End the row of slow writes."""
+        """End the streak of slow writes."""
         self._streak = 0
         self._streak_s = self.slow_s = 0.0
         self._uids.clear()
 
     def is_outrun(self, rows: Iterable[StreamRow], peaks: Mapping[str, int]) -> bool:
-        """Return whether a majority of a written log's copies is far faster. `peaks` has the working stores."""
+        """Return whether a majority of the replicas of a slowly written log is far faster than this store.
+
+        `peaks` holds the `peak` of each working store, by replica name.
+        """
         fast = [copy for copy, peak in peaks.items() if _FAR * 2.0 ** min(peak, _PEAK_MAX) <= self.slow_s * 1000]
         return bool(self.slow_s) and any(row.uid in self._uids and is_majority(fast, row.copies) for row in rows)

@@ -1,7 +1,11 @@
-"""Backup and restore of the partitions. Each tenant names the item of each of its rows.
+"""Backup and restore of the partitions.
 
-A backup copies a partition's table in pages while writes go on, and then the log from before the first page up to the
-cut. Each change sets a whole row, so replaying the log makes the pages consistent. No tenant runs during a restore.
+An *item* is a named unit of a backup, which can be restored on its own. Each tenant says which item each of its rows
+belongs to.
+
+A backup copies a partition's table in pages while writes go on. It then copies the log, from before the first page up
+to the cut. Each change sets a whole row, so replaying the log makes the pages consistent. No tenant runs during a
+restore.
 """
 
 import asyncio
@@ -52,7 +56,7 @@ _RowSum = tuple[str, int, bytes]  # a row's key and checksum, and the value of a
 
 
 class TenantBackup(PartBackup):
-    """The hooks of a tenant. The partitions export and restore its rows. Keys lack the tenant's prefix."""
+    """The backup hooks of a tenant. The partitions export and restore its rows. Keys lack the tenant's prefix."""
 
     def name_of(self, key: str) -> str:
         """Return the item that a row belongs to."""
@@ -63,7 +67,7 @@ class TenantBackup(PartBackup):
         return self.part
 
     def is_counted(self, key: str) -> bool:
-        """Return whether a row stands for one task, actor or other entry. Only such rows are in a restore's way."""
+        """Return whether a row stands for one task, actor or other entry. Only such rows conflict with a restore."""
         return True
 
     def restored(self, key: str, value: bytes) -> bytes:
@@ -75,7 +79,7 @@ class TenantBackup(PartBackup):
 
 
 class PartitionBackupServer(LogBackupServer):
-    """The leader's side: `applied`, `page`, `changes`, `keys`, `write`, `sums` and `page_sums`."""
+    """The leader's backup operations: `applied`, `page`, `changes`, `keys`, `write`, `sums` and `page_sums`."""
 
     def _position(self, led: LedPartition, cut: str) -> int:
         return led.copy.last
@@ -83,7 +87,7 @@ class PartitionBackupServer(LogBackupServer):
     async def _answer(self, holder: CopyHolder[Any], led: LedPartition, asked: LogAsk) -> Any:
         store, run, uid = cast("PartitionStore", holder.disk.store), holder.disk.run, asked.uid
         if asked.verb == "applied":
-            await run(store.page, uid, _LAST_KEY)  # keeps the log
+            await run(store.page, uid, _LAST_KEY)  # an empty read, which makes the store keep the log for the backup
             return await run(store.applied, uid)
         if asked.verb == "page":
             applied, start = _decode(asked.body, type=tuple[int, str])
@@ -129,11 +133,14 @@ def _row_sum(key: str, value: bytes) -> _RowSum:
 
 
 class PartitionsBackup(LogsBackup):
-    """A record's kind is the number of its partition. The item `outbox` accompanies every other item."""
+    """The backup hooks of the partitions.
+
+    A record's kind is the number of its partition. The item `outbox` accompanies every other item.
+    """
 
     def __init__(self, run: BackupRun, part: str) -> None:
         super().__init__(run, part)
-        self._copied: dict[str, tuple[StreamRow, int]] = {}  # the row and the last copied index, by partition
+        self._copied: dict[str, tuple[StreamRow, int]] = {}  # the metadata and the last copied index, by partition
         self._waiting: dict[str, list[BackupRow]] = collections.defaultdict(list)
         self._waiting_bytes = 0
         self._names: Collection[str] = ()
@@ -194,9 +201,10 @@ class PartitionsBackup(LogsBackup):
                 await asyncio.sleep(_POLL_S)
 
     def _records(self, row: StreamRow, rows: Iterable[BackupRow], *, is_page: bool) -> Iterator[BackupRecord]:
+        """Group rows into one backup record per item. Cached replies are left out."""
         items: dict[str, list[BackupRow]] = collections.defaultdict(list)
         for each in rows:
-            if each[0].partition("/")[2].startswith(ORDERS):  # no sender repeats an order after a restore
+            if each[0].partition("/")[2].startswith(ORDERS):  # no sender retries a request after a restore
                 continue
             items[SHARED if each[0].startswith(_OUTBOX) else self._name_of(each[0], b"")].append(each)
         for name, some in items.items():
@@ -249,7 +257,7 @@ class PartitionsBackup(LogsBackup):
                 if value is not None and not self.run.wants(self._name_of(key, value)):
                     continue
                 folder, _, place = key.rpartition("/")
-                row = f"{folder}/-{place}", value  # precedes the places of this cluster's leaders
+                row = f"{folder}/-{place}", value  # sorts before the entries of this cluster's leaders
             else:
                 row = key, value if value is None else self._tenant(tenant).restored(rest, value)
             self._waiting[record.kind].append(row)
@@ -270,7 +278,7 @@ class PartitionsBackup(LogsBackup):
             raise lost_in_restore(f"rows of {first_names(lost, _NAMES_SHOWN)}")
 
     async def _subtract(self, row: StreamRow, verb: str, body: Any) -> list[_RowSum]:
-        """Ask for the checksums of stored rows, subtract them from `_unread`, and return them."""
+        """Request the checksums of stored rows, subtract them from `_unread`, and return them."""
         try:
             sums: list[_RowSum] = [] if self._unread is None else await self.ask_log(row, verb, body, list[_RowSum])
         except NotFound:  # the leader runs a version before 0.5.0
@@ -291,6 +299,7 @@ class PartitionsBackup(LogsBackup):
         await self._reseal(restoring=False)
 
     async def _flush(self) -> None:
+        """Write the waiting rows to their partitions, and update the checksums that `verify` compares."""
         async def write(name: str) -> None:
             for page in paged(dict(self._waiting[name]).items()):
                 await self._subtract(self.logs.catalog.row(name), "sums", [key for key, _ in page])

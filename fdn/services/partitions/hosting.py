@@ -1,4 +1,8 @@
-"""Runs the tenants of the partitions that this node leads, and passes them the members' requests."""
+"""Runs the tenants of the partitions that this node leads, and dispatches the members' requests to them.
+
+A tenant is loaded by its first request, or at the start of a leadership if it has rows. A request that arrives before
+the leader or the tenant is ready waits in a backlog.
+"""
 
 import asyncio
 import contextlib
@@ -64,8 +68,9 @@ class HostedPartition:
     """The tenants of one leadership.
 
     Attributes:
-        running: The requests that tenants work on.
-        standing: The number of standing requests among them, which the members' task names bound.
+        running: The requests that tenants are working on.
+        standing: The number of long polls among them. They do not count against `streaming.requests_max`, because the
+            members' task names bound them.
         opening: The tasks that load a tenant's part, by tenant.
         failures: Why a tenant with rows in this partition does not run, by tenant.
     """
@@ -81,10 +86,11 @@ class HostedPartition:
 
 
 class TenantHost:
-    """The leader's side of tenant requests. It works on each request once at a time, however often it is repeated.
+    """The leader's side of tenant requests. A duplicate of a request that is still running is ignored.
 
     Args:
         load: Returns the function that makes a tenant's object from its table.
+        ask: Sends outbox entries to a tenant of a partition.
 
     Attributes:
         hosted: The partitions that this node leads and that are ready, by number.
@@ -112,13 +118,14 @@ class TenantHost:
         self._ask = ask
         self._spawn = spawn
         self.hosted: dict[int, HostedPartition] = {}
-        self._early: list[dict[_AskId, TenantAsk]] = [{} for _ in range(PARTITIONS)]  # wait for a leadership or tenant
+        # the requests that wait for a leadership or a tenant, by partition
+        self._early: list[dict[_AskId, TenantAsk]] = [{} for _ in range(PARTITIONS)]
         self._others_lead = [0] * PARTITIONS  # the newest epoch that another node is known to lead
         self._generations: dict[str, int] = {}
         self._heard_of: frozenset[str] | None = None
 
     def on_leading(self, led: LedPartition) -> None:
-        """Open the tenants that have rows in a partition, and answer the requests that have waited."""
+        """Open the tenants that have rows in a partition, and dispatch the requests that have waited."""
         hosted = self.hosted[led.number] = HostedPartition(led, OutboxCourier(led, self._ask, self._spawn))
         led.on_end = functools.partial(self._on_end, hosted)
         hosted.opening[OUTBOX] = self._spawn(self._resume(hosted))
@@ -130,10 +137,10 @@ class TenantHost:
         self._release(partition)
 
     def on_members(self, generations: dict[str, int], heard_of: frozenset[str] | None = None) -> None:
-        """Take the boot count of each member that is not dead.
+        """Report a membership change to all tenants. A restarted member is reported as missing, and then as present.
 
         Args:
-            generations: The boot counts, by node id.
+            generations: The boot count of each member that is not dead, by node id.
             heard_of: All known members, while this node is so new that others may still be dialling it.
         """
         former, self._generations = self._generations, generations
@@ -146,16 +153,19 @@ class TenantHost:
                         self._tell_members(tenant, alive)
 
     def _tell_members(self, tenant: Tenant, alive: frozenset[str]) -> None:
-        """A new node cannot know that a holder of work is dead, if it has not heard of that holder yet."""
+        """Pass the live members to a tenant.
+
+        A new node counts holders of work that it has not heard of yet as alive.
+        """
         unheard = frozenset() if self._heard_of is None else frozenset(tenant.holders()) - self._heard_of
         tenant.on_members(alive | unheard)
 
     def on_ask(self, sender: str, ask: TenantAsk) -> None:
-        """Start a request, or keep it until this node can. The sender repeats a request that is dropped."""
+        """Start a request, or keep it until this node can. The sender retries a request that is dropped."""
         if not 0 <= ask.partition < PARTITIONS:
             return
         hosted, early, key = self.hosted.get(ask.partition), self._early[ask.partition], (sender, ask.number)
-        if early:  # a repetition has a lower epoch if its sender has left another history
+        if early:  # a retry has a lower epoch if its sender has left another history
             early.pop(key, None)
         if hosted is None or ask.epoch > hosted.led.epoch:
             if ask.epoch > self._others_lead[ask.partition] and len(early) < self._requests_max:
@@ -184,6 +194,7 @@ class TenantHost:
                     self._standing.add(*key, future)
 
     async def _answer_each(self, tenant: Tenant, sender: str, requests: list[bytes]) -> bytes:
+        """Run a list of outbox entries concurrently. Return the encoded list with nil or an error for each."""
         async def answer(request: bytes) -> dict[str, Any] | None:
             try:
                 await tenant.answer(sender, request)
@@ -198,7 +209,7 @@ class TenantHost:
         hosted.standing -= stands
         if future.cancelled():
             if stands and not hosted.led.ended:
-                self._reply(key, NotLeader("the request was not renewed"))  # a sender that goes on repeats it
+                self._reply(key, NotLeader("the request was not renewed"))  # a sender that still waits then retries
         elif (error := future.exception()) is None:
             self._reply(key, future.result())
         elif not hosted.led.ended:
@@ -218,12 +229,16 @@ class TenantHost:
         return to_wire(error, node=self._node)
 
     def _release(self, partition: int) -> None:
+        """Dispatch the backlog of a partition again."""
         early, self._early[partition] = self._early[partition], {}
         for (sender, _), ask in early.items():
             self.on_ask(sender, ask)
 
     async def _resume(self, hosted: HostedPartition) -> None:
-        """Open each tenant that has rows, because it may have timers. A failure is a problem, and is tried again."""
+        """Open each tenant that has rows, because it may have timers.
+
+        A failure is reported as a problem, and retried.
+        """
         while True:
             with contextlib.suppress(Error):  # the store reports a failed read
                 hosted.courier.resume()
@@ -241,6 +256,7 @@ class TenantHost:
         return hosted.opening[name]
 
     async def _open(self, hosted: HostedPartition, name: str) -> None:
+        """Load a tenant, and dispatch its backlog. If that fails, reply to its waiting requests with the error."""
         led = hosted.led
         try:
             table = _TenantTable(led, name, hosted.courier, self._answer_bytes)
@@ -271,7 +287,7 @@ class TenantHost:
 
 @contextlib.contextmanager
 def _logged(text: str) -> Iterator[None]:
-    """Keep one tenant's bug from the replication, and from the other tenants."""
+    """Log an exception, so that one tenant's bug affects neither replication nor the other tenants."""
     try:
         yield
     except Exception:

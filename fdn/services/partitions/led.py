@@ -1,4 +1,9 @@
-"""A partition on its leader, for one epoch: applies writes at once, and cuts them into batches."""
+"""The leader of one partition, for one epoch: it applies writes in memory at once, and replicates them in batches.
+
+One batch is in flight at a time, and the writes that arrive meanwhile form the next ones. Reads see uncommitted writes,
+through an overlay on the table on disk. The leader is ready once its first, empty batch is committed, which also
+commits all earlier epochs.
+"""
 
 import asyncio
 import collections
@@ -37,7 +42,7 @@ class LedPartition:
 
     Args:
         loaded: The result of `PartitionStore.load`.
-        touch: Asks the host to tend the copy.
+        touch: Makes the driver include the replica in its next tick.
 
     Attributes:
         is_ready: Whether all earlier epochs are committed.
@@ -96,7 +101,7 @@ class LedPartition:
         return self._rows.scan(start, end, limit, reverse)
 
     def folders(self, prefix: str) -> Iterator[str]:
-        """Yield each distinct text between `prefix` and the next slash, in the keys that have both."""
+        """Yield each distinct key segment between `prefix` and the next slash, like the folders of a directory."""
         start = prefix
         while rows := self.scan(start, prefix + "\x7f", 1):
             name = rows[0][0][len(prefix) :].partition("/")[0]
@@ -137,14 +142,14 @@ class LedPartition:
         self._is_held = is_held
         self._flush()
 
-    # -- for the holder
+    # -- called by the driver: see `LedLog`
 
     def refuse(self, reason: str) -> None:
         """Refuse new work because of full disks. An empty reason admits it again."""
         self._disks_full = reason
 
     def on_progress(self) -> None:
-        """Acknowledge the batch under way if it is committed, and begin the next one."""
+        """Acknowledge the batch in flight if it is committed, and begin the next one."""
         if (sent := self._sent) is not None and self.copy.commit >= sent.index:
             self._sent, self.is_ready = None, True
             for future in sent.writers:
@@ -153,13 +158,13 @@ class LedPartition:
         self._flush()
 
     def on_swept(self, folded: EventBatch) -> None:
-        """Release the changes that the table on disk has taken."""
+        """Drop the changes from memory that are now folded into the table on disk."""
         if folded.index > self._folded.index:
             self._folded = folded
             self._rows.release(folded.index)
 
     def end(self) -> None:
-        """End the leadership. Members repeat their requests at the next leader."""
+        """End the leadership. Members retry their requests at the next leader."""
         self.ended = True
         self.on_end()
         for batch in filter(None, (self._sent, *self._waiting)):

@@ -1,7 +1,7 @@
-"""Names the work that discarded rows belong to. Pure.
+"""Names the tasks, actors and other work that discarded rows belong to, for an incident file. Pure.
 
-A copy discards rows on the store's thread, where no tenant runs. The tenants' keys are a stored format, so this module
-reads them itself.
+A replica discards rows on the store's thread, where no tenant runs. The tenants' keys are a stored format, so this
+module parses them itself.
 """
 
 import re

@@ -17,9 +17,9 @@ _Item = TypeVar("_Item")
 
 
 class TenantAsk(msgspec.Struct, array_like=True, gc=False):
-    """A request to a tenant, for the leader of `epoch` or a later one. A repetition has the same `number`.
+    """A request to a tenant, for the leader of `epoch` or a later one. A retry has the same `number`.
 
-    A list holds entries of an outbox. Its answer is an encoded list with nil or an error for each entry.
+    A list as `request` holds outbox entries. Its reply is an encoded list with nil or an error for each entry.
     """
 
     number: int
@@ -27,7 +27,7 @@ class TenantAsk(msgspec.Struct, array_like=True, gc=False):
     epoch: int
     tenant: str
     request: bytes | list[bytes]
-    stands: bool = False  # see `fdn.services.log.standing`
+    stands: bool = False  # whether it is a long poll; see `fdn.services.log.standing`
 
 
 class TenantAsks(msgspec.Struct, array_like=True, frozen=True, tag=8):
@@ -37,7 +37,7 @@ class TenantAsks(msgspec.Struct, array_like=True, frozen=True, tag=8):
 
 
 class TenantAnswers(msgspec.Struct, array_like=True, frozen=True, tag=9):
-    """The numbers of requests, each with its result or its error."""
+    """A batch of replies: the numbers of requests, each with its result or its error."""
 
     answers: list[tuple[int, bytes | dict[str, Any]]]
 

@@ -1,4 +1,8 @@
-"""Delivers the outbox of a led partition. An entry is a row until its target has acknowledged it."""
+"""The transactional outbox of a partition: its leader delivers committed entries to other partitions.
+
+An entry is a row that commits together with a tenant's write. It is sent only after that commit, and deleted once its
+target has acknowledged it. Delivery is therefore at least once.
+"""
 
 import asyncio
 import functools
@@ -19,7 +23,7 @@ from fdn.values.backoff import Backoff
 __all__ = ("OUTBOX", "AskTenant", "OutboxCourier")
 
 _log = logging.getLogger(__name__)
-OUTBOX: Final = "!"  # stands in a key where other keys have their tenant
+OUTBOX: Final = "!"  # takes the place of the tenant's name in a key
 _ENTRIES_MAX: Final = 256  # in one request
 _BYTES_MAX: Final = 1024 * 1024
 _ASK_S: Final = 30.0
@@ -81,7 +85,7 @@ class OutboxCourier:
         self.failures.pop(target, None)
 
     async def _deliver(self, partition: int, tenant: str) -> bool:
-        """Deliver the oldest entries of a target. Returns False if it has none, and raises if some must be repeated."""
+        """Deliver the oldest entries of a target. Return False if it has none, and raise if some must be retried."""
         led, prefix = self._led, f"{OUTBOX}/{partition}/{tenant}/"
         rows: list[tuple[str, bytes]] = []
         size = 0
@@ -105,7 +109,7 @@ class OutboxCourier:
                 )
             elif error is not None:
                 failure = failure or error
-                if isinstance(error, Denied):  # it waits for other rules, and must not hold up the later entries
+                if isinstance(error, Denied):  # it waits for a change of permissions, and must not block later entries
                     self._denied_until[partition, tenant] = rows[-1][0] + "\0"
                 continue
             ended.append(key)

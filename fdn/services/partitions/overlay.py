@@ -1,4 +1,4 @@
-"""A leader's view of a partition's rows: the changes of the last seconds in memory, over the rows on disk. Pure."""
+"""A leader's view of a partition's rows: recent changes in memory, over the rows on disk, like a memtable. Pure."""
 
 import bisect
 from collections.abc import Mapping
@@ -7,9 +7,9 @@ from typing import Final, Protocol
 __all__ = ("RowOverlay", "StoredRows")
 
 _HINTS_MAX: Final = 4096
-_GAPS_MAX: Final = 6  # between two releases; each costs a read, which is wasted on a random key
+_GAPS_MAX: Final = 6  # cached gaps between two calls of `release`; each costs a read, which is wasted on a random key
 _LAST: Final = "\U0010ffff"
-_INSERTS_MAX: Final = 64  # above which one sort is faster
+_INSERTS_MAX: Final = 64  # above this many new keys, one sort is faster than insertions
 _READ_ROWS_MAX: Final = 4096
 
 
@@ -21,20 +21,22 @@ class StoredRows(Protocol):
 
 
 class RowOverlay:
-    """Hides each stored row that has a change. The stored rows may take those changes at any moment."""
+    """Shadows each stored row that has a change in memory. The store may fold those changes in at any moment."""
 
     def __init__(self, stored: StoredRows) -> None:
         self._stored = stored
         self._changes: dict[str, tuple[int, bytes | None]] = {}  # the batch's index and the value, by key
         self._sorted: list[str] = []  # with `_unsorted`, the changed keys that have a value
         self._unsorted: set[str] = set()
-        # From each key up to its value, all stored rows are hidden. The head of a queue has many such rows.
+        # A cache for scans: all stored rows from each key up to its value are shadowed. The head of a queue has many
+        # such rows.
         self._hidden_until: dict[str, str] = {}
-        # Ranges in which only changed keys can be stored. Generated ids rise, so one range serves all new tasks.
+        # A negative cache: key ranges in which the store has no row, except for changed keys. Generated ids rise, so
+        # one range serves all new tasks.
         self._gaps: list[tuple[str, str]] = []
 
     def apply(self, changes: Mapping[str, bytes | None], index: int) -> None:
-        """Take changes that belong to the batch `index`."""
+        """Apply changes that belong to the batch `index`."""
         known, unsorted = self._changes, self._unsorted
         for key, value in changes.items():
             former = known.get(key)
@@ -49,7 +51,7 @@ class RowOverlay:
                     del self._sorted[bisect.bisect_left(self._sorted, key)]
 
     def release(self, index: int) -> None:
-        """Forget the changes up to the batch `index`, which the stored rows have taken."""
+        """Forget the changes up to the batch `index`, which the store has folded in."""
         kept = self._changes = {key: change for key, change in self._changes.items() if change[0] > index}
         self._sorted = [key for key in self._sorted if key in kept]
         self._unsorted = {key for key in self._unsorted if key in kept}

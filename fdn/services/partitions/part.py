@@ -70,9 +70,9 @@ _WINDOW_BYTES: Final = 8 * 1024 * 1024  # of unanswered requests for one partiti
 class PartitionStats:
     """The partitions of one node."""
 
-    copies: int  # partitions that this node stores
+    copies: int  # partitions of which this node has a replica
     led: int  # partitions that this node leads
-    waiting: int  # this node's requests that no leader has answered yet
+    waiting: int  # this node's requests to which no leader has replied yet
     messages: int  # protocol messages sent since the start
     syncs: int  # write transactions since the start
     disk_bytes: int  # size of the store
@@ -85,7 +85,7 @@ class PartitionsPart(LogsPart[LedPartition]):
     Attributes:
         own_settings: The section `partitions`. `settings` is the section `streaming`.
         on_leader: Callbacks that get the number of a partition that has a new leader or epoch.
-        is_created: Whether this node knows the row of every partition.
+        is_created: Whether this node knows the metadata of every partition.
         leaders: The node id of each partition's leader, or an empty string.
     """
 
@@ -174,13 +174,16 @@ class PartitionsPart(LogsPart[LedPartition]):
     async def ask(
         self, partition: int, tenant: str, request: bytes, *, timeout: float | None = None, stands: bool = False
     ) -> bytes:
-        """Return the answer of a tenant on a partition's leader. The first use creates the partitions.
+        """Send a request to a tenant on a partition's leader, and return the reply.
 
-        The request is repeated after a failover or a lost answer, so it must name the state that it wants, or carry
-        an id for `Table.orders`. With `stands`, `timeout` runs only while no leader confirms the request.
+        The first use creates the partitions.
+
+        The request is retried after a failover or a lost reply. So it must name the state that it wants, or carry a
+        request id for `Table.orders`. With `stands` it is a long poll, and `timeout` runs only while no leader confirms
+        it.
 
         Raises:
-            DeadlineExceeded: No leader answered within `timeout`, whose default is `calls.timeout_s`.
+            DeadlineExceeded: No leader replied within `timeout`, whose default is `calls.timeout_s`.
             Error: The tenant has raised it.
         """
         if self._is_closed:
@@ -215,15 +218,15 @@ class PartitionsPart(LogsPart[LedPartition]):
         """Return a tenant's objects on this node, by partition."""
         return {number: it.tenants[tenant] for number, it in self._host.hosted.items() if tenant in it.tenants}
 
-    # -- for the steward and the problems
+    # -- for `PartitionSteward` and the problem reports
 
     @property
     def store(self) -> str:
-        """The name of this node's copies; empty without a store."""
+        """The name of this node's replicas; empty without a store."""
         return self._holder.me if self._holder else ""
 
     def rows(self) -> list[StreamRow]:
-        """Return the row of each partition."""
+        """Return the metadata record of each partition."""
         return [self.catalog.row(name) for name in NAMES]
 
     def leaderships(self) -> list[LedPartition]:
@@ -235,7 +238,7 @@ class PartitionsPart(LogsPart[LedPartition]):
         return {node for node, member in self.kernel.view().members.items() if member.status in _GONE}
 
     def has_disks(self) -> bool:
-        """Return whether a living member can store copies in a data directory."""
+        """Return whether a living member can store replicas in a data directory."""
         members = (it for it in self.kernel.view().members.values() if not it.is_stateless)
         return any(it.standing and it.standing.storage == "disk" and it.status not in _GONE for it in members)
 
@@ -293,6 +296,7 @@ class PartitionsPart(LogsPart[LedPartition]):
         await self._steward.create(lambda: len(self._asks) > 0)
 
     async def _tenant(self, name: str) -> Callable[[Table], Tenant]:
+        """Load the part `name`, and return its method `lead`, which creates the tenant's object for a partition."""
         part = await self.kernel.load(name) if name in self.kernel.parts.declared else None
         lead: Callable[[Table], Tenant] | None = getattr(part, "lead", None)
         if lead is None:
@@ -358,7 +362,7 @@ class PartitionsPart(LogsPart[LedPartition]):
     # -- messages
 
     def _pass(self, node: str, message: TenantAsks | TenantAnswers) -> None:
-        """Send a batcher's message. This node takes its own at once, because the batcher has waited for a turn."""
+        """Send a batched message. One for this node is handled at once: the batcher has already deferred it."""
         (self._on_message if node == self._node else self._send)(node, message)
 
     def _on_message(self, sender: str, message: msgspec.Struct) -> None:
@@ -369,7 +373,7 @@ class PartitionsPart(LogsPart[LedPartition]):
             for number, result in message.answers:
                 self._asks.on_answer(sender, number, result, result if isinstance(result, dict) else None)
         else:
-            if isinstance(message, LeaderAnswer):  # perhaps to a renewal
+            if isinstance(message, LeaderAnswer):  # it may be the reply to a renewal
                 self._asks.on_answer(sender, message.number, message.body, message.error)
             super()._on_message(sender, message)
 
@@ -389,7 +393,10 @@ class PartitionsPart(LogsPart[LedPartition]):
                 self._send(sender, LeaderAnswer(request.number, body))
 
     async def _answer_copy(self, sender: str, request: LeaderRequest) -> Any:
-        """Answer for a leadership that need not be ready, because its first commit may need the follower's pages."""
+        """Handle the leader requests `info`, `fingerprint` and `page`.
+
+        The leader need not be ready, because its first commit may need a follower that is still fetching pages.
+        """
         holder = self._holder
         if holder is None or (led := holder.led.get(request.stream)) is None:
             raise NotLeader(f"this node does not lead partition {request.stream}")

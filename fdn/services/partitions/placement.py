@@ -1,4 +1,4 @@
-"""Chooses the partitions' first copies, and spreads their leaders. Pure: the caller supplies rows and health."""
+"""Chooses the partitions' first replicas, and balances their leaders. Pure: the caller supplies metadata and health."""
 
 import collections
 from collections.abc import Collection, Sequence
@@ -13,7 +13,7 @@ __all__ = ("adjusted_health", "first_row", "is_wrecked", "next_hand_over")
 
 
 def first_row(former: StreamRow, uid: str, stores: Collection[str], copies: int) -> StreamRow:
-    """Return the row of a new, empty partition. The stores take turns as leader."""
+    """Return the metadata of a new, empty partition. Leaders are assigned to the stores round-robin."""
     ring, first = sorted(stores), int(former.name)
     chosen = tuple(ring[(first + step) % len(ring)] for step in range(min(len(ring), copies or COPIES_DEFAULT)))
     policy = StreamPolicy(copies=copies)
@@ -25,9 +25,9 @@ def adjusted_health(
 ) -> CopyHealth:
     """Return the health for partitions, given the ids of the dead nodes and of the visitors.
 
-    A store in memory retires as soon as a disk can replace it. A visitor's store takes no copy, and retires as soon as
-    any store can replace it. A dead copy is lost at once if it cannot return, or if it is one of two copies, because
-    nothing commits while it is listed.
+    A store in memory retires as soon as a disk can replace it. A visitor's store takes no replica, and retires as soon
+    as any store can replace it. A dead replica is lost at once if it cannot return. So is one of only two replicas,
+    because nothing commits while it is listed.
     """
     listed = {copy for row in rows for copy in row.copies}
     in_pairs = {copy for row in rows if len(row.copies) == 2 for copy in row.copies}

@@ -17,7 +17,7 @@ _LOOK: Final = "fdn partition ls"
 
 
 def copy_problems(part: "PartitionsPart") -> Iterator[Problem]:
-    """Yield at most one problem for the partitions that have stopped, and one for those that lack a copy."""
+    """Yield at most one problem for the partitions that have stopped, and one for those that lack a replica."""
     if is_joining(part):
         return
     counts = {row: (len(working_copies(part, row)), max(len(row.copies), row.policy.copies)) for row in part.rows()}
@@ -51,7 +51,7 @@ def copy_problems(part: "PartitionsPart") -> Iterator[Problem]:
 
 
 def tenant_problems(leaderships: Iterable[HostedPartition]) -> Iterator[Problem]:
-    """Yield one problem for each led partition whose tenant does not start, or whose outbox is not delivered."""
+    """Yield one problem for each partition that this node leads whose tenant or outbox is stuck."""
     for hosted in leaderships:
         reasons = [f"its {name} do not start: {why}" for name, why in hosted.failures.items()]
         for (target, name), error in hosted.courier.failures.items():

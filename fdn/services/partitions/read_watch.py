@@ -1,4 +1,8 @@
-"""Finds a user's loop that stands still in a read of the store. The disk's own watchdog stands still with that loop."""
+"""A watchdog for a read of the store that blocks the user's loop.
+
+Leaders read their tables on the user's loop. The disk's own watchdog runs on that loop too, so it cannot report this
+hang.
+"""
 
 import asyncio
 import contextlib
@@ -27,13 +31,13 @@ def stuck_problems(names: Iterable[str]) -> Iterator[Problem]:
 
 
 class ReadWatch:
-    """Runs on the control plane's loop. It has a timer only while the user's loop is blocked.
+    """Watches for a hanging read, from the control plane's loop. It has a timer only while the user's loop is blocked.
 
     Args:
         loop: The user's loop.
         is_reading: Returns whether that loop is inside a read.
         on_hang: Called on the control plane's loop, when a read has lasted for `limit_s`.
-        on_resumed: Called on the user's loop, when that turns again after a hang.
+        on_resumed: Called on the user's loop, when it runs again after a hang.
     """
 
     def __init__(
@@ -49,16 +53,16 @@ class ReadWatch:
         self._is_reading = is_reading
         self._on_hang = on_hang
         self._on_resumed = on_resumed
-        self._turns = 0  # of the user's loop, each of which ends the ticks before it
+        self._turns = 0  # rises when the user's loop runs again, which cancels the earlier ticks
 
     def on_stall(self) -> None:
-        """Look at the user's loop until it turns again."""
+        """Poll the user's loop until it runs again."""
         self._tick(self._turns, 0.0)
         with contextlib.suppress(RuntimeError):  # the program has closed the loop
             self._loop.call_soon_threadsafe(self._on_turn)
 
     def _tick(self, turns: int, read_s: float) -> None:
-        """Count ticks and not time, so that a pause of the whole process is no hang."""
+        """Check the read. Ticks are counted instead of time, so that a pause of the whole process is no hang."""
         if turns != self._turns:
             return
         is_reading = self._is_reading()

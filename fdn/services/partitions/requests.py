@@ -19,7 +19,7 @@ __all__ = (
     "RecoverPartitions",
 )
 
-NAMES: Final = tuple(map(str, range(PARTITIONS)))  # of the partitions' rows
+NAMES: Final = tuple(map(str, range(PARTITIONS)))  # the names of the partitions' logs
 
 
 class PartitionInfo(msgspec.Struct, frozen=True):
@@ -27,7 +27,7 @@ class PartitionInfo(msgspec.Struct, frozen=True):
 
     Attributes:
         leader: The name of the leading node; empty during a failover.
-        holders: The names of the nodes with a copy.
+        holders: The names of the nodes with a replica.
         storage: `disk` or `memory`.
         behind: The number of committed batches that each follower lacks, by node name.
         problem: What is wrong, or an empty string.
@@ -44,17 +44,17 @@ class PartitionInfo(msgspec.Struct, frozen=True):
 
 @request("fdn.partition.ls", ADMIN, "read", trusts_own_node=True)
 class ListPartitions(Request[list[PartitionInfo]]):
-    """Asks for the state of all partitions. The answer is empty before their first use."""
+    """Requests the state of all partitions. The reply is empty before their first use."""
 
 
 @request("fdn.partition.recover", ADMIN, "never", audited=True)
 class RecoverPartitions(Request[list[PartitionInfo]]):
-    """Lets each partition without a majority go on with its running copies. `empty` renews those without any."""
+    """Continues each partition without a majority on its running replicas. `empty` recreates those without any."""
 
     empty: bool = False
 
 
-# The first task may come from a member that may not write rows.
+# The first task may come from a member that may not write the partitions' metadata.
 @request("fdn.partition.create", MEMBERS, "idempotent")
 class CreatePartitions(Request[None]):
     """Creates the empty partitions, unless they exist."""
@@ -62,13 +62,13 @@ class CreatePartitions(Request[None]):
 
 @request("fdn.partition.known", Permission("write", "fdn.partitions/>"), "read")
 class AwaitPartitions(Request[str]):
-    """Waits until a member knows the declaration `serial`. The answer names its store, if that can take a copy."""
+    """Waits until a member knows the declaration `serial`. The reply names its store, if that can take a replica."""
 
     serial: int
 
 
 @request("fdn.partition.rows", MEMBERS, "read")
 class ReadPartitionRows(Request[tuple[int, list[StreamRow], dict[str, tuple[str, ...]]]]):
-    """Asks a member for its serial and the partitions' rows that follow `after`."""
+    """Requests a member's catalog serial, and the partitions' metadata records that follow `after`."""
 
     after: str

@@ -1,8 +1,9 @@
-"""Fills a copy that needs batches which its leader has removed.
+"""Snapshot transfer for partitions: fills a replica that needs batches which its leader has removed.
 
-The leader's base has no rows. The follower holds that message back, reads the rows in pages, and stores them aside.
-Its own log stays valid until then. The leader goes on folding, so the pages show different moments. Replaying the
-batches after the base makes them consistent, because each change sets a whole row.
+The leader sends its log's base, which has no rows. The follower holds that message back, reads the leader's rows in
+pages, and stages them in a separate table. Its own log stays valid until then. The leader keeps applying batches, so
+the pages show different moments. Replaying the batches after the base makes them consistent, because each change sets a
+whole row.
 """
 
 import asyncio
@@ -26,7 +27,7 @@ _PAGE_S: Final = 30.0
 
 
 class RowPageReceiver:
-    """Stands between the leaders' messages and a node's copies.
+    """Intercepts the leaders' messages to this node's replicas, and fetches the rows for each base.
 
     Attributes:
         pages: The number of pages received since the start.
@@ -50,12 +51,13 @@ class RowPageReceiver:
             holder.on_message(message)
             return
         copy = holder.copies.get(message.stream)
-        # An unsynced write may be the one that takes over the previous pages.
+        # An unsynced write may still have to install the previous transfer's pages.
         if copy is not None and copy.synced == copy.last and message.stream not in self._running:
             self._running.add(message.stream)
             self._spawn(self._receive(holder, copy, message))
 
     async def _receive(self, holder: CopyHolder[LedPartition], copy: StreamCopy, message: Replicate) -> None:
+        """Stage all pages of the leader's table, then pass the held message to the replica."""
         name, start, is_whole = message.stream, "", False
         try:
             while copy is holder.copies.get(name) and copy.row.epoch == message.epoch:
@@ -69,7 +71,7 @@ class RowPageReceiver:
                 start, is_whole = rows[-1][0] + "\0" if rows else "", not rows
         except Error as error:  # the leader sends its base again
             _log.info("the transfer of partition %s has failed, and begins again: %s", name, error)
-        if copy.synced == copy.last:  # the copy has not taken the base
+        if copy.synced == copy.last:  # the replica has not installed the base
             with contextlib.suppress(Error):
                 await holder.disk.run(self._store.unstage, message.uid)
         self._running.remove(name)

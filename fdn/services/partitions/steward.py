@@ -1,4 +1,8 @@
-"""Changes the partitions' rows: creates them, hands leaderships over, and recovers partitions without a majority."""
+"""The partitions' controller: it creates them, balances their leaders, and recovers those without a majority.
+
+Every node with the partitions part runs one, and each change is a compare-and-swap of the partitions' metadata. To
+balance, the busiest leader names an `heir` for one partition, and seals that log once the heir has caught up.
+"""
 
 import asyncio
 import contextlib
@@ -25,10 +29,10 @@ _log = logging.getLogger(__name__)
 _ROWS: Final = "fdn.partitions/>"
 _ASK_S: Final = 3.0
 _BACKOFF: Final = Backoff(0.25, 8.0)
-_STEP_S: Final = 0.5  # between two looks at the leaders, while they are uneven
-_HOLD_S: Final = 1.0  # the longest pause of a partition's writes during a hand-over
+_STEP_S: Final = 0.5  # between two checks of the leaders, while they are unbalanced
+_HOLD_S: Final = 1.0  # the longest pause of a partition's writes during a leader transfer
 _POLL_S: Final = 0.01
-_BEHIND_MAX: Final = 64  # batches that an heir may lack when the pause begins
+_BEHIND_MAX: Final = 64  # batches that the next leader may lack when the pause begins
 
 
 class PartitionSteward:
@@ -36,7 +40,7 @@ class PartitionSteward:
 
     Attributes:
         obstacle: Why the partitions do not exist yet.
-        changed: Set it when rows, members or their health have changed.
+        changed: Set this event when metadata, members or their health have changed.
     """
 
     def __init__(self, part: "PartitionsPart") -> None:
@@ -44,7 +48,7 @@ class PartitionSteward:
         self._catalog = part.catalog
         self._loop = part.kernel.loop
         self._fit_since: dict[str, float] = {}
-        self._turn = asyncio.Lock()  # of the attempts to create
+        self._turn = asyncio.Lock()  # serializes the attempts to create the partitions
         self.obstacle = "consensus has not answered"
         self.changed = asyncio.Event()
 
@@ -74,7 +78,12 @@ class PartitionSteward:
                 await self._create()
 
     async def recover(self, may_empty: bool, is_meant: Callable[[StreamRow], bool] = lambda row: True) -> None:
-        """Let the partitions without a majority go on with their running copies. `may_empty` renews those with none."""
+        """Continue the partitions without a majority on their running replicas.
+
+        Args:
+            may_empty: Whether a partition without any running replica is replaced with an empty one.
+            is_meant: Selects the partitions to recover.
+        """
         health = self._part.health
 
         def decide(row: StreamRow) -> StreamRow:
@@ -90,7 +99,7 @@ class PartitionSteward:
         await self._catalog.declare_each(NAMES, decide)
 
     async def run(self) -> None:
-        """Even out the leaders, and renew partitions in memory, after each change."""
+        """After each change, balance the leaders, and recover in-memory partitions that have lost their majority."""
         while await self.changed.wait():
             self.changed.clear()
             with contextlib.suppress(Error):
@@ -109,6 +118,7 @@ class PartitionSteward:
         return False
 
     async def _create(self) -> None:
+        """Find the members' usable stores, and declare all partitions on them."""
         part, copies = self._part, self._part.own_settings.copies
         if (allows := part.kernel.allows) is not None and not allows(part.kernel.identity.node, "write", _ROWS):
             raise Denied(f"this node may not write {_ROWS}")
@@ -118,7 +128,7 @@ class PartitionSteward:
         stores = [copy for copy in asked.answers.values() if copy and isinstance(copy, str)]
         if part.has_disks() or not all(map(is_volatile, stores)):
             stores = [copy for copy in stores if not is_volatile(copy)]
-        # One copy less than an odd number has the same majority, so the last node may come later.
+        # One replica less than an odd number has the same majority, so the last node may come later.
         if len(stores) < max(1, copies // 2 * 2):
             raise NoQuorum(
                 f"partitions need {copies or 1} nodes with a data_dir, free disk space and this version of fdn, "
@@ -127,14 +137,14 @@ class PartitionSteward:
             )
 
         def decide(row: StreamRow) -> StreamRow:
-            # Consensus may have answered after an outage, and the few stores from before it may be gone.
+            # Consensus may have replied only after an outage, and the few stores from before it may be gone.
             is_outdated = len(stores) < (copies or COPIES_DEFAULT) and processes != part.disk_processes()
             return row if row.uid or is_outdated else first_row(row, random_bytes(8).hex(), stores, copies)
 
         await self._catalog.declare_each(NAMES, decide)
 
     async def _step(self) -> bool:
-        """Take the next step. Returns whether a further look is needed."""
+        """Take the next step of recovery or balancing. Return whether another check is needed."""
         part, now, fit = self._part, self._loop.time(), self._part.health.fit
         self._fit_since = {store: self._fit_since.get(store, now) for store in fit}
         rows, dead = part.rows(), part.dead()
@@ -155,7 +165,10 @@ class PartitionSteward:
         return True
 
     async def _hand_over(self, led: LedPartition, fit: Collection[str]) -> None:
-        """Seal a log once its heir has every batch. Until the heir is a copy, the leader's repair makes it one."""
+        """Transfer a leadership: pause the writes, and seal the log once its `heir` has every batch.
+
+        If the heir is not a replica yet, the leader's repair first makes it one.
+        """
         copy, heir = led.copy, led.copy.row.heir
         if heir not in fit or heir == copy.me:
             self._catalog.propose(copy.row.changed(heir=""))

@@ -37,7 +37,7 @@ _PAGE_ROWS: Final = 4096
 _PAGE_BYTES: Final = 1024 * 1024
 _FOLD_BYTES: Final = 256 * 1024  # of changes in memory; decoded, small rows take several times their size
 _SCRUB_PAGES: Final = 2  # in one call
-_NEEDED_S: Final = 15.0  # for which a follower's last read keeps the batches that follow it
+_NEEDED_S: Final = 15.0  # a follower's last read keeps the batches that follow it for this long
 _NEEDED_BYTES_MAX: Final = 1024 * 1024 * 1024
 _decode_changes = msgspec.msgpack.Decoder(dict[str, bytes | None]).decode
 
@@ -45,7 +45,7 @@ CheckedRow = tuple[str, int, bytes]  # key, checksum and value
 
 
 def is_volatile(copy: str) -> bool:
-    """Return whether a copy is held in memory."""
+    """Return whether a replica is stored in memory."""
     return copy.partition("/")[2].startswith(_VOLATILE)
 
 
@@ -93,12 +93,12 @@ class PartitionStore(StreamStore):
     def load(self, uid: str) -> tuple[EventBatch, EventBatch, dict[str, bytes | None]]:  # type: ignore[override]
         """Return the headers of the last folded batch and the last batch, and the changes between them."""
         log, last = self._find(uid)
-        if log.applied > last:  # `recover` has chosen a copy that was still being filled
+        if log.applied > last:  # `recover` has chosen a replica that was still being filled
             self._set_log(log := replace(log, applied=last))
         return self._batches.header(log, log.applied), self._batches.header(log, last), self._changes(log, last)[0]
 
     def fetch(self, uid: str, after: int, applied: int = 0) -> tuple[LogBase | None, list[EventBatch]]:
-        """Return the next batches for a follower. A base has no rows; the follower asks for them in pages."""
+        """Return the next batches for a follower. A base has no rows; the follower requests them in pages."""
         self._reads[uid] = min(after, self._reads.get(uid, after))
         return super().fetch(uid, after, applied)
 
@@ -108,7 +108,7 @@ class PartitionStore(StreamStore):
         return self._page(uid, start)
 
     def stage(self, uid: str, rows: Sequence[CheckedRow], is_first: bool) -> None:
-        """Store a page of the leader's rows aside. The log's next base makes the pages its table.
+        """Store a page of the leader's rows in a staging table. The log's next base makes that its table.
 
         Raises:
             Unreachable: The log, and with it the earlier pages, has been removed meanwhile.

@@ -1,6 +1,7 @@
 """The interface between the partitions and a tenant: its table, the outbox, and the object that it must provide.
 
-A tenant is a part with the method `lead(table) -> Tenant`. The leader of a partition loads that part when needed.
+A tenant is a part that stores its rows in the partitions, as tasks and actors do. It has the method
+`lead(table) -> Tenant`. The leader of a partition loads that part when needed.
 """
 
 import asyncio
@@ -16,7 +17,8 @@ from fdn.services.log.orders import OrderAnswers
 __all__ = ("ORDERS", "PARTITIONS", "OutboxEntry", "Table", "Tenant", "in_steps", "partition_of")
 
 PARTITIONS: Final = 8
-ORDERS: Final = "order/\x01"  # begins a tenant's keys of answers; an earlier release reads it as a task without a name
+# the key prefix of a tenant's cached replies; an earlier release reads it as a task without a name
+ORDERS: Final = "order/\x01"
 _STEP_ROWS: Final = 32
 
 
@@ -44,7 +46,7 @@ class OutboxEntry(msgspec.Struct, frozen=True):
     """A request that commits with a write, and is then delivered at least once.
 
     The entries of one partition for one target start in order. The target's `BadRequest`, `Conflict` or `NotFound`
-    drops an entry with a logged error. Any other error repeats the entry, and later entries may overtake it.
+    drops an entry with a logged error. After any other error the entry is retried, and later entries may overtake it.
     """
 
     partition: int
@@ -73,18 +75,18 @@ class Table(Protocol):
 
     @property
     def orders(self) -> OrderAnswers:
-        """The answers to the tenant's latest orders. The first use reads them."""
+        """The cached replies to the tenant's latest idempotent requests. The first use loads them."""
 
     def get(self, key: str) -> bytes | None:
         """Return a row's value."""
 
     def scan(self, start: str, end: str, limit: int, *, reverse: bool = False) -> list[tuple[str, bytes]]:
-        """Return the first `limit` rows with `start <= key < end`, or with `reverse` the last ones, falling."""
+        """Return the first `limit` rows with `start <= key < end`; with `reverse` the last, descending."""
 
     def write(self, changes: Mapping[str, bytes | None], outbox: Iterable[OutboxEntry] = ()) -> asyncio.Future[None]:
         """Change rows atomically; None deletes a row. The future need not be awaited.
 
-        The future ends when a majority of the copies has this write and all earlier ones. It raises `Unreachable` if
+        The future ends when a majority of the replicas has this write and all earlier ones. It raises `Unreachable` if
         the leadership ends first.
 
         Raises:
@@ -96,10 +98,10 @@ class Tenant(Protocol):
     """A tenant's logic for one partition, on that partition's leader."""
 
     def answer(self, sender: str, request: bytes) -> Awaitable[bytes]:
-        """Answer the node `sender`, which may repeat the request. The end of the leadership cancels the result."""
+        """Handle a request of the node `sender`, which may retry it. The end of the leadership cancels the result."""
 
     def on_members(self, alive: frozenset[str]) -> None:
-        """Take the ids of the members that are not dead. A restarted member is first missing, and then present."""
+        """Handle a change of the members that are not dead. A restarted member is first missing, and then present."""
 
     def holders(self) -> Collection[str]:
         """Return the ids of the nodes whose work would run twice if they were wrongly taken for dead."""
