@@ -263,7 +263,7 @@ __all__ = (
     "trace",
 )
 
-# Read by the build too (setup.cfg), so it stays a plain string.
+# The build reads this too (setup.cfg), so it must stay a plain string.
 __version__ = "0.5.0"
 
 _HOMES: Final = {
@@ -405,11 +405,11 @@ sys.meta_path.append(AliasFinder())
 
 def __getattr__(name: str) -> object:
     if name in _SUBPACKAGES:
-        return importlib.import_module(f"fdn.{name}")  # which makes it a plain attribute
+        return importlib.import_module(f"fdn.{name}")  # the import also makes it an attribute of `fdn`
     if name not in __all__:
         raise AttributeError(f"module 'fdn' has no attribute {name!r}; its public names: {', '.join(__all__)}")
     value = getattr(importlib.import_module(_HOMES.get(name, "fdn.errors")), name)
-    globals()[name] = value  # the next look-up is a plain one
+    globals()[name] = value  # later look-ups bypass `__getattr__`
     return value
 
 

@@ -53,6 +53,7 @@ def own_annotations(cls: type) -> dict[str, Any]:
 
 
 def _needs_standard_decorator(cls: type) -> bool:
+    """Return whether the class uses a feature that the lazy methods do not support."""
     return (
         dataclasses.is_dataclass(cls)  # it inherits fields
         or "__eq__" in vars(cls)
@@ -61,7 +62,7 @@ def _needs_standard_decorator(cls: type) -> bool:
 
 
 class _LazyMethod:
-    """Replaces itself with the real method at the first look-up."""
+    """A descriptor that compiles a method at its first look-up, and replaces itself with the result."""
 
     __slots__ = ("_cls", "_make")
 
@@ -76,6 +77,8 @@ class _LazyMethod:
 
 
 class _FactoryDefault:
+    """The default of a parameter whose field has a `default_factory`."""
+
     def __repr__(self) -> str:
         return "<factory>"
 
@@ -124,6 +127,7 @@ def _make_hash(cls: Any) -> Any:
 
 
 def _compile(cls: type, name: str, parameters: str, body: str, scope: dict[str, Any]) -> Any:
+    """Compile a one-line method of `cls`, with `scope` as its globals."""
     scope["__name__"] = cls.__module__
     exec(f"def {name}({parameters}): {body}", scope)  # noqa: S102  # only the class's own field names
     scope[name].__qualname__ = f"{cls.__qualname__}.{name}"

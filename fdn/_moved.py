@@ -1,7 +1,7 @@
-"""Aliases for the module names of earlier releases.
+"""Import aliases for the module names of earlier releases. `fdn._old_names` lists them.
 
-An alias is an empty module that forwards attribute look-ups, so both names give the same classes. The finder stands
-last in `sys.meta_path`: any real module of the same name hides the alias.
+An alias is an empty module that forwards attribute look-ups, so the old and the new name give the same classes. The
+finder is last in `sys.meta_path`, so a real module of the same name hides the alias.
 """
 
 import importlib
@@ -12,7 +12,7 @@ from types import CodeType, ModuleType
 
 
 class AliasFinder:
-    """Finds and loads the alias of a moved module."""
+    """The import finder and loader that creates the alias of a moved module."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         parent = name.rpartition(".")[0]
@@ -56,6 +56,7 @@ def forward_top_level(name: str) -> None:
 
 
 def _current_name(name: str) -> str:
+    """Return the current name of a moved module, or of a submodule of a moved package."""
     from fdn._old_names import MODULES
 
     if name in MODULES:
@@ -65,6 +66,7 @@ def _current_name(name: str) -> str:
 
 
 def _forward(alias: ModuleType) -> None:
+    """Make `alias` forward attribute look-ups to the current module, and translate renamed classes."""
     from fdn._old_names import CLASSES
 
     target = importlib.import_module(_current_name(alias.__name__))

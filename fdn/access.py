@@ -1,6 +1,8 @@
-"""Access control of a node with keys: authentication, permissions and the audit log.
+"""Access control of a node with CURVE keys: authentication, authorisation and the audit log.
 
-It exists only with a `key_file`. A node without one makes no access checks.
+This module connects the components of `fdn.keys` to the node's two planes. The *authorised set* is the list of public
+keys that may connect, with their permission rules. A node without a `key_file` does not import this module, and makes
+no access checks.
 """
 
 import asyncio
@@ -33,21 +35,23 @@ _log = logging.getLogger(__name__)
 
 
 class Access:
-    """One node's keys, permissions and audit log. It is made on the user's loop, and is notified of changes there.
+    """One node's keys, permissions and audit log.
+
+    It is created on the user's event loop. Facts and notifications of changed rules are delivered on that loop.
 
     Args:
-        settings: Name the key, and the audit log.
-        loop: The user's.
-        publish: Takes facts, on that loop.
-        wall: Seconds since 1970.
-        on_keys: Gets a description of each change of the authorised set.
+        settings: The node's settings, which name the key file and the audit file.
+        loop: The user's event loop.
+        publish: Publishes a fact. It is called on `loop`.
+        wall: Returns the seconds since 1970.
+        on_keys: Called with a description of each change of the authorised set.
 
     Attributes:
         keyring: The node's keys, and the authorised set.
-        permissions: Judge what peers ask for.
+        permissions: Checks peers' requests against the permission rules.
 
     Raises:
-        ConfigError: The keys cannot be used, or are another node's.
+        ConfigError: The keys cannot be used, or belong to another node.
     """
 
     def __init__(
@@ -79,18 +83,20 @@ class Access:
         self.keyring.on_changed = on_changed
 
     def vouch(self, key: bytes | None, node: str, role: Role, called: str) -> str:
-        """Return why a peer may not use the identity that it claims; empty if it may. Either plane's loop
-        may call it.
+        """Return why a peer's key does not match the id, role or name that it claims; empty if it matches.
+
+        Either plane's loop may call this method.
         """
         why = self.keyring.objection(key, node, role, called)
-        owner = self.keyring.authorized.owner(key) if key else None  # a peer chooses its own id
+        # deduplicate by the key's owner, because a peer chooses its own id
+        owner = self.keyring.authorized.owner(key) if key else None
         if why and self._told.is_new(owner.name if owner else "", why):
             _log.warning("refused peer %s: %s", node[:100], why, extra={"peer": node[:100]})
             self.audit("peer denied", node, why)
         return why
 
     def guard(self, node: str) -> AccessGuard:
-        """Return the access guard for messaging."""
+        """Return the guard that checks incoming calls, casts, events and subscriptions."""
         return AccessGuard(node, self.permissions.objection)
 
     def follow(
@@ -100,28 +106,30 @@ class Access:
         loop: asyncio.AbstractEventLoop,
         on_changed: Callable[[], None],
     ) -> Callable[[], None]:
-        """On the control plane's loop: judge what is asked there, and take changes over from the file and the cluster.
+        """Authorise the control plane's requests, and follow changes of the authorised set.
+
+        Changes come from the local file and from the cluster. Call this method on the control plane's loop.
 
         Args:
-            control: Its requests.
-            consensus: The way to consensus.
-            loop: The control plane's.
-            on_changed: Called on the user's loop when another set is in force.
+            control: The control plane whose requests are checked.
+            consensus: The node's access to the Raft group, which stores the cluster's authorised set.
+            loop: The control plane's loop.
+            on_changed: Called on the user's loop when a new authorised set is in force.
 
         Returns:
-            What ends it.
+            A function that stops following the changes.
         """
 
         def judge() -> None:
             control.links.judge_keys()
-            with contextlib.suppress(RuntimeError):  # the loop is closed, so there is no receiver
+            with contextlib.suppress(RuntimeError):  # the user's loop is closed, so there is nothing to notify
                 self._loop.call_soon_threadsafe(on_changed)
 
         watch = KeyWatch(self.keyring, loop, judge)
         spreading = Spreading(
             self.keyring,
             DesiredRows(consensus.ask_store),
-            # The identity may know of a cluster before `LazyConsensus` has started.
+            # The stored identity may hold a cluster id before `LazyConsensus` has started.
             lambda: consensus in control.layers and bool(consensus.identity.cluster_id),
             lambda: consensus.members,
             loop,
@@ -139,12 +147,13 @@ class Access:
         return end
 
     async def close(self) -> None:
-        """Return when the authorised set and the audit log are written."""
+        """Write the authorised set to disk, and close the audit log."""
         await offload(self.keyring.keep)
         if self._audit is not None:
             await offload(self._audit.close)
 
     def _object_to(self, session: Session, request: str, payload: Any) -> Denied | None:
+        """Return the error that denies a system request, or None to allow it. Write the audit entries."""
         changes = reserved(request, payload)
         if changes and not self.keyring.may_change(session.key):
             why = f"the key of {session.peer} is a client's: only nodes change the authorised keys"
@@ -169,8 +178,9 @@ class Access:
         return denied
 
     def _object_to_answer(self, session: Session, request: str, payload: Any) -> Denied | None:
-        """Check the permission again before answering, because a watch may wait long. The outcome of a change is always
-        sent.
+        """Check a read's permission again before the reply, because a watch may outlast the permission.
+
+        The result of a write is always sent.
         """
         if permission_of(request).act != "read":
             return None
@@ -179,12 +189,12 @@ class Access:
         return self.permissions.objection_to(session.peer, request, payload)
 
     def audit(self, what: str, who: str, why: str, *, always: bool = False) -> None:
-        """For the audit log, from any thread."""
+        """Write an entry to the audit log, if the node has one. Any thread may call this method."""
         if self._audit is not None:
             self._audit.write(what, who, why, always=always)
 
     def _on_stranger(self, who: str, reason: str) -> None:
-        """From the loop of either plane."""
+        """Audit a connection that the keyring has refused, and publish a fact. Either plane's loop calls it."""
         self.audit("connection refused", who, reason)
         fact = HandshakeRefused(self._loop.time(), who, RefusedCode.DENIED, reason, inbound=True)
         with contextlib.suppress(RuntimeError):

@@ -275,7 +275,7 @@ class App(AppContents, AppDecorators):
             )
         schedule: Schedule
         if period is None:
-            from fdn.runtime.clocks.cron import Cron  # here, because few apps need what it imports
+            from fdn.runtime.clocks.cron import Cron  # imported lazily, because few apps need its dependencies
 
             schedule = Cron(cron, timezone)
         else:
@@ -344,7 +344,7 @@ class App(AppContents, AppDecorators):
         Raises:
             SystemExit: The node could not start. The error is printed, and its code is the exit status.
         """
-        from fdn.hosting.running import run  # here, so that declaring an app does not import the node
+        from fdn.hosting.running import run  # imported lazily, so that declaring an app does not import the node
 
         import_web_modules()
         run(self, **settings)

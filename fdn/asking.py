@@ -1,13 +1,18 @@
-"""The port, which owns the deadlines, repetitions and long polls of system requests.
+"""`Port`: sends the system requests of handles, and owns their timeouts, retries and long polls.
+
+A system request, such as `fdn.kv.get`, goes to one of fdn's own parts instead of a user's service. A handle is an
+object that users hold, such as `node.kv`. Each API variant (`Node`, `Client` and their blocking forms) provides a port,
+so a handle is written once for all four.
 
 Invariants:
 
-- A request is sent again only if its declaration allows that. `fdn.port` describes the declarations.
-- `ask` repeats only what a lost connection has left unanswered. So a node's refusal never turns into a hang.
-- `watch` and `poll` also outlast a node's errors, because their callers have chosen to wait.
-- No repetition connects a closed client again.
+- A request is retried only if its declaration allows that. `fdn.port` describes the declarations.
+- `Port.ask` retries only after a lost connection. A node's refusal therefore never turns into a hang.
+- `watch` and `poll` also retry after a node's errors, because their callers have chosen to wait.
+- A retry never reconnects a client that the user has closed.
 
-A client's keys and locks use the port, so this module loads neither msgspec, asyncio nor logging. It is not public API.
+A client's key-value store and locks use the port. To keep the client's start fast, this module imports neither msgspec,
+asyncio nor logging. It is not public API.
 """
 
 import abc
@@ -30,22 +35,23 @@ __all__ = ("Port", "Repetition")
 
 A = TypeVar("A")
 Repetition = Literal["read", "idempotent", "deduplicated", "never"]
-_TRIES_MAX: Final = 4  # of a lost request, so that a request which kills its node spares the other nodes
+_TRIES_MAX: Final = 4  # attempts of a lost request; a request that crashes its node must not crash all nodes
 _LOST_PAUSE_S: Final = 0.05
-_WAIT_S: Final = 20.0  # of one long poll
-_OUTAGE_S: Final = 60.0  # that a long poll outlasts
+_WAIT_S: Final = 20.0  # the longest wait of one long poll
+_OUTAGE_S: Final = 60.0  # how long `watch` keeps retrying during an outage
 _POLL_BACKOFF: Final = Backoff(0.05, 0.25)
-_EARLY_S: Final = 0.001  # by which a timer may fire before its time
+_EARLY_S: Final = 0.001  # a timer may fire this much too early
 
 
 class Port(Clock):
-    """Sends system requests to the own node, or to a client's connected node.
+    """Sends system requests to the local node, or to the node that a client is connected to.
 
-    The blocking faces run a handle's coroutines without an event loop. A handle therefore awaits only its port.
+    The blocking API variants run a handle's coroutines without an event loop. A handle must therefore await only its
+    port.
 
     Attributes:
-        blocks: Whether the face is blocking. If it is not, a handle may also use the running event loop.
-        reconnects: Whether the face goes on with another node after it has lost one.
+        blocks: Whether the API variant is blocking. If it is not, a handle may also use the running event loop.
+        reconnects: Whether the API variant fails over to another node after it has lost its node.
     """
 
     blocks = True
@@ -58,28 +64,28 @@ class Port(Clock):
 
     @functools.cached_property
     def warnings(self) -> "WarningLog":
-        """The warnings of the node or client."""
+        """The warning log of the node or client."""
         from fdn.warnings.log import WarningLog
 
         return WarningLog()
 
     def kept(self, key: object, make: Callable[[Self], A]) -> A:
-        """Return the handle that `make` returned for this key, and make it at the first use."""
+        """Return the cached handle for `key`. The first use creates it with `make`."""
         handle: A = self._kept[key] if key in self._kept else self._kept.setdefault(key, make(self))
         return handle
 
     async def ask(self, request: "Request[A]", timeout: Duration | None = None) -> A:
-        """Send a request, and return its answer. A `timeout` of None uses the face's default."""
+        """Send a typed request, and return its reply. A `timeout` of None uses the API variant's default."""
         timeout_s = to_seconds("timeout", timeout)
         return request.read_answer(
             await self.ask_plain(request.NAME, request.to_payload(), request.REPETITION, timeout_s)
         )
 
     async def ask_plain(self, name: str, payload: Any, repetition: Repetition, timeout_s: float | None = None) -> Any:
-        """Send a request that has no class, or belongs to another part.
+        """Send a request by name and payload. Use it if the request has no class, or belongs to another part.
 
-        A request that is lost with a client's node goes to the next node, unless `repetition` is "never".
-        All attempts share the time limit. An error that a node reports is an answer, and is raised at once.
+        If a client loses its node during the request, the next node gets the request, unless `repetition` is "never".
+        All attempts share the timeout. An error that a node reports counts as a reply, and is raised at once.
         """
         if repetition == "never" or not self.reconnects:
             return await self.send(name, payload, timeout_s)
@@ -103,13 +109,17 @@ class Port(Clock):
         )
 
     async def ask_once(self, request: "Request[A]", timeout_s: float | None) -> A:
-        """Send one copy of a request. It is the attempt of a handle that gives `repeat` rules of its own."""
+        """Send a typed request without retries. A handle uses it as the attempt in its own call of `repeat`."""
         return request.read_answer(await self.send(request.NAME, request.to_payload(), timeout_s))
 
     async def watch(
         self, make: Callable[[float], "Request[A]"], until: Callable[[A], object] = bool, *, timeout_s: float = math.inf
     ) -> A:
-        """Run `poll` with the repeatable requests that `make` returns for each wait. Outlast an outage of a minute."""
+        """Long-poll with the requests that `make` builds, and keep retrying during an outage of up to a minute.
+
+        `make` gets the seconds that the receiver may wait, and must return a request that is safe to retry. `poll`
+        describes the other arguments.
+        """
 
         def attempt(wait_s: float) -> Awaitable[A]:
             return self.ask(make(wait_s), wait_s + self.timeout_s)
@@ -126,15 +136,15 @@ class Port(Clock):
         outage_s: float = math.inf,
         when: Callable[[Error], object] | None = None,
     ) -> A:
-        """Make long polls until an answer satisfies `until`, or `timeout_s` has passed. Return the last answer.
+        """Long-poll until a reply satisfies `until`, or `timeout_s` has passed. Return the last reply.
 
         Args:
-            attempt: A read that waits at its receiver for at most the given seconds.
-            until: Gets each answer. It may advance a cursor that `attempt` reads.
-            timeout_s: Even 0 gets one answer.
+            attempt: Sends one read, which waits at its receiver for at most the given seconds.
+            until: Called with each reply. It may advance a cursor that `attempt` reads.
+            timeout_s: The time limit for all polls. With 0, one poll is still made.
             wait_s: The longest wait of one poll.
             outage_s: How long the polls may keep failing, from the first failure. Then the last error is raised.
-            when: Returns whether an error deserves another poll. The default is `may_recover`.
+            when: Returns whether to poll again after an error. The default is `may_recover`.
         """
         ends_at = gives_up_at = self.steady() + timeout_s
 
@@ -155,19 +165,25 @@ class Port(Clock):
             gives_up_at = ends_at
 
     def may_recover(self, error: Error) -> bool:
-        """Return whether an error is an outage, and the face has not lost its only node. Endless waits use it."""
+        """Return whether an endless wait should retry after `error`.
+
+        That holds for an outage, unless a client has lost its node and cannot reconnect.
+        """
         return is_outage(error)
 
     @abc.abstractmethod
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
-        """Send one copy of a request. A handle uses `ask` or `ask_plain`."""
+        """Send a request exactly as given, without retries. A handle uses `ask` or `ask_plain` instead."""
 
     async def call(self, target: str, payload: Any, returns: Any, timeout_s: float | None = None) -> Any:
-        """Call a service, as the face's `call` does. Only the ports of the four faces can."""
+        """Call a service through the API variant's `call`. Only the ports of nodes and clients implement it."""
         raise NotImplementedError
 
-    def declare_repeated(self, name: str) -> None:  # only a client's port needs it
-        """Declare that the handle repeats lost requests of this name or service, so that a client may abandon them."""
+    def declare_repeated(self, name: str) -> None:  # only a client's port overrides it
+        """Declare that the handle retries lost requests with this name, or lost calls to this service.
+
+        A client that fails over may then abandon them.
+        """
 
     @abc.abstractmethod
     def wall(self) -> float:
@@ -178,14 +194,14 @@ class Port(Clock):
         return time.monotonic()
 
     async def cluster_time(self) -> float:
-        """Return the cluster's seconds since 1970. A client asks its node."""
+        """Return the cluster's time in seconds since 1970. A client fetches it from its node."""
         info = await self.ask_plain("fdn.node.info", None, "read")
         return float(info.get("cluster_time") or info.get("time") or self.wall())
 
     @property
     @abc.abstractmethod
     def timeout_s(self) -> float:
-        """The face's default time limit."""
+        """The default timeout of the API variant."""
 
     def node_timeout_s(self, timeout_s: float | None = None) -> float:
         """Return the time that a node may spend on a request, so that its error arrives within `timeout_s`."""
@@ -193,5 +209,5 @@ class Port(Clock):
 
 
 def _is_lost(error: Error) -> bool:
-    """Return whether a client's connection has ended under a request."""
+    """Return whether a client's connection was lost while the request was in flight."""
     return isinstance(error, Unreachable) and not error.node and not error.retryable

@@ -1,7 +1,17 @@
-"""Builds the kernel of a node: two planes, messaging, the registry, and the host of the parts in `fdn.parts`.
+"""The composition root of a node: builds the kernel's components and wires them together.
 
-`fdn.verbs` holds the methods that users call, and `fdn.node` the life cycle. The large components are imported
-where they are built, so that a program which starts no node does not load them.
+The kernel is what every node has: two planes, messaging, the registry, and the host of the parts in `fdn.parts`. The
+*control plane* runs membership and system requests on its own thread, where user code cannot delay it. The *data plane*
+carries calls, casts and events on the user's event loop. `fdn.verbs` adds the methods that users call, and `fdn.node`
+adds the life cycle.
+
+Invariants:
+
+- A plane's components are used only on that plane's loop, because sockets are not thread-safe. Code on the user's loop
+  reaches the control plane through `_host`, and `LoopSide` carries the notifications back.
+- A component that needs closing is added to `_closers` when it is built. The node closes them in reverse order, also
+  after a failed start.
+- Large components are imported where they are built, so that a program which starts no node does not load them.
 """
 
 import asyncio
@@ -89,22 +99,22 @@ TransportFactory = Callable[[asyncio.AbstractEventLoop, Limits, Keys | None], Tr
 
 
 class Assembly:
-    """The kernel of a node. `_assemble` builds it, and nothing runs before.
+    """The base class of `fdn.Node` that holds the kernel. Nothing runs until `_assemble` has built it.
 
     Args:
-        settings: All settings.
-        interceptors: Around every send and every handler, first one outermost.
+        settings: The node's settings.
+        interceptors: Middleware around every send and every handler, outermost first.
         observer: Sees every message begin and end.
-        inline: Whether the control plane runs on the same loop.
-        make_transport: Makes each plane's transport; None takes ZeroMQ.
+        inline: Whether the control plane runs on the user's loop instead of its own thread.
+        make_transport: Creates each plane's transport. None uses ZeroMQ.
         rng: The source of all randomness, except for identities.
         wall: The machine's clock, in seconds since 1970.
-        injected: What handlers get by the type that they name.
+        injected: The values that handlers receive through their parameters' annotations, by type.
     """
 
-    # What every message touches; in a dict of more than 30 attributes it is slow to reach.
+    # Every message reads these attributes. Slots are faster than an instance dict with more than 30 entries.
     __slots__ = ("__dict__", "__weakref__", "_call", "_cast", "_publish", "_thread")
-    _loop: asyncio.AbstractEventLoop  # the one that it starts on
+    _loop: asyncio.AbstractEventLoop  # the user's loop, on which the node starts
 
     def __init__(
         self,
@@ -134,17 +144,18 @@ class Assembly:
         self._wall = self._clock.now
         self._warnings = WarningLog(is_strict=settings.strict, off=settings.warnings_off, clock=self._wall)
         self._injected = injected
-        # What is sent without options has to look for its lane, too, where there are several.
+        # With several lanes, even a message without options needs an options object, so that it gets a lane.
         self._no_options = NO_OPTIONS if settings.data.parallelism > 1 else None
         self._guard = ForkGuard("this node")
         self._state = "new"
-        self._thread = 0  # which runs our loop; not the loop itself, for which asyncio would ask the system each time
+        # the id of the user's loop's thread; comparing it is cheaper than asking asyncio for the running loop
+        self._thread = 0
         self._journal = Journal(settings.parts.get("journal", JournalSettings()).entries_per_kind, self._wall)
         self._changes = ChangeRecorder(self._journal, lambda: self._loop.time())
         self._facts = FactStream(settings.facts.queue_max, self._changes.on_fact)
         self._view = EMPTY_VIEW
         self._directory = RegistryDirectory()
-        self._registry: Registry | None = None  # before the start
+        self._registry: Registry | None = None  # None before the start
         self._identity: NodeIdentity | None = None
         self._endpoints: dict[str, str] = {}
         self._draining = False
@@ -157,7 +168,7 @@ class Assembly:
             apply_here=lambda *change: self._on_instances(self._directory.put_unpublished(self.id, *change)),
         )
         self._parts = PartHost(PARTS)
-        self._closers: list[Callable[[], Awaitable[object]]] = []  # in the order of opening
+        self._closers: list[Callable[[], Awaitable[object]]] = []  # in the order in which the components were opened
 
     @property
     def id(self) -> str:
@@ -172,7 +183,12 @@ class Assembly:
     # -- the planes
 
     async def _assemble(self, kept: NodeIdentity, stop_soon: Callable[[], None]) -> None:
-        """Build the kernel from the bottom up. On the control plane's loop, `stop_soon` is called for `fdn leave`."""
+        """Build the kernel's components, from the lowest layer upwards.
+
+        Args:
+            kept: The identity under which the node runs.
+            stop_soon: Called on the control plane's loop when `fdn leave` requests a stop.
+        """
         from fdn.messages.record_acks import KNOWS, RecordAcks
         from fdn.registry.system.diagnostics import diagnostics
         from fdn.registry.system.introspection import answers
@@ -205,7 +221,7 @@ class Assembly:
         LOG_RING.hold(settings.section("debug").log_lines_max)
         GC.start()
         vouch, keys = (None, None) if self._access is None else (self._access.vouch, self._access.keyring)
-        made: list[ControlPlane] = []  # a start that is given up meanwhile must find it, to close it
+        made: list[ControlPlane] = []  # lets a start that is cancelled during the construction still close the plane
 
         def make_control() -> ControlPlane:
             control = ControlPlane(
@@ -293,7 +309,7 @@ class Assembly:
             self._closers.append(lambda: self._host.call(end))
 
     def _join_opentelemetry(self) -> None:
-        """Add the bridge's observer once, if the program has imported the SDK."""
+        """Add the OpenTelemetry observer once, if the program has imported the SDK."""
         if self._has_seen_otel or "opentelemetry.sdk.trace" not in sys.modules:
             return
         self._has_seen_otel = True
@@ -306,6 +322,7 @@ class Assembly:
                 self._observer = combined([it for it in (OtelObserver(), self._observer) if it is not None])
 
     def _span_ring(self) -> SpanRing:
+        """Create the ring buffer of recent spans. Its first symptom, such as a failed call, loads the traces part."""
         if not _HAS_TRACES:
             return SpanRing()
         traces = self.settings.section("traces")
@@ -317,10 +334,12 @@ class Assembly:
         return ring
 
     def _name_to_go_by(self) -> str:
-        """Take the keys that the settings name; returns what this node is called.
+        """Load the credentials in `key_file`, if it is set, and return the node's name.
+
+        With credentials, the key determines the name.
 
         Raises:
-            ConfigError: They cannot be used, or are another node's.
+            ConfigError: The credentials cannot be used, or belong to another node.
         """
         if not self.settings.key_file:
             return self.settings.name
@@ -358,13 +377,15 @@ class Assembly:
         return judge_again
 
     def _zmq_transport(self, loop: asyncio.AbstractEventLoop, limits: Limits, keys: Keys | None) -> Transport:
-        from fdn.transports.zmq import ZmqTransport  # here, so that a test on the in-memory twin needs no ZeroMQ
+        # imported lazily, so that tests on the in-memory transport need no ZeroMQ
+        from fdn.transports.zmq import ZmqTransport
 
         return ZmqTransport(loop, limits, keys=keys)
 
     # -- messaging
 
     def _put_requests_on_top(self, kept: NodeIdentity) -> None:
+        """Build the components for calls and casts: the dispatcher, the callers and the gateway for clients."""
         from fdn.calls.client_probe import ClientProbe
         from fdn.calls.client_services import ClientServices
         from fdn.calls.flow_queues import FlowQueues
@@ -410,7 +431,7 @@ class Assembly:
             has_clients = bool(fence.sessions)
             await queues.close()
             await handover.close()
-            if has_clients:  # the goodbye that follows sends them to other nodes
+            if has_clients:  # the goodbye that follows makes the clients move to other nodes
                 await handover.arrived()
 
         self._closers.append(close_flows)
@@ -448,6 +469,7 @@ class Assembly:
         FrameRouter(self._caller, self._streams, self._dispatcher).attach(self._data)
 
     def _put_blobs_on_top(self, kept: NodeIdentity) -> None:
+        """Build the blob store, and serve its requests."""
         caller, once = self._caller, Retry(0)
         self._blobs = Blobs(
             kept.node,
@@ -466,6 +488,7 @@ class Assembly:
         self._dispatcher.add(blob_requests(self._blobs.service))
 
     def _put_events_on_top(self, kept: NodeIdentity) -> None:
+        """Build publish and subscribe, acknowledged delivery, and the event gateway for clients."""
         from fdn.calls.client_liveness import BEGUN
         from fdn.calls.late_subscribers import LateSubscribers
         from fdn.events.delivery.courier import Courier
@@ -536,6 +559,7 @@ class Assembly:
         self._watch_holdups(kept)
 
     def _watch_holdups(self, kept: NodeIdentity) -> None:
+        """Start reporting the slow handlers that hold up waiting messages, of this node and of its clients."""
         from fdn.handlers.holdup_watch import HoldupWatch
         from fdn.messages.holdups import HOLDUP, MARK
 
@@ -547,6 +571,7 @@ class Assembly:
         self._data.protocols |= dict.fromkeys((MARK, HOLDUP), by_channel(services.on_notice, subscriptions.on_notice))
 
     def _put_registry_on_top(self, kept: NodeIdentity) -> None:
+        """Build the registry of this node's services, and its request handlers."""
         from fdn.registry.answers import registry_answers
         from fdn.registry.own_services import OwnServices
 
@@ -566,6 +591,7 @@ class Assembly:
         self._control.requests.answers |= registry_answers(self._control, registry, self._own_services, self._loop)
 
     def _host_parts(self, kept: NodeIdentity) -> None:
+        """Give the parts their `Kernel`, and register their request handlers with the control plane."""
         from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
         from fdn.events.receivers import receiver_answers
         from fdn.kernel import Kernel
@@ -644,7 +670,7 @@ class Assembly:
 
     async def _find_others(self) -> None:
         """Start discovery, and join the nodes that it finds first."""
-        from fdn.discovery.finder import Finder  # here, so that only nodes which look pay for it
+        from fdn.discovery.finder import Finder  # imported lazily, because only nodes with discovery need it
 
         finder = await self._host.call(
             lambda: Finder(self.settings, self._endpoints, self._control, self._host.loop, self._rng.getrandbits(64))
@@ -652,9 +678,10 @@ class Assembly:
         self._closers.append(lambda: self._host.run(finder.close()))
         await self._host.run(finder.start())
 
-    # -- what comes in for more than one component
+    # -- input that several components receive
 
     def _receiver_of(self, session: Session, target: str) -> str:
+        """Return the name of the receiver whose flow a message for `target` belongs to."""
         return target if session.channel is Channel.DATA else self._event_gateway.receiver_of(session, target)
 
     def _on_client_session_closed(self, session: Session) -> None:
@@ -665,7 +692,7 @@ class Assembly:
         self._client_services.session_closed(session)
 
     def _has_successor(self) -> bool:
-        """Return whether this node drains, while another member could take its clients."""
+        """Return whether this node is draining, and another member could take over its clients."""
         others = (it for it in self._view.members.values() if it.reachable and not it.me)
         return self._draining and any(it.state is NodeState.SERVING for it in others)
 
@@ -673,23 +700,29 @@ class Assembly:
         self._streams.close()
         self._client_probe.close()
 
-    # -- what this node offers
+    # -- the node's offers: its services and subscriptions
 
     def _send_offers(self) -> None:
+        """Hand the encoded offers to the control plane for gossip, and apply them to the local view."""
         self._host.post(self._control.offer, self._announcer.encoded, self._draining)
         self._directory.forget_unpublished(self.id)
         self._on_view(self._view)
 
     def _declared(self, name: str) -> Offer | None:
+        """Return the offer of a local service, or None for an unknown name or a system service."""
         service = self._dispatcher.service(name)
         return None if service is None or service.system else service.offer
 
     async def _announce(self, timeout_s: float | None, *, only_interests: bool = False) -> tuple[str, ...]:
+        """Publish the offers, and return the names of the members that have not confirmed them in time.
+
+        With a `timeout_s` of None, it does not wait for confirmations.
+        """
         self._announcer.publish(only_interests=only_interests)
         return () if timeout_s is None else await self._host.run(self._record_acks.wait_told(timeout_s))
 
     async def _caught_up(self) -> None:
-        """On the control plane's loop: return when this one has taken over what it was handed before."""
+        """Wait until the user's loop has run all callbacks posted to it so far. Runs on the control plane's loop."""
         caught_up = self._host.loop.create_future()
 
         def tell() -> None:
@@ -698,12 +731,14 @@ class Assembly:
         self._loop.call_soon_threadsafe(self._host.post, tell)
         await caught_up
 
-    # -- the control plane tells, by way of `LoopSide`
+    # -- notifications from the control plane, which `LoopSide` delivers on the user's loop
 
     def _on_view(self, view: View) -> None:
+        """Pass a new view of the membership to every component on the user's loop."""
         if self._state == "stopped":
             return
-        if view.offers.get(self.id) != self._announcer.encoded:  # ours are known here before the control plane has them
+        # the control plane's copy of this node's own offers may lag
+        if view.offers.get(self.id) != self._announcer.encoded:
             view = msgspec.structs.replace(view, offers={**view.offers, self.id: self._announcer.encoded})
         self._view = view = view.after(self._view)
         if self._identity is not None and (me := view.members.get(self.id)) is not None:
@@ -722,6 +757,7 @@ class Assembly:
         self._changes.on_instances(changes, self._view)
 
     def _on_beat(self) -> None:
+        """Reply to the control plane's heartbeat of the user's loop, and report which links are in use."""
         self._host.post(self._control.on_beat)
         in_use = self._data.links.in_use()
         if in_use is not None:
@@ -750,17 +786,21 @@ class Assembly:
     # -- checks against misuse
 
     async def _refuse_send(self, *_: Any) -> Any:
-        """Stands for `call`, `cast` and `publish` while the node does not run."""
+        """Raise the misuse error. It replaces `call`, `cast` and `publish` while the node is not running."""
         self._check_running()
         raise AssertionError("unreachable: a running node sends")
 
     def _check_running(self) -> None:
+        """Raise unless the node is running, in this process and on the calling thread."""
         self._guard.check()
         if self._state != "running" or get_ident() != self._thread:
             raise self._misuse_error()
 
     def _misuse_error(self) -> Error:
-        """What to raise in another thread than that of our loop: sockets must not be touched from two."""
+        """Return the error for a node that is not running, or that is used from another thread than its loop's.
+
+        Sockets must not be used from two threads.
+        """
         self._guard.check()
         if self._state == "stopping" and get_scope() is not None:  # a handler that is about to be cancelled
             return Unreachable(f"this node is stopping{call_site()}", hint="call another node")
@@ -776,5 +816,5 @@ class Assembly:
 
 
 def _boottime() -> float:
-    """Seconds of a clock that goes on while the machine sleeps, where there is one."""
+    """Return monotonic seconds that include the time in which the machine slept, if the system has such a clock."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))

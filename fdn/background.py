@@ -1,4 +1,4 @@
-"""Starts, awaits and ends background tasks, timers and futures.
+"""Helpers that start, await and cancel background tasks, timers and futures.
 
 An event loop refers to its tasks only weakly, so each task needs an owner until it ends. An owner that closes must also
 wait for its cancelled tasks, because their clean-up may still use its sockets and files. This module is not public API.
@@ -42,7 +42,7 @@ class TaskSet(set[asyncio.Task[Any]]):
         return self.keep(start_task(work, name=self._name, context=contextvars.Context()))
 
     def keep(self, task: asyncio.Task[_T]) -> asyncio.Task[_T]:
-        """Hold a task until it ends, and return it."""
+        """Keep a strong reference to a task until it ends, and return the task."""
         self.add(task)
         task.add_done_callback(self.discard)
         return task
@@ -60,7 +60,7 @@ def cancel(*pending: _Cancellable | None) -> None:
 
 
 def settle(future: asyncio.Future[Any] | None, outcome: object = None) -> None:
-    """Give a waiter its result, or its exception. A waiter that is absent or has given up gets nothing."""
+    """Complete a future with a result or an exception. Do nothing if the future is None or already done."""
     if future is None or future.done():
         return
     if isinstance(outcome, BaseException):

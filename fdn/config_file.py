@@ -1,16 +1,17 @@
-"""Loads one checked `Settings` from flags, environment, context and files, and records the origin of each value.
+"""Loads a validated `Settings` from flags, environment, context and files, and records the origin of each value.
 
-Strongest first: flag, `FDN_*` variable, context, `./fdn.toml`, `/etc/fdn/fdn.toml`, what `environment` brings
-(`fdn.settings.environments`), default. A value that a stronger source overrides is checked all the same: a mistake in a
-file is found when it is made, not when the flag goes away.
+The precedence, highest first: flag, `FDN_*` variable, context, `./fdn.toml`, `/etc/fdn/fdn.toml`, the defaults of
+`environment` (`fdn.settings.environments`), built-in default. An overridden value is still validated. A mistake in a
+file is thus found when it is made, and not when the flag is removed.
 
-Nested keys of variables take two underscores: `FDN_DATA__CREDIT_BYTES=8MiB` is `data.credit_bytes`, and
-`FDN_SERVICES__MATH__RETRIES=2` is `services.math.retries`. A list is JSON, or entries between commas. A whole
-section is a JSON object, which also reaches names that no variable can spell: `FDN_SERVICES='{"*": {"retries": 2}}'`.
-An empty variable counts as not set.
-A flat `FDN_` variable that is no setting is left alone (Kubernetes makes `FDN_PORT` and
-the like for a service named "fdn") and reported in `Loaded.ignored`; a nested one can only be meant for us, and is an
-error.
+Variables separate nested keys with two underscores: `FDN_DATA__CREDIT_BYTES=8MiB` is `data.credit_bytes`, and
+`FDN_SERVICES__MATH__RETRIES=2` is `services.math.retries`. A list is JSON, or comma-separated entries. A whole section
+is a JSON object, which can hold names that no variable can spell: `FDN_SERVICES='{"*": {"retries": 2}}'`. An empty
+variable counts as not set.
+
+An unknown `FDN_` variable without nesting is ignored, and reported in `Loaded.ignored`. The reason is that Kubernetes
+sets `FDN_PORT` and similar variables for a service named "fdn". An unknown nested variable can only be meant for fdn,
+and is an error.
 """
 
 import contextlib
@@ -47,7 +48,7 @@ __all__ = (
 )
 
 DEFAULT_FILES: Final = (Path("fdn.toml"), Path("/etc/fdn/fdn.toml"))
-# The fields of a context file beside settings: they identify its creator.
+# Keys of a context file that are not settings. They identify the process that created the file.
 CONTEXT_KEYS: Final = frozenset({"pid"})
 # Variables that the command line reads itself.
 OTHER_VARIABLES: Final = frozenset(
@@ -59,16 +60,16 @@ _ALIASES: Final = {"FDN_NODE_NAME": "name", "FDN_LOG_LEVEL": "log.level", "FDN_L
 _FIELDS: Final = dict(setting_fields())
 _ENVIRONMENT: Final = "environment"
 _SECTIONS: Final = frozenset(key.partition(".")[0] for key in _FIELDS if "." in key)
-# What a table of `[services.NAME]` and the like takes.
+# The options of each section that has named tables, such as `[services.NAME]`.
 _OPTIONS: Final = {
     section: {field.name: field for field in dataclasses.fields(table)} for section, table in TABLES.items()
 }
-# The two kinds of line that name a key: [table] and key = value, bare, quoted or dotted.
+# The two kinds of TOML line that name a key: [table], and key = value with a bare, quoted or dotted key.
 _TABLE: Final = re.compile(r"\s*\[\s*([^\[\]]+?)\s*\]\s*(?:#.*)?$")
 _KEY: Final = re.compile(
     r"""\s*((?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*')(?:\s*\.\s*(?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*'))*)\s*="""
 )
-# For lists whose entries hold commas of their own: the commas that separate entries.
+# For lists whose entries may contain commas: patterns that match only the separators between entries.
 _NAMED: Final = re.compile(r"""\n|,(?=\s*(?:["']|[\w.-]+\s*:|$))""")
 _SEPARATORS: Final = {
     "alerts.rules": _NAMED,
@@ -79,13 +80,14 @@ _SEPARATORS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """Settings, and the story of their making.
+    """The loaded settings, and where each value came from.
 
     Attributes:
-        settings: What is in force.
-        origins: For every key what won: "flag", "FDN_BIND", "context up", "fdn.toml:7", "environment dev" or "default".
-        ignored: `FDN_` variables that are no setting, each with what may have been meant.
-        files: The files that were read, strongest first.
+        settings: The settings in force.
+        origins: The winning source of each key: "flag", "FDN_BIND", "context up", "fdn.toml:7", "environment dev" or
+            "default".
+        ignored: The `FDN_` variables that name no setting, each with the closest valid name, if there is one.
+        files: The files that were read, highest precedence first.
     """
 
     settings: Settings
@@ -96,13 +98,13 @@ class Loaded:
 
 @dataclass(frozen=True, slots=True)
 class _Found:
-    """One value as it was written.
+    """One value as its source wrote it, before conversion and validation.
 
     Attributes:
-        key: Full key, known or not.
+        key: The full key, which may be unknown.
         raw: The value.
-        where: Its source and, in a file, its line.
-        typed: Whether the source has types of its own, so that a string there is meant to be one.
+        where: The source, with the line number for a file.
+        typed: Whether the source has its own types, as TOML does, so that a string in it is meant as a string.
     """
 
     key: str
@@ -117,17 +119,18 @@ def load(
     context: Path | None = None,
     files: Iterable[Path] | None = None,
 ) -> Loaded:
-    """Build the settings that are in force.
+    """Merge all sources into the settings in force.
 
     Args:
-        flags: Full keys to values, as typed or as text; None counts as not given.
-        env: Usually `os.environ`; None reads no variable.
+        flags: Values by full key, typed or as text. None counts as not given.
+        env: Usually `os.environ`. None reads no variables.
         context: A context file, or None.
-        files: Configuration files, strongest first, which must exist. None takes those of `DEFAULT_FILES` that do.
+        files: Configuration files, highest precedence first, which must exist. None uses the existing files of
+            `DEFAULT_FILES`.
 
     Raises:
-        ConfigError: A key is unknown, or a value does not fit. The message begins with the source, its line
-            included, and the first mistake found is the one reported, weakest source first.
+        ConfigError: A key is unknown, or a value is invalid. The message begins with the source and its line. Sources
+            are checked from the lowest precedence upwards, and only the first mistake is reported.
     """
     paths = [path for path in DEFAULT_FILES if path.exists()] if files is None else list(files)
     ignored: list[str] = []
@@ -153,10 +156,10 @@ def load(
 
 
 def checked_value(key: str, raw: object, where: str) -> object:
-    """Return the value of one setting, given as typed data or as text.
+    """Convert and validate the value of one setting, given as typed data or as text.
 
     Raises:
-        ConfigError: The key is unknown, or the value does not fit.
+        ConfigError: The key is unknown, or the value is invalid.
     """
     return _value(_Found(key, raw, where))
 
@@ -164,12 +167,14 @@ def checked_value(key: str, raw: object, where: str) -> object:
 def live_values(
     tables: Collection[str], files: Sequence[Path], env: Mapping[str, str]
 ) -> Iterator[tuple[str, str, object, str]]:
-    """Yield layer, path, value and source from `[config.SECTION]` and `FDN_CONFIG__SECTION__*`, weakest first.
+    """Yield the local values of the live configuration, lowest precedence first.
+
+    Each item is (layer, path, value, source). The values come from `[config.SECTION]` and `FDN_CONFIG__SECTION__*`.
 
     Args:
         tables: The name of an `fdn.Config` section, and the paths of its nested classes.
-        files: Configuration files, strongest first.
-        env: The environment.
+        files: Configuration files, highest precedence first.
+        env: The environment variables.
     """
 
     def leaves(prefix: str, tree: object) -> Iterator[tuple[str, object]]:
@@ -212,12 +217,14 @@ def live_sections(files: Sequence[Path], env: Mapping[str, str]) -> dict[str, st
 
 
 def _from_file(path: Path, source: str, also: frozenset[str] = frozenset()) -> Iterator[_Found]:
+    """Yield the settings of a TOML file. The keys in `also` are skipped, and any other unknown key raises."""
     tree, text = read_toml(path)
     lines = _lines_of_keys(text)
     for key, raw in _leaves(tree):
         line = lines.get(key) or lines.get(key.partition(".")[0])
         where = f"{source}:{line}" if line else source
-        if key in also or (key.startswith("config.") and isinstance(raw, Mapping)):  # see `live_values`
+        # `live_values` reads `config.SECTION`
+        if key in also or (key.startswith("config.") and isinstance(raw, Mapping)):
             continue
         if field_of(key) is None and key != _ENVIRONMENT:
             raise _unknown(key, raw, where, path=str(path), line=line or 0)
@@ -225,8 +232,10 @@ def _from_file(path: Path, source: str, also: frozenset[str] = frozenset()) -> I
 
 
 def _from_env(env: Mapping[str, str], ignored: list[str]) -> Iterator[_Found]:
+    """Yield the settings in `FDN_*` variables, and append the unknown variables without nesting to `ignored`."""
     for variable, written in sorted(env.items()):
-        raw = unquote(re.sub(r"""\s#\s[^"']*$""", "", written))  # an env file of Docker or systemd keeps comments
+        # Docker and systemd pass an env file's trailing comments on
+        raw = unquote(re.sub(r"""\s#\s[^"']*$""", "", written))
         if raw and is_path(variable.lower()):
             raw = written  # `user_path` prefers a path that exists exactly as written
         if not variable.startswith("FDN_") or variable in OTHER_VARIABLES or not raw:
@@ -235,7 +244,7 @@ def _from_env(env: Mapping[str, str], ignored: list[str]) -> Iterator[_Found]:
         if field_of(key) is not None or key == _ENVIRONMENT:
             yield _Found(key, raw, variable)
         elif key.startswith("config.") and (key.count(".") > 1 or raw.startswith("{")):
-            continue  # see `live_values`
+            continue  # `live_values` reads it
         elif raw.startswith("{") and (key in _SECTIONS or key.partition(".")[0] in TABLES):
             section, _, name = key.partition(".")
             tree = _json_object(variable, raw)
@@ -257,7 +266,7 @@ def _json_object(variable: str, text: str) -> dict[str, Any]:
 
 
 def _leaves(tree: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
-    """Full keys and values. Only known sections are entered, so that an unknown table is reported as itself."""
+    """Yield full keys with their values. An unknown table is yielded whole, so that the error names the table."""
     for name, value in tree.items():
         if name in TABLES and isinstance(value, Mapping):
             yield from _options(name, value)
@@ -269,7 +278,7 @@ def _leaves(tree: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
 
 
 def _options(prefix: str, tree: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
-    """Those of tables: `[services.billing.invoices]` names one, as `[services."billing.invoices"]` does."""
+    """Yield the options of named tables. `[services.billing.invoices]` equals `[services."billing.invoices"]`."""
     for name, value in tree.items():
         if isinstance(value, Mapping):
             yield from _options(f"{prefix}.{name}", value)
@@ -278,13 +287,14 @@ def _options(prefix: str, tree: Mapping[str, Any]) -> Iterator[tuple[str, object
 
 
 def field_of(key: str) -> "dataclasses.Field[Any] | None":
-    """What a key may be set to, that of a service or a link among them; None if it is unknown."""
+    """Return the dataclass field of a full key, including `services.NAME.OPTION`; None for an unknown key."""
     section, _, rest = key.partition(".")
     name, _, option = rest.rpartition(".")
     return _OPTIONS[section].get(option) if section in TABLES and name else _FIELDS.get(key)
 
 
 def _unknown(key: str, raw: object, where: str, spell: Any = str, **facts: object) -> ConfigError:
+    """Return the error for an unknown key. Its hint suggests a valid key, formatted by `spell`."""
     if key in _SECTIONS:
         return ConfigError(
             f"{where}: {key} = {_shown(raw)}: {key} is a section",
@@ -305,7 +315,7 @@ def _unknown(key: str, raw: object, where: str, spell: Any = str, **facts: objec
     candidates = [*_FIELDS] if section else [*_FIELDS, *_SECTIONS]
     near = difflib.get_close_matches(key, candidates, n=1, cutoff=0.6)
     if not near or near[0] in _SECTIONS:
-        # The right name in the wrong section, or in none.
+        # Prefer a setting with this exact name in another section, or outside all sections.
         name = key.rpartition(".")[2]
         near = [candidate for candidate in _FIELDS if candidate.rpartition(".")[2] == name] or near
     siblings = [name for name in candidates if name.rpartition(".")[0] == section]
@@ -314,7 +324,7 @@ def _unknown(key: str, raw: object, where: str, spell: Any = str, **facts: objec
 
 
 def variable_of(key: str) -> str:
-    """The environment variable that sets this key."""
+    """Return the name of the environment variable that sets `key`."""
     for variable, aliased in _ALIASES.items():
         if aliased == key:
             return variable
@@ -322,10 +332,10 @@ def variable_of(key: str) -> str:
 
 
 def _value(found: _Found) -> object:
-    """The value in its field's type, checked.
+    """Convert a value to its field's type, and validate it.
 
     Raises:
-        ConfigError: It does not fit; naming source, line, key, value and what is expected.
+        ConfigError: The key or the value is invalid. The message names the source, line, key, value and expectation.
     """
     field = field_of(found.key)
     if field is None:
@@ -355,6 +365,7 @@ def _environment(found: _Found) -> str:
 
 
 def _converted(found: _Found, kind: object) -> object:
+    """Convert a raw value to the list, float, integer or boolean that `kind` demands, where that is possible."""
     raw = found.raw
     if kind == tuple[str, ...]:
         if isinstance(raw, str) and not found.typed:
@@ -374,6 +385,7 @@ def _converted(found: _Found, kind: object) -> object:
 
 
 def _entries(key: str, text: str) -> list[Any]:
+    """Split the text of a flag or variable into the entries of a list."""
     if listed := re.fullmatch(r"""\[\s*(["'].*)?\]""", text, re.DOTALL):  # as in JSON or TOML
         with contextlib.suppress(ValueError, RecursionError):
             return [entry for entry in json.loads(text) if entry != ""]
@@ -381,11 +393,12 @@ def _entries(key: str, text: str) -> list[Any]:
     if key not in _SEPARATORS or text.startswith(("'", '"')):
         return split_list(text)
     pieces = filter(None, map(unquote, _SEPARATORS[key].split(text)))
-    # Only the options of a source hold commas.
+    # A discovery source contains commas only in its options, after the `?`.
     return [entry for it in pieces for entry in ([it] if _SEPARATORS[key] is _NAMED or "?" in it else split_list(it))]
 
 
 def _assemble(values: Mapping[str, object], origins: Mapping[str, str]) -> Settings:
+    """Build `Settings`, with its sections and named tables, from validated values by full key."""
     arguments: dict[str, Any] = {}
     nested: dict[str, dict[str, object]] = {}
     tables: dict[str, dict[str, dict[str, Any]]] = {section: {} for section in TABLES}
@@ -407,7 +420,7 @@ def _assemble(values: Mapping[str, object], origins: Mapping[str, str]) -> Setti
         added = {name: resolve(kind)(**nested[name]) for name, kind in part_sections().items() if name in nested}
         return Settings(**arguments, parts=added)
     except ConfigError as error:
-        # What is left to find here is a contradiction between values that are each in order.
+        # Each value is valid by itself, so this error is a contradiction between values.
         origin = origins.get(error.facts.get("key", ""), "default")
         if origin == "default":
             raise
@@ -415,7 +428,7 @@ def _assemble(values: Mapping[str, object], origins: Mapping[str, str]) -> Setti
 
 
 def _shown(raw: object) -> str:
-    """A value as it is written in TOML, cut to a readable length."""
+    """Format a value as TOML writes it, truncated to a readable length."""
     if isinstance(raw, bool):
         text = str(raw).lower()
     elif isinstance(raw, str):
@@ -430,10 +443,10 @@ def _shown(raw: object) -> str:
 
 
 def _lines_of_keys(text: str) -> dict[str, int]:
-    """The line, from 1, of every key and table of a TOML document, as far as a plain scan can tell.
+    """Return the line number, from 1, of each key and table in a TOML document, for error messages.
 
-    tomllib keeps no positions, and a line number is help, not truth: text inside a multi-line string may be taken
-    for a key, but only a key that the real parser has found is ever looked up, and the first hit wins.
+    tomllib keeps no positions, so this is an approximate scan: text inside a multi-line string may be taken for a key.
+    That is harmless, because only keys that tomllib has found are looked up. The first match wins.
     """
     lines: dict[str, int] = {}
     table = ""

@@ -1,4 +1,4 @@
-"""The contents of an app, as data. A node reads them; `fdn.app` adds the decorators and `run`."""
+"""The declarations of an app, as data. A node reads them when it starts; `fdn.app` adds the decorators and `run`."""
 
 import dataclasses
 import inspect
@@ -45,7 +45,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Declared:
-    """A service as an app declares it; None takes the node's setting."""
+    """The arguments of one `@app.service`. An option that is None uses the node's setting."""
 
     name: str
     target: Any
@@ -63,7 +63,7 @@ class Declared:
 
 @dataclass(frozen=True, slots=True)
 class DeclaredSubscription:
-    """A subscription as an app declares it; None takes the node's setting."""
+    """The arguments of one `@app.subscribe`. An option that is None uses the node's setting."""
 
     pattern: str
     handler: Callable[..., Any]
@@ -79,7 +79,7 @@ class DeclaredSubscription:
 
 @dataclass(frozen=True, slots=True)
 class DeclaredTimer:
-    """A timer as an app declares it."""
+    """The arguments of one `@app.every`."""
 
     name: str
     handler: Callable[..., Any]
@@ -93,7 +93,7 @@ class DeclaredTimer:
 class AppContents:
     """The services, subscriptions, timers, lifespans and interceptors that an `App` declares."""
 
-    _newest: "ClassVar[weakref.ref[AppContents]]"  # without a node, a shared task gets the hooks of this app
+    _newest: "ClassVar[weakref.ref[AppContents]]"  # a shared task that runs without a node uses the hooks of this app
 
     def __init__(
         self, name: str = "app", *, interceptors: Sequence[Interceptor] = (), observers: Sequence[Observer] = ()
@@ -102,7 +102,8 @@ class AppContents:
         self.services: list[Declared] = []
         self.subscriptions: list[DeclaredSubscription] = []
         self.streams: dict[str, StreamSettings] = {}
-        self._stream_origins: dict[str, tuple[str, Collection[str]]] = {}  # the declaring file, the stated options
+        # by stream: the declaring file, and the given options
+        self._stream_origins: dict[str, tuple[str, Collection[str]]] = {}
         self.timers: list[DeclaredTimer] = []
         self.tasks: dict[str, TaskDefinition] = {}
         self.models: list[Any] = []  # the part `models` knows their classes
@@ -113,7 +114,8 @@ class AppContents:
         self.interceptors = list(interceptors)
         self.observers = list(observers)
         self._importers: list[Callable[[], Sequence[AppContents]]] = []  # each returns the apps that it has found
-        self._read_by: list[tuple[str, int, AbstractEventLoop]] = []  # started nodes: name, process id and loop
+        # nodes that have started with this app: name, pid, loop
+        self._read_by: list[tuple[str, int, AbstractEventLoop]] = []
         AppContents._newest = weakref.ref(self)
 
     def __repr__(self) -> str:
@@ -121,10 +123,10 @@ class AppContents:
         return f"<App {self.name!r} services={services} subscriptions={patterns} timers={len(self.timers)}>"
 
     def _import_declarations(self) -> "list[AppContents]":
-        """Import the modules that could not be imported together with this app, and add the shared tasks.
+        """Run the deferred imports of this app, and add the shared tasks to it.
 
         Returns:
-            The apps to which those modules have given tasks.
+            The apps on which the imported modules have declared tasks.
 
         Raises:
             ConfigError: A task of this app has the name of a shared task.
@@ -139,7 +141,10 @@ class AppContents:
         return found
 
     def _in_use(self, node: str, loop: "AbstractEventLoop") -> Callable[[], Awaitable[None]]:
-        """Refuse further declarations, which `node` would never see. Return the function that ends this."""
+        """Record that `node` runs this app, and return the function that removes the record.
+
+        Meanwhile, the app refuses further declarations, because the node would never see them.
+        """
         reader = (node, os.getpid(), loop)
 
         async def release() -> None:
@@ -149,6 +154,7 @@ class AppContents:
         return release
 
     def _check_unused(self, what: str, instead: str = "") -> None:
+        """Raise `ConfigError` if a running node uses this app, so that the declaration `what` comes too late."""
         if nodes := self._running_nodes():
             raise ConfigError(
                 f"{what} is declared too late: node {nodes[0]} has already started with the app {self.name!r}",
@@ -160,13 +166,13 @@ class AppContents:
         return [node for node, pid, loop in self._read_by if pid == os.getpid() and not loop.is_closed()]
 
 
-shared_tasks: Final = AppContents("fdn.shared_task")  # every app takes its tasks
+shared_tasks: Final = AppContents("fdn.shared_task")  # every app includes these tasks
 
 
 def import_declarations(apps: Sequence[AppContents]) -> None:
-    """Complete the apps of a node, and name the discovered tasks that this node will not run.
+    """Run the deferred imports of a node's apps, and log the discovered tasks that this node will not run.
 
-    An app that discovers tasks itself is that of another kind of worker, so its tasks are not named.
+    An app that discovers tasks itself belongs to another kind of worker, so its tasks are not logged.
     """
     for found in dict.fromkeys([it for app in apps for it in app._import_declarations()]):
         unserved = [name for name in found.tasks if not any(name in app.tasks for app in apps)]
@@ -180,7 +186,7 @@ def import_declarations(apps: Sequence[AppContents]) -> None:
 
 
 def streams_of(apps: Sequence[AppContents], settings: Settings) -> dict[str, dict[str, dict[str, Any]]]:
-    """Return the subjects and the stated options, by stream and app. A stream in `settings` overrides its namesake.
+    """Return the declared subjects and options, by stream and app. Streams that `settings` defines are left out.
 
     Raises:
         ConfigError: Two apps with one name declare a stream differently.
@@ -192,7 +198,7 @@ def streams_of(apps: Sequence[AppContents], settings: Settings) -> dict[str, dic
                 continue
             values = dataclasses.asdict(stream)
             file, stated = app._stream_origins.get(name, ("", values))
-            # Different programs share these two names.
+            # Many programs use these two default names, so the file name tells their apps apart.
             declarer = f"{app.name} in {file}" if app.name in ("app", "__main__") else app.name
             by_app = streams.setdefault(name, {})
             if declarer in by_app and StreamSettings(**by_app[declarer]) != stream:
@@ -214,6 +220,7 @@ def with_streams(settings: Settings, apps: Sequence[AppContents]) -> Settings:
 
 
 def _combined(name: str, *declarations: Mapping[str, Any]) -> dict[str, Any]:
+    """Merge the declarations of one stream. Subjects are combined, and other options must agree."""
     combined: dict[str, Any] = {"subjects": ()}
     for key, value in (item for it in declarations for item in it.items()):
         if key == "subjects":
@@ -232,9 +239,9 @@ def is_rerun(old: Any, new: Any) -> bool:
         return False
     one, other = (getattr(inspect.unwrap(it), "__code__", None) for it in (old, new))
     if one and one is other:
-        return False  # two turns of a loop
+        return False  # one `def`, executed twice by a loop
     if one and other and one.co_filename == other.co_filename and one.co_firstlineno != other.co_firstlineno:
-        return False  # two functions of one cell
+        return False  # two different functions in one cell
     name, is_interactive = new.__qualname__, not hasattr(sys.modules.get(new.__module__), "__file__")
     return (
         is_interactive

@@ -1,6 +1,7 @@
-"""Checks a declaration at its decorator with the code that a starting node runs, but without running user code.
+"""Validates a service, subscription or timer when its decorator runs, so that mistakes surface at their line.
 
-An annotation that names something not yet defined is left to the node's start.
+The checks use the same code as a starting node, but run no user code. If an annotation names something that is not yet
+defined, the check is left to the node's start.
 """
 
 import contextlib
@@ -39,7 +40,7 @@ def check_service(service: Declared) -> None:
 
 
 def check_subscription(wish: DeclaredSubscription) -> None:
-    """Raise `ConfigError` if no node could run the subscription `wish`."""
+    """Raise `ConfigError` if no node could run the subscription."""
     _check_runs(f"the handler of {wish.pattern}", wish.handler)
     options = {name: getattr(wish, name) for name in ("queue", "policy", "queue_max", "concurrency", "ordered_by")}
     for part in PARTS:
@@ -58,11 +59,13 @@ def check_timer(timer: DeclaredTimer) -> None:
     """Raise `ConfigError` if no node could run `timer`."""
     _check_runs(f"timer {timer.name}", timer.handler)
     with annotations.unless_undefined():
-        kinds = _givens(timer.handler) or {type("Node", (), {}): None}  # the hint names the class in any case
+        # a dummy class, so that the error's hint names `Node` even before its import
+        kinds = _givens(timer.handler) or {type("Node", (), {}): None}
         wants(f"timer {timer.name}", timer.handler, {*kinds, Context})
 
 
 def _check_runs(what: str, handler: object) -> None:
+    """Raise `ConfigError` unless calling `handler` runs its body."""
     if not callable(handler):
         raise ConfigError(f"{what} is {handler!r:.80}", hint="decorate a function")
     if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
@@ -70,7 +73,7 @@ def _check_runs(what: str, handler: object) -> None:
 
 
 def _stand_in(kind: Any) -> type:
-    """Return a class with the public methods and the constructor's signature of `kind`, whose constructor is empty."""
+    """Return a stub of the class `kind`, with its public methods, and an empty constructor of equal signature."""
     public = (name for name in dir(kind) if not name.startswith("_") and inspect.isroutine(getattr(kind, name, None)))
     members = {name: inspect.getattr_static(kind, name) for name in public}
     if not all(isinstance(it, staticmethod | classmethod) or inspect.isfunction(it) for it in members.values()):
@@ -81,7 +84,11 @@ def _stand_in(kind: Any) -> type:
 
 
 def _givens(function: Callable[..., Any]) -> dict[type, object]:
-    """Return the types that a node injects. An annotation that names `fdn.Node` imports it; declaring does not."""
+    """Return the types that a node injects into handlers, as the keys of a dict.
+
+    The annotations of `function` are evaluated first. One that names `fdn.Node` imports that class, which a declaration
+    alone does not.
+    """
     with contextlib.suppress(TypeError, NameError):
         annotations.hints_of(function, include_extras=False)
     return dict.fromkeys(node_classes())

@@ -20,16 +20,16 @@
     └── WorkerDied                 1                worker_died
 
 `.code` is the exit status of the `fdn` command. Retryable means that the same request may succeed later *and* was not
-carried out: a missed deadline is not retryable, because the work may have been done. The table shows class defaults.
-An `Unreachable` whose node died during the call is not retryable, only `transient`: `retry=` repeats it.
+carried out. A missed deadline is not retryable, because the work may have been done. The table shows class defaults. An
+`Unreachable` whose node died during the call is not retryable, only `transient`: `retry=` still retries it.
 
-An error crosses the network as the body of an ERROR envelope (`docs/spec/0001-wire.md`). Our own errors are answers
-and travel without a traceback; whatever else a handler raises is a crash there, and arrives as a `RemoteError` that
-shows it. When that error leaves the next node's handler too, its note is part of the next traceback: so they are
-stitched.
+An error crosses the network as the body of an ERROR envelope (`docs/spec/0001-wire.md`). An `Error` is a regular reply,
+and travels without a traceback. Any other exception of a handler arrives as a `RemoteError`, with the remote traceback
+as a note. If that error escapes the next node's handler too, the note becomes part of the next traceback. The first
+caller thus sees the tracebacks of all nodes.
 
 An application's subclass of `Error` also travels with its name. The receiver raises that class if it has defined or
-imported it, and else the nearest base class that it has. A name from a peer never causes an import.
+imported it, and otherwise the nearest base class that it has. A name from a peer never causes an import.
 """
 
 import contextlib
@@ -76,8 +76,9 @@ TRACEBACK_BYTES_MAX: Final = 16 * 1024
 _FACTS_MAX: Final = 16
 _FACT_CHARACTERS_MAX: Final = 256
 _CLASSES_MAX: Final = 16
-_LIBRARIES: Final = ("fdn", "asyncio", "concurrent", "contextlib")  # between a handler and fdn's `raise`
-_subclasses: "weakref.WeakValueDictionary[str, type[Error]]" = weakref.WeakValueDictionary()  # by `_names_of`
+_LIBRARIES: Final = ("fdn", "asyncio", "concurrent", "contextlib")  # packages whose frames are not application code
+# the subclasses outside this module, by their names from `_names_of`
+_subclasses: "weakref.WeakValueDictionary[str, type[Error]]" = weakref.WeakValueDictionary()
 
 
 class Error(Exception):
@@ -96,9 +97,10 @@ class Error(Exception):
     code: ClassVar[int] = 1
     wire_code: str = "error"
     retryable: bool = False
-    _subclass: dict[str, Any] | None = None  # as received, so that a relay without the class passes it on
-    _is_handlers_fault: bool | None = None  # the verdict of `fdn.metrics.error_share`
-    _is_refusal: bool | None = None  # the verdict of `is_refusal`
+    # the subclass's wire form as received, so that a relay without the class passes it on
+    _subclass: dict[str, Any] | None = None
+    _is_handlers_fault: bool | None = None  # the cached result of `fdn.metrics.error_share`
+    _is_refusal: bool | None = None  # the cached result of `is_refusal`
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -134,21 +136,21 @@ class Error(Exception):
 
 
 class BadRequest(Error):
-    """What was asked for makes no sense to the receiver: wrong arguments, wrong types, too large."""
+    """The request is invalid: it has wrong arguments or wrong types, or is too large."""
 
     code = 2
     wire_code = "bad_request"
 
 
 class ConfigError(Error):
-    """A setting is unknown, of the wrong type, out of range or at odds with another."""
+    """A setting is unknown, has the wrong type, is out of range, or contradicts another setting."""
 
     code = 2
     wire_code = "config"
 
 
 class Cancelled(Error):
-    """The call was cancelled at the far side: its handler was stopped before it had an answer."""
+    """The call was cancelled at the receiver: its handler was stopped before it returned."""
 
     wire_code = "cancelled"
 
@@ -161,7 +163,7 @@ class Conflict(Error):
 
 
 class Corrupt(Error):
-    """What came is not what its digest says it must be."""
+    """The received data does not match its digest."""
 
     wire_code = "corrupt"
 
@@ -174,14 +176,14 @@ class DeadlineExceeded(Error, TimeoutError):
 
 
 class Denied(Error):
-    """The caller may not do this."""
+    """The caller lacks the permission for this request."""
 
     code = 7
     wire_code = "denied"
 
 
 class NoQuorum(Error):
-    """Too few voters answer to decide anything."""
+    """Too few voters are reachable to form a quorum."""
 
     code = 6
     wire_code = "no_quorum"
@@ -196,7 +198,7 @@ class NotFound(Error):
 
 
 class NotLeader(Error):
-    """The node asked does not lead; `leader` names the one that does, or is empty."""
+    """The node that got the request is not the leader. `leader` names the leader, or is empty."""
 
     code = 6
     wire_code = "not_leader"
@@ -204,12 +206,12 @@ class NotLeader(Error):
 
     @property
     def leader(self) -> str:
-        """The node id of the leader as far as the answering node knows."""
+        """The node id of the leader, as far as the replying node knows it."""
         return str(self.facts.get("leader", ""))
 
 
 class Overloaded(Error):
-    """A bound was reached, and the request refused rather than queued without end."""
+    """A limit was reached, so the request was refused instead of queued."""
 
     wire_code = "overloaded"
     retryable = True
@@ -243,12 +245,12 @@ class RemoteError(Error):
             self.add_note(f"Traceback on {node or 'the remote node'}:\n{remote_traceback.rstrip()}")
 
     def __str__(self) -> str:
-        text = super().__str__()  # of a KeyError, no more than the key
+        text = super().__str__()  # for a KeyError, this is only the key
         return f"{self.remote_type}: {text}" if self.remote_type else text
 
 
 class Unreachable(Error):
-    """No node could be reached at that address, or none that offers what was asked for."""
+    """No node could be reached at the address, or no node that offers the requested service."""
 
     code = 3
     wire_code = "unreachable"
@@ -280,9 +282,10 @@ class WorkerTimeout(DeadlineExceeded):
 
 
 UNANSWERED: Final = (Unreachable, DeadlineExceeded, NoQuorum)
-"""The outages in which a node or a majority is silent. A caller that has a fallback catches these."""
+"""The errors that mean that a node or a majority did not reply. A caller that has a fallback catches these."""
 
-# Only this module has defined subclasses so far. A `RemoteError` needs further arguments.
+# At this point, only this module has defined subclasses. `RemoteError` is decoded separately, because it needs further
+# arguments.
 _OWN_CLASSES: Final[list[type[Error]]] = [Error, *Error.__subclasses__(), WorkerTimeout]
 _BY_WIRE_CODE: Final = {cls.wire_code: cls for cls in _OWN_CLASSES if cls is not RemoteError}
 
@@ -293,11 +296,11 @@ def is_outage(error: BaseException | None) -> bool:
 
 
 def may_have_run(error: E) -> E:
-    """Mark `error` as that of a request that may have been carried out, in whole or in part. Returns `error`."""
+    """Mark `error` as coming from a request that may have been carried out, wholly or partly, and return it."""
     if not isinstance(error, Error):
         return error
     _complete(error)
-    if error.facts.get("maybe_carried_out") is False:  # its reporter knows only the last try
+    if error.facts.get("maybe_carried_out") is False:  # the reporting node knows only the last attempt
         error.facts["maybe_carried_out"] = True
         error.hint = "an earlier try may have been carried out; repeat it only if that does no harm"
     if error.retryable:
@@ -305,23 +308,23 @@ def may_have_run(error: E) -> E:
         error.facts.pop("not_begun", None)
         error.facts["maybe_carried_out"] = True
         if not _BY_WIRE_CODE.get(error.wire_code, Error).retryable:
-            error.facts["transient"] = True  # the receiver cannot tell from the code
+            error.facts["transient"] = True  # the receiver cannot derive this from the wire code
     return error
 
 
 def raised_by_handler(error: E) -> E:
-    """Mark an error that left a handler as not retryable, unless the handler itself refused the call.
+    """Mark an error that escaped a handler as not retryable, unless the handler itself refused the call.
 
     A handler refuses by raising `Overloaded`, or a retryable error class of its own. An error from a nested request
     says nothing about what the handler did before that request.
     """
     if isinstance(error, NotFound):
         _complete(error)
-        error.facts.pop("unoffered", None)  # it tells a client that no handler ran
+        error.facts.pop("unoffered", None)  # a client would conclude from this fact that no handler ran
     if not isinstance(error, Error) or not error.retryable:
         return error
     _complete(error)
-    import traceback  # here, because it would add 3 ms to the import of a client
+    import traceback  # imported lazily, because it would add 3 ms to the import of a client
 
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     if error.node or (frames and frames[-1].f_globals.get("__name__", "").startswith("fdn.")):
@@ -333,7 +336,8 @@ def raised_by_handler(error: E) -> E:
 def is_refusal(error: BaseException) -> bool:
     """Return whether fdn itself has raised a `BadRequest`, `Conflict`, `Denied` or `NotFound`, here or at a peer.
 
-    The verdict stays on the error, because a traceback does not leave its process.
+    The result is derived from the traceback. It is stored on the error and sent with it, because a traceback does not
+    leave its process.
     """
     if not isinstance(error, BadRequest | Conflict | Denied | NotFound):
         return False
@@ -343,7 +347,7 @@ def is_refusal(error: BaseException) -> bool:
             return True
         while innermost.tb_next is not None:
             innermost = innermost.tb_next
-        # A user's subclass may be frozen.
+        # Write through `vars`, because a user's subclass may be frozen.
         vars(error)["_is_refusal"] = not is_application(str(innermost.tb_frame.f_globals.get("__name__")))
     return bool(error._is_refusal)
 
@@ -354,19 +358,19 @@ def is_application(module: str) -> bool:
 
 
 def retry_needs_s(error: Error) -> float:
-    """Return the seconds that must be left before the deadline for another try after `error`.
+    """Return the seconds that must remain before the deadline for a retry after `error`.
 
-    A handler reports `NoQuorum` up to 0.5 s before the deadline. Another try would replace it with a bare timeout.
+    A handler reports `NoQuorum` up to 0.5 s before the deadline. A retry would replace that error with a bare timeout.
     """
     return 0.6 if isinstance(error, NoQuorum) else 0.0
 
 
 def to_wire(error: BaseException, *, node: str = "") -> dict[str, Any]:
-    """The body of the ERROR envelope that reports `error`: plain values, bounded in size.
+    """Return the body of the ERROR envelope that reports `error`. It holds plain values, and has a bounded size.
 
     Args:
-        error: What the handler, or the node itself, raised.
-        node: The id of this node. An error that has itself come from another node keeps that node's id.
+        error: The exception of a handler, or of the node itself.
+        node: The id of this node. An error that came from another node keeps that node's id.
     """
     from fdn.failures import message_of, traceback_text
 
@@ -386,6 +390,7 @@ def to_wire(error: BaseException, *, node: str = "") -> dict[str, Any]:
 
 
 def _own_to_wire(error: Error, node: str) -> dict[str, Any]:
+    """Return the body of the ERROR envelope for an `Error`."""
     _complete(error)
     body: dict[str, Any] = {
         "code": error.wire_code,
@@ -400,7 +405,7 @@ def _own_to_wire(error: Error, node: str) -> dict[str, Any]:
         details["type"] = error.remote_type
         import traceback
 
-        # Formatting shows the note, and so the traceback of the node before, under our own frames.
+        # The formatted text includes the note, so the previous node's traceback follows this node's frames.
         body["traceback"] = _tail("".join(traceback.format_exception(error)), TRACEBACK_BYTES_MAX)
     if details:
         body["details"] = details
@@ -414,9 +419,10 @@ def _own_to_wire(error: Error, node: str) -> dict[str, Any]:
 
 
 def from_wire(body: object) -> Error:
-    """The error that an ERROR envelope reports. Never raises, whatever a peer has sent.
+    """Return the error that an ERROR envelope reports. It never raises, whatever a peer has sent.
 
-    A code that this version does not know becomes a `RemoteError`, and keeps it, and the peer's value of `retryable`.
+    A wire code that this version does not know becomes a `RemoteError`, which keeps that code and the peer's
+    `retryable`.
     """
     fields = body if isinstance(body, Mapping) else {}
     wire_code = _text(fields, "code", _FACT_CHARACTERS_MAX)
@@ -440,7 +446,7 @@ def from_wire(body: object) -> Error:
         error.retryable = fields.get("retryable") is True
         if wire_code:
             error.wire_code = wire_code  # passed on unchanged: the next receiver may know it
-    # Not through the constructor: a peer's fact named "hint" must not become an argument.
+    # Assigned after the construction, because a peer's fact named "hint" must not become a constructor argument.
     error.facts = facts
     if fields.get("handler_fault") is True:
         error._is_handlers_fault = True
@@ -474,6 +480,7 @@ def _complete(error: Error) -> None:
 
 
 def _subclass_of(error: Error) -> dict[str, Any] | None:
+    """Return the wire form of an error's subclass: its class names and attributes. None for this module's classes."""
     if type(error).__module__ == __name__:
         return None
     kinds = (kind for kind in type(error).__mro__ if issubclass(kind, Error) and kind.__module__ != __name__)
@@ -488,7 +495,7 @@ def _own_attributes(found: Mapping[Any, Any]) -> dict[str, Any]:
 
 
 def _as_subclass(error: Error, subclass: Mapping[Any, Any]) -> Error:
-    """Return `error` as the first of the named classes that this process has. Its constructor does not run."""
+    """Rebuild `error` as the first listed subclass that this process has, without running its constructor."""
     listed, sent = subclass.get("names"), subclass.get("attributes")
     names = [str(name)[:_FACT_CHARACTERS_MAX] for name in listed[:_CLASSES_MAX]] if isinstance(listed, list) else []
     attributes = _own_attributes(sent) if isinstance(sent, Mapping) else {}
@@ -500,7 +507,7 @@ def _as_subclass(error: Error, subclass: Mapping[Any, Any]) -> Error:
                 rebuilt.args = error.args
                 vars(rebuilt).update(vars(error))
                 vars(rebuilt).update({key: it for key, it in attributes.items() if not callable(getattr(kind, key, 0))})
-                str(rebuilt), getattr(rebuilt, "__notes__", None)  # as a traceback does
+                str(rebuilt), getattr(rebuilt, "__notes__", None)  # check that a traceback can print it
             except Exception:  # the class needs arguments or attributes that did not travel
                 continue
             return rebuilt
@@ -508,7 +515,7 @@ def _as_subclass(error: Error, subclass: Mapping[Any, Any]) -> Error:
 
 
 def _plain(facts: Mapping[Any, Any]) -> dict[str, Any]:
-    """The facts that any MessagePack reader understands, few and short; the rest stays where it is."""
+    """Return the facts that can travel: scalars that any MessagePack reader understands, limited in number and size."""
     plain: dict[str, Any] = {}
     for key, value in facts.items():
         if len(plain) == _FACTS_MAX:
@@ -528,12 +535,12 @@ def _text(fields: Mapping[Any, Any], key: str, bytes_max: int) -> str:
 
 
 def _head(text: str, bytes_max: int) -> str:
-    """The first `bytes_max` bytes; also free of lone surrogates, which MessagePack strings cannot hold."""
+    """Return the first `bytes_max` bytes of `text`, without lone surrogates, which MessagePack cannot hold."""
     return text[:bytes_max].encode("utf-8", "replace")[:bytes_max].decode("utf-8", "ignore")
 
 
 def _tail(text: str, bytes_max: int) -> str:
-    """The last `bytes_max` bytes: the frames nearest to the fault, and its name."""
+    """Return the last `bytes_max` bytes of a traceback, which hold the innermost frames and the exception's name."""
     encoded = text[-bytes_max:].encode("utf-8", "replace")
     if len(text) <= bytes_max and len(encoded) <= bytes_max:
         return encoded.decode()

@@ -1,6 +1,6 @@
-"""Tell a handler's failure from an exception that must end its task or the process.
+"""Distinguishes a handler's failure from an exception that must end its task or the process.
 
-`sys.exit()` and `raise KeyboardInterrupt` in a handler fail that one call. A signal raises the same exceptions inside
+`sys.exit()` and `raise KeyboardInterrupt` in a handler fail only that call. A signal raises the same exceptions inside
 whichever handler is running, and must end the process. The traceback shows which of the two happened.
 """
 
@@ -27,7 +27,7 @@ def from_signal(error: BaseException) -> bool:
         return False
     if any(_was_given(inner.tb_frame, outer.tb_frame) for outer, inner in itertools.pairwise(entries)):
         return True
-    # Python's default handler has no frame: the exception appears at an instruction that is not a `raise`.
+    # Python's default SIGINT handler has no frame: the exception appears at an instruction that is not a `raise`.
     return (
         isinstance(error, KeyboardInterrupt)
         and signal.getsignal(signal.SIGINT) is signal.default_int_handler
@@ -43,13 +43,16 @@ def ends_task(error: BaseException) -> bool:
     if isinstance(error, asyncio.CancelledError):
         task = asyncio.current_task()
         return task is not None and task.cancelling() > 0
-    if isinstance(error, GeneratorExit):  # closing raises it at an `await`, and a handler at a `raise`
+    if isinstance(error, GeneratorExit):  # `close()` raises it at an `await`, and a handler at a `raise`
         return not (entries := _entries(error)) or not _is_raise(entries[-1])
     return from_signal(error)
 
 
 async def contained(work: Awaitable[T]) -> T:
-    """Await user code, and turn what it raises past `except Exception` into a `RuntimeError`. Cancellation passes."""
+    """Await user code, and convert a `BaseException` such as `SystemExit` into a `RuntimeError`.
+
+    Ordinary exceptions, cancellation and the exceptions that must end the task pass through.
+    """
     try:
         return await work
     except (Exception, asyncio.CancelledError):
@@ -86,17 +89,24 @@ def _entries(error: BaseException) -> list[types.TracebackType]:
 
 
 def _is_raise(entry: types.TracebackType) -> bool:
+    """Return whether a traceback entry points at a `raise` statement."""
     return entry.tb_frame.f_code.co_code[entry.tb_lasti] == _RAISE
 
 
 def _was_given(frame: types.FrameType, interrupted: types.FrameType) -> bool:
-    """A signal handler receives the frame that it interrupts, as a parameter or at the end of `*args`."""
+    """Return whether `frame` is a signal handler that has interrupted the frame `interrupted`.
+
+    A signal handler receives the frame that it interrupts, as a parameter or at the end of `*args`.
+    """
     values = frame.f_locals.values()
     return any((value[-1] if type(value) is tuple and value else value) is interrupted for value in values)
 
 
 def _from_handler_task(error: BaseException) -> bool:
-    """The traceback leads through the loop's callback, whose context is a copy of the handler's."""
+    """Return whether `error` comes from a task that a handler has started.
+
+    The traceback passes through the loop's callback, whose context is a copy of the handler's context.
+    """
     for entry in _entries(error):
         callback = entry.tb_frame.f_locals.get("self")
         if isinstance(callback, asyncio.Handle):

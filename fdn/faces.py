@@ -1,9 +1,10 @@
-"""Adds the parts' members to `App`, `Node`, `Client` and the blocking forms of the last two.
+"""Adds the methods and attributes that parts declare, such as `node.tasks`, to the public classes.
 
-A member is made at its first use, so it costs no import before. `fdn/face_types.pyi` holds the generated types.
+These classes are `App` and the four API variants: `Node`, `Client` and their blocking forms. A member is built at its
+first use, so its part is not imported before then. `fdn/face_types.pyi` holds the generated types.
 """
 
-from __future__ import annotations  # evaluating them would slow the start of a script
+from __future__ import annotations  # evaluating annotations would slow the start of a script
 
 import functools
 from collections.abc import Callable
@@ -15,21 +16,21 @@ __all__ = ("add_decorators", "add_handles", "add_lazily")
 
 
 def add_lazily(face: type, name: str, make: Callable[[], Any]) -> bool:
-    """Add the method or attribute that `make` returns. Returns False if the face has its own."""
+    """Add a method or attribute that `make` builds at its first use. Return False if the class already has the name."""
     if is_new := not any(name in vars(base) for base in face.__mro__):
         setattr(face, name, _Unmade(face, name, make))
     return is_new
 
 
 def add_handles(face: type, attribute: Callable[[Any], Any] = property) -> set[str]:
-    """Add the members that the parts declare in `PartOf.handle`. The face's `_port` sends their requests.
+    """Add the members that the parts declare in `PartOf.handle`. The instance's `_port` sends their requests.
 
     Args:
         face: The asyncio class of a node or client.
         attribute: `property`, or `functools.cached_property` for an attribute that a program may assign.
 
     Returns:
-        The names that the face lacked.
+        The names that were added.
     """
     return {
         name
@@ -47,7 +48,7 @@ def add_decorators(app: type) -> None:
 
 
 class _Unmade:
-    """Replaces itself with the real member at the first look-up."""
+    """A descriptor that builds the real member at its first look-up, and replaces itself with it."""
 
     def __init__(self, face: type, name: str, make: Callable[[], Any]) -> None:
         self._face, self._name, self._make = face, name, make
@@ -61,6 +62,10 @@ class _Unmade:
 
 
 def _handle_member(reference: str, attribute: Callable[[Any], Any]) -> Any:
+    """Build a member from a `module:name` reference that takes a port as its first argument.
+
+    A class becomes an attribute that holds one cached instance. A function becomes a method.
+    """
     import inspect
 
     target = resolve(reference)

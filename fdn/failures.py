@@ -1,7 +1,7 @@
-"""Report a user's exception, whatever its class does, and then let go of the frames that it holds.
+"""Formats and logs the exceptions of user code safely, and then releases the frames that they hold.
 
-An exception class may raise in `__getattr__`, `__str__` or `__bool__`, and `traceback` and `logging` pass that on.
-Whatever reports an exception of user code therefore reports `printable(error)`.
+An exception class may raise in `__getattr__`, `__str__` or `__bool__`, and `traceback` and `logging` do not catch that.
+Code that reports a user's exception must therefore report `printable(error)`.
 """
 
 import contextlib
@@ -16,14 +16,14 @@ __all__ = ("drop_own_frames", "exc_info", "log_failure", "message_of", "printabl
 
 _LINKED_MAX: Final = 64
 _PRINTED_MAX: Final = 256 * 1024  # characters of a traceback with its causes
-_MESSAGE_MAX: Final = 4096  # characters that a plain exception keeps
+_MESSAGE_MAX: Final = 4096  # characters of the message that `printable` keeps in a substitute
 _OWN_MODULES: Final = ("fdn.", "concurrent.futures.", "asyncio.")
 # The descriptors of the base class, which no subclass can intercept.
 _TRACEBACK, _CAUSE, _CONTEXT = (vars(BaseException)[name] for name in ("__traceback__", "__cause__", "__context__"))
 
 
 def message_of(error: BaseException) -> str:
-    """Return `str(error)`, or a note that it fails. The message of a group begins with its first errors."""
+    """Return `str(error)`, or a placeholder if that raises. A group's message begins with its first three errors."""
     try:
         if isinstance(error, BaseExceptionGroup):
             kinds = [(it, getattr(it, "remote_type", "") or type(it).__name__) for it in error.exceptions[:3]]
@@ -35,7 +35,7 @@ def message_of(error: BaseException) -> str:
 
 
 def printable(error: BaseException) -> BaseException:
-    """Return `error` if it fits into a log, or else a plain exception with its name, message and traceback."""
+    """Return `error` if it can be logged safely, or else a substitute with its name, message and traceback."""
     with contextlib.suppress(BaseException):
         if sum(map(len, traceback.format_exception(error))) <= _PRINTED_MAX:
             str(error), repr(error), bool(error)  # a log handler may do each of these
@@ -49,7 +49,7 @@ def printable(error: BaseException) -> BaseException:
 
 
 def exc_info(error: BaseException) -> tuple[type[BaseException], BaseException, types.TracebackType | None]:
-    """Return the `exc_info` of a log record. `logging` ignores an exception that is false."""
+    """Return the `exc_info` tuple of a log record. Given the exception itself, `logging` would ignore a falsy one."""
     error = printable(error)
     return type(error), error, error.__traceback__
 
@@ -63,7 +63,10 @@ def traceback_text(error: BaseException) -> str:
 
 
 def drop_own_frames(error: BaseException, *, even_all: bool = False) -> None:
-    """Let a traceback begin at the user's code. One without such code stays whole, unless `even_all` is set."""
+    """Remove the leading frames of fdn, asyncio and executors, so that the traceback begins at the user's code.
+
+    A traceback without user code stays unchanged, unless `even_all` is set.
+    """
     first = _TRACEBACK.__get__(error)
     while first is not None and str(first.tb_frame.f_globals.get("__name__")).startswith(_OWN_MODULES):
         first = first.tb_next
@@ -72,8 +75,8 @@ def drop_own_frames(error: BaseException, *, even_all: bool = False) -> None:
 
 
 def log_failure(log: "logging.Logger", error: BaseException, message: str, *values: object, **extra: Any) -> None:
-    """Log a handler's exception as its last report, and release its frames."""
-    with contextlib.suppress(Exception):  # a log handler that fails prints the exception being handled
+    """Log a handler's exception, and release its frames. The traceback cannot be reported afterwards."""
+    with contextlib.suppress(Exception):  # a failing log handler prints the exception being handled, which may raise
         log.error(message, *values, exc_info=exc_info(error), extra=extra, stacklevel=2)
     release_frames(error)
 
@@ -81,8 +84,9 @@ def log_failure(log: "logging.Logger", error: BaseException, message: str, *valu
 def release_frames(error: BaseException) -> None:
     """Drop the tracebacks of a reported exception and of its causes.
 
-    A traceback holds the handler's locals, and a future or a frame that holds the exception closes a reference cycle.
-    `traceback.clear_frames` is no alternative: it closes a suspended coroutine that the exception once passed.
+    A traceback holds the handler's locals, and forms a reference cycle with any future or frame that holds the
+    exception. `traceback.clear_frames` is no alternative: it closes each suspended coroutine that the exception has
+    passed through.
     """
     linked: list[BaseException | None] = [error]
     for each in linked:

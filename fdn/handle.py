@@ -4,12 +4,12 @@ __all__ = ("Handle",)
 
 
 class Handle:
-    """An object with coroutines, of which the blocking faces return a blocking form.
+    """An object with async methods, for which the blocking API variants return a blocking wrapper.
 
-    `python3 -m tools docs --write` generates the types of that form. It fails if a verb returns an object that has
-    coroutines and lacks this base class.
+    `python3 -m tools docs --write` generates the types of that wrapper. It fails if a method of a node or client
+    returns an object that has async methods and lacks this base class.
     """
 
     __slots__ = ()
-    _NEEDS_TURNS = False  # a blocking form admits one thread at a time
-    _THREAD_SAFE: tuple[str, ...] = ()  # methods that a blocking form calls directly
+    _NEEDS_TURNS = False  # whether the blocking wrapper admits only one thread at a time
+    _THREAD_SAFE: tuple[str, ...] = ()  # methods that the blocking wrapper calls directly, on the caller's thread

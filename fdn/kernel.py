@@ -1,4 +1,8 @@
-"""The kernel as parts see it: the components that every node has."""
+"""`Kernel`: the components that every node has, as the interface that its parts use.
+
+A part is a feature that plugs into a node, such as consensus or tasks. `fdn.parts` lists the parts, and `fdn.assembly`
+builds the kernel.
+"""
 
 import asyncio
 import random
@@ -49,7 +53,7 @@ _Part = TypeVar("_Part", bound=Part)
 
 
 class PartLoader(Protocol):
-    """Returns another part, started. Name it by its class: a name from `fdn.parts` gives only a `Part`."""
+    """Starts another part if necessary, and returns it. Pass its class for a typed result; a name gives a `Part`."""
 
     @overload
     async def __call__(self, part: type[_Part], /) -> _Part: ...
@@ -58,7 +62,7 @@ class PartLoader(Protocol):
 
 
 class KernelNode(Protocol):
-    """The members of `fdn.Node` that parts use. The class itself is a layer above this module."""
+    """The members of `fdn.Node` that parts use. `Node` itself is in a higher layer, and cannot be imported here."""
 
     @property
     def endpoint(self) -> str: ...
@@ -95,17 +99,17 @@ class KernelNode(Protocol):
         """Let `node.map` of other nodes run this node's tasks."""
 
     def _config_holder(self) -> Any:
-        """Return the configuration's state, which the node reads before any part starts."""
+        """Return the state of the live configuration, which the node reads before any part starts."""
 
 
 class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that a part may use, grouped by the loop that it may be used on."""
 
-    # Either loop.
+    # Usable on either loop.
     settings: Settings
     identity: NodeIdentity
     loop: asyncio.AbstractEventLoop  # the user's loop
-    host: PlaneHost  # the control plane's loop
+    host: PlaneHost  # runs functions on the control plane's loop
     rng: random.Random
     wall: Callable[[], float]  # the cluster's time, in seconds since 1970
     clock: ClusterClock
@@ -120,13 +124,14 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     started: Callable[[str], Any]  # returns another part by name if it has started, or None
     problems: Callable[[str], Awaitable[list[Any]]]  # returns each `Problem` that the parts of one plane report
     access: "Access | None"  # the keys and their rules; None without keys
-    allows: Callable[[str, str, str], bool] | None  # whether a peer may do an act to a subject; None without keys
+    # whether a peer may perform an action on a subject; None without keys
+    allows: Callable[[str, str, str], bool] | None
 
-    # The control plane's loop.
+    # Usable only on the control plane's loop.
     control: ControlPlane
     consensus: LazyConsensus
 
-    # The user's loop.
+    # Usable only on the user's loop.
     node: KernelNode
     parts: PartHost
     injected: Mapping[type, object]  # values that handlers get by annotation
@@ -146,9 +151,10 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     offer_bytes_left: Callable[[], int]
 
     def generation(self) -> int:
-        """Return the boot generation that the members know, on the user's loop.
+        """Return this node's boot generation as the members know it. Call it on the user's loop.
 
-        On an older copy of the data directory, it exceeds the generation with which the node has started.
+        After a start from an older copy of the data directory, it exceeds the generation with which the node has
+        started.
         """
         me = self.view().members.get(self.identity.node)
         return self.identity.generation if me is None else me.incarnation[0]

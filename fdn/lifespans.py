@@ -1,7 +1,7 @@
-"""Runs the lifespans of a node's apps: their set-up before the node's work, and their tear-down after it.
+"""Runs the lifespans of a node's apps: their set-up before the node serves, and their tear-down afterwards.
 
-All live in one task, from the start to the end: what is around a `yield` there (a task group, a timeout, a cancel
-scope) may count on that.
+All lifespans are entered and exited in one task. A task group, timeout or cancel scope around a lifespan's `yield`
+depends on that, because it must end in the task in which it began.
 """
 
 import asyncio
@@ -21,16 +21,16 @@ _log = logging.getLogger(__name__)
 
 
 class Lifespans:
-    """Enters the lifespans of some apps in order, and leaves them in reverse. Once.
+    """Enters the lifespans of a node's apps in order, and exits them in reverse order. An instance is used once.
 
     Args:
-        apps: Whose.
-        node: What each is given.
-        on_broken: Called, in the task of the lifespans, when one of them has ended by itself: a task group around its
-            `yield` has failed, say. All others have been left by then.
+        apps: The apps whose lifespans run.
+        node: The argument of each lifespan.
+        on_broken: Called in the lifespans' task when a lifespan fails after its set-up, for example in a task group
+            around its `yield`. All other lifespans have been exited by then.
 
     Attributes:
-        broken: Why they ended by themselves; None as long as they did not.
+        broken: The error of a lifespan that failed after its set-up and before `leave`, or None.
     """
 
     def __init__(self, apps: Sequence[AppContents], node: Any, on_broken: Callable[[], None]) -> None:
@@ -46,10 +46,10 @@ class Lifespans:
         return sum(len(app.lifespans) for app in self._apps)
 
     async def enter(self) -> None:
-        """Return when all are entered; when one raises, those before it are left, and it is raised.
+        """Run the set-up of all lifespans. If one raises, exit the earlier ones, and raise its error.
 
         Raises:
-            Error: One of them raised; what is no `fdn.Error` is its cause.
+            Error: A set-up failed. An exception of another class becomes the cause of the `Error`.
         """
         loop = asyncio.get_running_loop()
         self._entered = loop.create_future()
@@ -61,7 +61,7 @@ class Lifespans:
             raise
 
     async def leave(self) -> None:
-        """Return when all are left; what one of them raises is logged. Cancelled, it cancels what is under way."""
+        """Run the tear-down of all lifespans, and log their errors. Cancelling this call cancels the tear-down."""
         self._leave.set()
         if self._task is None:
             return
@@ -72,6 +72,7 @@ class Lifespans:
             raise
 
     async def _live(self) -> None:
+        """Enter all lifespans, wait for `leave`, and exit them. This is the body of the lifespans' task."""
         assert self._entered is not None
         try:
             async with contextlib.AsyncExitStack() as stack:
@@ -93,7 +94,7 @@ class Lifespans:
                 self.broken.__cause__ = error
                 self._on_broken()
         finally:
-            self._entered.cancel()  # without an effect, if it is done
+            self._entered.cancel()  # has no effect if the future is done
 
 
 async def _enter(stack: contextlib.AsyncExitStack, app: AppContents, lifespan: Any) -> None:

@@ -1,7 +1,11 @@
-"""The node: its life cycle, no logic of its own.
+"""`Node` and its life cycle: start, drain and stop.
 
-It picks an identity, binds four channels, starts the two planes, joins, and offers what its apps serve. `fdn.assembly`
-builds the kernel, `fdn.parts` lists the features, and `fdn.verbs` holds the methods that users call.
+A start picks an identity, binds the four channels, starts the two planes, joins the cluster, and offers the apps'
+services. `fdn.assembly` builds the kernel, `fdn.parts` lists the features, and `fdn.verbs` holds the methods that users
+call.
+
+The states are "new", "starting", "running", "stopping" and "stopped"; a start that is being aborted is "giving up". A
+node starts only once. It is "running" before `start` returns, so that lifespans can already use it.
 """
 
 import asyncio
@@ -67,10 +71,11 @@ else:
 __all__ = ("HANDLES", "Node", "NodeStats", "TransportFactory", "WhenFull")
 
 _log = logging.getLogger(__name__)
-_SETTLE_S = 1.0  # how long a start waits for what the other members serve, and for the first look at our own
-_TELL_S = 2.0  # how long a node that drains waits for the members to know
-_FLUSH_PAUSE_S = 0.005  # between two looks at what waits to leave
-_CLOSE_LEAST_S = 0.5  # what each part gets to close when another has used up `stop_timeout_s`
+# the longest wait of a start for the members' offers, for their acknowledgements, or for the first health checks
+_SETTLE_S = 1.0
+_TELL_S = 2.0  # the longest wait of a draining node for the members to acknowledge the drain
+_FLUSH_PAUSE_S = 0.005  # between two polls of the send queues during a drain
+_CLOSE_LEAST_S = 0.5  # each component's time to close after another has used up `stop_timeout_s`
 _running: "weakref.WeakSet[Node]" = weakref.WeakSet()
 
 
@@ -142,12 +147,13 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
                 self._warnings.warn(DJANGO_IMPORT_FAILED, place, failure)
         self._open_config()
         self._apps = apps
-        self._added: dict[tuple[int, int], object] = {}  # declarations, by their app's place and their identity
+        # declarations already added, by their app's index and their `id()`
+        self._added: dict[tuple[int, int], object] = {}
         self._lifespans = Lifespans(apps, self, self._begin_stop)
-        self._endings = TaskSet()  # of services that were not accepted
+        self._endings = TaskSet()  # tasks that remove the services that `serve` has refused
         self._stopped: asyncio.Event | None = None
         self._starting: asyncio.Task[Any] | None = None
-        self._conflict: Error | None = None  # another process has this node's identity
+        self._conflict: Error | None = None  # set if another process has this node's identity
         self._stopping: asyncio.Task[None] | None = None
         self._bound: tuple[str, ...] = ()
         self._guard.on_fork = self._disown
@@ -206,7 +212,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             given_up = self._state == "giving up"
             await self._tear_down()
             if given_up and self._starting is not None and isinstance(error, asyncio.CancelledError):
-                self._starting.uncancel()  # `stop` has cancelled it, not the caller that waits for the start
+                self._starting.uncancel()  # `stop` has cancelled the task; the caller of `start` has not
                 why = self._failure() or Error("this node was stopped while it started", hint="make a new Node")
                 raise why from None
             raise
@@ -346,7 +352,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             self._announcer.service_changed(name)
         except Overloaded:
             self._own_services.end(name)
-            self._endings.keep(start_task(self._dispatcher.remove(name), self._loop))  # it is not served from now on
+            # the service stops at once; the task only waits for its handlers
+            self._endings.keep(start_task(self._dispatcher.remove(name), self._loop))
             raise
         self._compare_version(name, version)
 
@@ -364,9 +371,10 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         if "_pools" in vars(self):
             await self._pools.withdraw(name)
 
-    # -- the start
+    # -- starting
 
     async def _open(self) -> None:
+        """Start both planes and their parts, check for a duplicate of this node, and join the cluster."""
         assert self._identity is not None
         kept = self._identity
         identity = Identity(kept.node, kept.name, (kept.generation, 0), self._endpoints, self.settings.tag_map)
@@ -393,8 +401,9 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         self._events.gate.joined(self._view, was_member=bool(kept.cluster_id), is_dialled=self._may_be_dialled())
 
     async def _refresh_view(self) -> None:
+        """Fetch the control plane's latest view of the membership, and apply it on the user's loop."""
         await self._host.call(self._control.view)
-        self._on_view(self._control.last_view)  # a newer view may have overtaken the answer
+        self._on_view(self._control.last_view)  # not the call's result, which a newer view may have overtaken
 
     def _may_be_dialled(self) -> bool:
         """Return whether this node is alone, while members of an earlier cluster may be dialling its address."""
@@ -405,9 +414,10 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         return self.settings.joins
 
     async def _begin_work(self) -> None:
-        """Enter the lifespans, as a member that can call others; offer what the apps serve only then.
+        """Enter the lifespans, and then offer the apps' services.
 
-        A handler that was called before could not use this node yet.
+        The node is already a member, so a lifespan can call other nodes. The services are offered last, because an
+        earlier handler could not use this node yet.
         """
         self._state = "running"
         _running.add(self)
@@ -435,10 +445,11 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             self._compare_version(service.name, service.version)
 
     async def _add_declared(self, *, classes: bool = True) -> None:
-        """Add the declarations that this node lacks. A constructor or a lifespan may have made further ones.
+        """Add the apps' declarations that this node lacks. A constructor or a lifespan may have declared more.
 
         Args:
-            classes: False postpones the class services, whose constructors may read the cluster's release.
+            classes: False postpones the services that are classes, because their constructors may read the live
+                configuration.
         """
         for service in self._take_new(
             lambda app: [it for it in app.services if classes or not isinstance(it.target, type)]
@@ -459,6 +470,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         return new
 
     def _subscription_options(self, wish: DeclaredSubscription) -> dict[str, Any]:
+        """Return the options of a declared subscription, with the handler that runs on the loop."""
         options = _fields(wish)
         options["handler"] = self._event_handler(wish.pattern, wish.handler, options.pop("pool"), wish.concurrency)
         durability = options.pop("durability") or {}
@@ -480,7 +492,11 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         timeout_s: float | None = None,
         is_users: bool = True,
     ) -> None:
-        """Serve a target. A part's service, which is not the user's, surrounds the user's code itself."""
+        """Add a service to the dispatcher and to the local registry.
+
+        `is_users` is false for a part's service, which wraps the user's code itself and does not need the node's
+        runner.
+        """
         calls = self.settings.calls
         if pool is not None:
             pooled = self._pools.pooled(name, target, pool)
@@ -510,9 +526,10 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             self._pools.offer(pooled)
             self._serve_map()
 
-    # -- the end
+    # -- draining and stopping
 
     def _begin_draining_queues(self) -> "QueueTakers | None":
+        """Begin to drain this node's consumers of job queues. Return them, or None if the node uses no job queue."""
         takers: QueueTakers | None = getattr(vars(self).get("_claim_service"), "takers", None)
         if takers is None or not takers.is_used:
             return None
@@ -520,6 +537,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         return takers
 
     def _drain_stages(self, takers: "QueueTakers | None" = None) -> tuple[Stage, ...]:
+        """Return the drain stages in order: those of the kernel, each preceded by the parts that drain before it."""
         unaware = [member.name for member in self.reachable() if not member.me]
 
         async def tell_members() -> None:
@@ -527,7 +545,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             self._host.post(self._control.send_clients_away)
 
         async def drain_clients() -> None:
-            while clients_left():  # an event that its stream has stored may enter a flow
+            while clients_left():  # an event may still enter a flow after its stream has stored it
                 await self._gateway.drain()
                 await self._event_gateway.drain()
                 await self._flow_queues.drain()
@@ -536,7 +554,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             return self._gateway.count + self._event_gateway.publishing + self._flow_queues.count
 
         async def drain_handlers() -> None:
-            # Handlers of events and of casts may each leave work for the other kind.
+            # Event handlers and cast handlers may each create work for the other kind.
             await self._events.drain()
             while self._dispatcher.unfinished or self._events.handling:
                 await self._dispatcher.drain()
@@ -559,7 +577,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             stages += [
                 Stage(name, functools.partial(parts.drain, name), functools.partial(parts.unfinished, name))
                 for name, declared in parts.declared.items()
-                if declared.drains_before == stage.name and (parts.get(name) or name == "timers")  # in every report
+                # every report lists the timers
+                if declared.drains_before == stage.name and (parts.get(name) or name == "timers")
             ]
             if stage.name == "calls" and takers is not None:
                 stages.append(Stage("jobs", takers.drain, takers.unfinished))
@@ -582,6 +601,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         )
 
     async def _stop(self) -> None:
+        """Drain, exit the lifespans, leave the cluster, and close all components."""
         if self._state == "running" and self._conflict is None:  # a duplicate must not announce that the member leaves
             await self.drain()
             if not await done_within(self.settings.stop_timeout_s, self._lifespans.leave()):
@@ -593,7 +613,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         await self._tear_down()
 
     async def _tear_down(self) -> None:
-        """Close what was opened, last first; what does not end in time is reported and left behind."""
+        """Close the components in reverse order of opening. One that exceeds the timeout is logged and abandoned."""
         self._state = "stopping"
         _running.discard(self)
         cancel(*self._runner.submissions)
@@ -603,7 +623,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         while self._closers:
             close = self._closers.pop()
             try:
-                # A handler that will not be cancelled must not cost the rest its goodbyes, nor the process its sockets.
+                # Each closer gets a minimum time. A handler that ignores its cancellation must not keep the other
+                # components from sending their goodbyes and closing their sockets.
                 async with asyncio.timeout_at(max(ends_at, self._loop.time() + _CLOSE_LEAST_S)):
                     await close()
             except TimeoutError:
@@ -620,22 +641,25 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         self._stopped.set()
 
     def _shut_verbs(self) -> None:
+        """Make `call`, `cast` and `publish` raise, until a start enables them."""
         self._shut_requests()
         self._shut_events()
 
     def _give_up_start(self) -> None:
+        """Cancel a start that is in progress."""
         if self._starting is not None and self._state in ("starting", "running"):
             self._state = "giving up"
             self._starting.cancel()
 
     def _begin_stop(self) -> None:
+        """Begin to stop without waiting, or abort the start if it is still in progress."""
         if self._starting is not None:
             self._give_up_start()
         elif self._stopping is None and self._state == "running":
             self._stopping = start_task(self._stop(), self._loop)
 
     def _stop_soon(self) -> None:
-        """Asked over the network, on the control plane's loop: answer first, then go."""
+        """Schedule a stop from the control plane's loop, so that a remote request for it gets its reply first."""
         self._loop.call_soon_threadsafe(self._begin_stop)
 
     def _on_duplicate(self, conflict: Error) -> None:
@@ -643,10 +667,11 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         self._stop_soon()
 
     def _failure(self) -> Error | None:
+        """Return the error that has made the node stop by itself, or None."""
         return self._conflict or self._lifespans.broken
 
     def _disown(self) -> None:
-        """In a forked child: use nothing that was inherited, and give up the sockets and locks."""
+        """Disable the node in a forked child, and close the sockets and file locks that the child has inherited."""
         self._shut_verbs()
         if self._state not in ("new", "stopped"):
             detach_loop(self._loop)
@@ -657,18 +682,20 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
                 (*(Path(folder).glob("*/lock") if folder else ()), *([Path(audit_file)] if audit_file else ())),
             )
         if self._identity is not None:
-            self._identity.release()  # our copy of it; the parent still holds its own
+            self._identity.release()  # only the child's copy of the lock; the parent still holds its own
 
 
 HANDLES: Final = add_handles(Node)
 
 
 def _fields(declared: Any) -> dict[str, Any]:
-    # Not `asdict`: it copies what it finds, and a service may be an instance of anything.
+    """Return the fields of a dataclass as a shallow dict."""
+    # Not `asdict`, which copies each value: a service's target may be any object.
     return {field.name: getattr(declared, field.name) for field in dataclasses.fields(declared)}
 
 
 def _override(settings: Settings, overrides: Mapping[str, Any]) -> Settings:
+    """Return `settings` with the keyword arguments of `Node` applied. An unknown keyword raises `ConfigError`."""
     known = {field.name for field in dataclasses.fields(Settings)}
     unknown = sorted(set(overrides) - known)
     if unknown:
@@ -680,7 +707,10 @@ def _override(settings: Settings, overrides: Mapping[str, Any]) -> Settings:
 
 @atexit.register
 def _forsake() -> None:
-    """A program ended without stopping its node: nothing may hang its exit. The peers will find out."""
+    """Stop the control plane's loop of each node that the program has not stopped, so that nothing blocks the exit.
+
+    The node does not leave the cluster. The members detect its death.
+    """
     for node in list(_running):
         if not node._guard.forked:
             node._host.post(node._host.loop.stop)

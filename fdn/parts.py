@@ -1,5 +1,7 @@
-"""The list of a node's parts. Each entry is data, so that a part's code is imported only at its first use.
+"""The table of a node's parts: the features that plug into its kernel, such as consensus, tasks and streams.
 
+Each entry is plain data that names its code with `module:name` strings, so a part is imported only at its first use.
+The node, the clients, the command line, the settings and the access checks all read this table.
 `docs/explanation/parts.md` describes how to add a part. This module is not public API.
 """
 
@@ -30,12 +32,12 @@ __all__ = (
 
 
 class Permission(NamedTuple):
-    """The access rule that a system request needs in a cluster with keys.
+    """The permission that a system request needs in a cluster with keys.
 
     Attributes:
-        act: One of `fdn.keys.rules.ACTS`. Empty admits every authorised key.
-        subject: What the act is done to. `{field}` inserts a field of the payload, and `<name>` selects a reader in
-            `fdn.keys.acts`. Empty means the request's name without `fdn.`.
+        act: The action, one of `fdn.keys.rules.ACTS`. Empty admits every authorised key.
+        subject: The resource of the action. `{field}` inserts a field of the payload, and `<name>` selects a function
+            in `fdn.keys.acts` that reads the subject from the payload. Empty means the request's name without `fdn.`.
     """
 
     act: str
@@ -43,7 +45,11 @@ class Permission(NamedTuple):
 
 
 class Requests(Mapping[str, Permission]):
-    """The subclasses of `fdn.port.Request` in a module's `__all__`. The first request with `prefix` imports them."""
+    """A part's typed requests, as a lazy map from request name to permission.
+
+    The requests are the subclasses of `fdn.port.Request` in the `__all__` of `module`. The first request whose name
+    begins with `prefix` imports that module.
+    """
 
     def __init__(self, prefix: str, module: str) -> None:
         self.prefix, self.module = prefix, module
@@ -71,7 +77,7 @@ class PartOf(NamedTuple):
     Attributes:
         name: The part's key in stats, drain reports and the gossiped record.
         module: The part's subclass of `fdn.runtime.parts.part.Part`, as `module:Class`.
-        plane: The loop that the part runs on: `data` is the user's loop, `control` is the control plane's.
+        plane: The loop that the part runs on: "data" is the user's loop, "control" is the control plane's.
         needed: Gets the `fdn.kernel.Kernel`, and returns whether the part starts with the node.
         settings: Keys of `Settings` that configure the part. A `module:Class` entry adds the section `name`.
         commands: Subcommands of `fdn`: name to module and one line of help.
@@ -84,20 +90,21 @@ class PartOf(NamedTuple):
         page: The module with the dashboard's `FEEDS` and `ACTIONS`. The browser's modules lie in `static/` beside it.
         readings: A `module:function` that turns the part's `stats()` into metric readings.
         requests: The part's `Requests`, or the names of untyped requests, each with its permission.
-        handle: Members of all nodes and clients, each a `module:name` that takes an `fdn.port.Port` first. A class
-            becomes an attribute, and a function becomes a method.
-        routes: HTTP paths, each with its role. A path that ends with `/` is a prefix.
+        handle: Attributes and methods to add to nodes and clients, each a `module:name` that takes an `fdn.port.Port`
+            first. A class becomes an attribute, and a function becomes a method.
+        routes: HTTP paths, each with the role that it requires. A path that ends with `/` is a prefix.
         protocols: Names of the part's messages between control planes.
         record_bytes_max: Bytes reserved for the part in the node's gossiped record.
         drains_before: The kernel's drain stage that waits for this part. Empty means that the part does not drain.
         owns: Packages and modules of the part. Empty means the package of `module`.
-        exports: The part's port: the modules, and the single names in modules, that other parts may import.
+        exports: The part's interface: the modules, and the single names in modules, that other parts may import.
         audited: Untyped requests that are written to the audit log also when they are allowed.
-        follows_members: Whether the part starts as soon as a member gossips a record of it.
-        rows: NAME, if the part stores keys under `fdn.NAME/`. A request that changes them needs `admin rows.NAME`.
+        follows_members: Whether the part starts as soon as another member's gossiped record contains this part.
+        rows: NAME, if the part stores metadata records under `fdn.NAME/` in the key-value store. A request that changes
+            them needs the permission `admin rows.NAME`.
         stores: Patterns of the part's files in the data directory. Such a part implements `hand_over`,
             `is_safe_to_stop` and `problems`.
-        history: Patterns of the part's files that describe only this node's past, and end with the node.
+        history: Patterns of the part's files that describe only this node's past, and need not outlive the node.
         backup: The subclass of `fdn.runtime.parts.backup_hooks.PartBackup`, as `module:Class`.
         no_backup: Why a part that has `stores`, `rows` or a table in the partitions needs no `backup`.
     """
@@ -134,7 +141,7 @@ class PartOf(NamedTuple):
 
 
 def resolve(reference: str) -> Any:
-    """Import the object that a `module:name` reference in the list names."""
+    """Import and return the object that a `module:name` reference names."""
     module, _, name = reference.partition(":")
     return getattr(importlib.import_module(module), name)
 
@@ -149,15 +156,17 @@ def typed_request(name: str) -> "tuple[PartOf, type[Request[Any]]] | None":
 
 
 def _each(prefix: str, names: str, permission: Permission) -> dict[str, Permission]:
+    """Map each of the space-separated request names under `prefix` to one permission."""
     return {f"{prefix}.{name}": permission for name in names.split()}
 
 
 FREE: Final = Permission("")
-MEMBERS: Final = Permission("", "<member>")  # every member, whatever the rules deny it, and no client
+MEMBERS: Final = Permission("", "<member>")  # admits every member, even one that the rules deny, and no client
 ADMIN: Final = Permission("admin")
-# Prefixes of system services that no node forwards for a client, because they lie behind a permission check.
+# Prefixes of system services that no node forwards for a client, because that would bypass a permission check.
 MEMBERS_ONLY: Final = ("fdn.replica.",)
-# What the part `client_workers` takes from a client on `data`: two kinds of SUBSCRIBE, and requests with large values.
+# What the part `client_workers` accepts from a client on the `data` channel: SUBSCRIBE messages with these two
+# prefixes, and the requests that carry large values.
 TASK_PREFIX: Final = "fdn.task."
 DURABLE_PREFIX: Final = "fdn.durable."
 DATA_REQUESTS: Final = frozenset(("fdn.task.submit", "fdn.task.get"))
@@ -332,7 +341,7 @@ PARTS: Final = [
         handle={"submit": "fdn.services.tasks.face.api:submit", "tasks": "fdn.services.tasks.face.api:Tasks"},
         readings="fdn.services.tasks.readings:task_readings",
         drains_before="calls",
-        # The port: the shared values, single names of the face, and the runner that other parts extend.
+        # Other parts may import the shared values, selected names of the API, and the runner that they extend.
         exports=tuple(
             f"fdn.services.tasks.{inner}{it}"
             for inner, names in {

@@ -1,4 +1,7 @@
-"""Typed system requests, and the port that sends them. A handle that is written over a port works on all four faces.
+"""Typed system requests: `Request` and its decorator. The `Port` that sends them is re-exported here.
+
+A system request goes to one of fdn's own parts instead of a user's service. A handle that sends its requests through a
+port works on all four API variants: `Node`, `Client` and their blocking forms.
 
 ```python
 @request("fdn.notes.get", Permission("read", "notes/{name}"), "read")
@@ -6,18 +9,18 @@ class GetNote(Request[str]):
     name: str
 
 
-text = await port.ask(GetNote("todo"))
+text = await port.send_request(GetNote("todo"))
 ```
 
-On the wire, a request is its name and a map of its fields. Its declaration says how it may be repeated:
+On the wire, a request is its name and a map of its fields. Its declaration says whether a retry is safe:
 
     read           It changes nothing.
-    idempotent     A second copy changes nothing more, and gets an equally good answer.
-    deduplicated   It carries an id, by which the receiver recognises a copy.
-    never          A second copy could act twice, or undo another caller's later change.
+    idempotent     A duplicate changes nothing more, and gets an equally good reply.
+    deduplicated   It carries a request id, by which the receiver recognises a duplicate.
+    never          A duplicate could act twice, or undo another caller's later change.
 
-A handle has no retry loop. It uses `Port.ask`, `Port.watch`, or `fdn.repetition.repeat` with the port as its clock.
-This module is not public API.
+A handle has no retry loop of its own. It uses `Port.ask`, `Port.watch`, or `fdn.repetition.repeat` with the port as its
+clock. This module is not public API.
 """
 
 import functools
@@ -48,10 +51,11 @@ _decode = msgspec.msgpack.Decoder().decode
 
 
 class Request(msgspec.Struct, Generic[A], omit_defaults=True):
-    """A system request whose answer has the type `A`. Declare each subclass with `request`.
+    """A system request whose reply has the type `A`. Declare each subclass with the decorator `request`.
 
-    A field that has its default is not sent. Give every new field a default, so that older nodes still answer.
-    A member's unknown field is ignored. A client's is refused, so that no misspelt option is dropped in silence.
+    A field that has its default value is not sent. Give every new field a default, so that older nodes still accept the
+    request. An unknown field from a member is ignored. An unknown field from a client is refused, so that a misspelt
+    option is not silently dropped.
     """
 
     NAME: ClassVar[str]
@@ -73,10 +77,10 @@ class Request(msgspec.Struct, Generic[A], omit_defaults=True):
 
     @classmethod
     def from_payload(cls, payload: Any) -> Self:
-        """Read a request from plain values.
+        """Build a request from plain values, and ignore unknown fields.
 
         Raises:
-            BadRequest: The payload does not fit.
+            BadRequest: The payload does not match the request's fields.
         """
         try:
             read: Self = msgspec.convert(payload or {}, cls)
@@ -87,20 +91,20 @@ class Request(msgspec.Struct, Generic[A], omit_defaults=True):
 
     @classmethod
     def from_client(cls, payload: Any) -> Self:
-        """Read a client's request.
+        """Build a client's request from plain values, and refuse unknown fields.
 
         Raises:
-            BadRequest: The payload does not fit, or has an unknown field at any depth.
+            BadRequest: The payload does not match the request's fields, or has an unknown field at any depth.
         """
         read = cls.from_payload(payload)
-        _refuse_unknown(cls.NAME, payload, read, spared="timeout_s")  # commands add it to any request
+        _refuse_unknown(cls.NAME, payload, read, spared="timeout_s")  # the command line adds this field to any request
         return read
 
     def read_answer(self, answer: Any) -> A:
-        """Convert plain values to the answer's type.
+        """Convert the plain values of a reply to the type `A`.
 
         Raises:
-            Error: The answer does not fit.
+            Error: The reply does not match that type.
         """
         try:
             typed: A = msgspec.convert(answer, _answer_type(type(self)))
@@ -111,7 +115,10 @@ class Request(msgspec.Struct, Generic[A], omit_defaults=True):
 
 
 def _refuse_unknown(name: str, given: Any, read: Any, spared: str = "") -> None:
-    """Raise `BadRequest` for a key of the plain value `given` that its conversion to `read` has dropped."""
+    """Raise `BadRequest` if the plain value `given` has a key that its typed form `read` lacks.
+
+    The top-level key `spared` is exempt.
+    """
     if isinstance(read, msgspec.Struct) and isinstance(given, dict):
         known = read.__struct_encode_fields__
         for key, value in given.items():
@@ -136,14 +143,14 @@ def request(
     audited: bool = False,
     trusts_own_node: bool = False,
 ) -> Callable[[_Kind], _Kind]:
-    """Declare a subclass of `Request`.
+    """Return the class decorator that declares a subclass of `Request`.
 
     Args:
-        name: The name on the wire. It begins with the prefix in the part's entry.
-        permission: The access rule that a requester needs in a cluster with keys.
-        repetition: How the port may repeat the request.
+        name: The name on the wire. It begins with the prefix in the part's entry in `fdn.parts`.
+        permission: The permission that a requester needs in a cluster with keys.
+        repetition: Whether, and why, the port may retry the request.
         audited: Write the request to the audit log also when it is allowed.
-        trusts_own_node: Skip the permission when a node's own handle sends the request.
+        trusts_own_node: Skip the permission check when a node's own handle sends the request.
     """
 
     def declare(kind: _Kind) -> _Kind:
@@ -158,12 +165,12 @@ def request(
 
 
 def plain(value: Any) -> Any:
-    """Return a value as it arrives after crossing the network."""
+    """Return a value as it would arrive over the network, by encoding and decoding it."""
     return _decode(_encode(value))
 
 
 @functools.cache
 def _answer_type(kind: type) -> Any:
-    """Return the type argument of a request class. Each generic base passes its only argument on to `Request`."""
+    """Return the reply type `A` of a request class. Each generic base passes its only argument on to `Request`."""
     bases = (base for each in kind.__mro__ for base in vars(each).get("__orig_bases__", ()))
     return next(typing.get_args(base)[0] for base in bases if issubclass(typing.get_origin(base) or object, Request))

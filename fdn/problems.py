@@ -1,6 +1,6 @@
-"""A problem: one thing that is wrong now, as a part reports it and as every view of the cluster's health shows it.
+"""`Problem` and `ProblemList`: what is wrong in the cluster now.
 
-`docs/reference/problems.md` lists the kinds.
+Parts report problems, and every view of the cluster's health shows them. `docs/reference/problems.md` lists the kinds.
 """
 
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ import msgspec
 
 __all__ = ("CODE_WARNING", "Problem", "ProblemList")
 
-CODE_WARNING: Final = "code_warning"  # the kind of each notice of `fdn.warnings`
+CODE_WARNING: Final = "code_warning"  # the kind of the notices that `fdn.warnings` reports
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,14 +1,14 @@
-"""Reason codes: what a program may branch on when an error's class says too little.
+"""Reason codes: machine-readable causes of an error, for cases in which its class is not specific enough.
 
-A node puts the code into the fact `reason`. Nodes before 0.4.0 say these things only in words. This module alone reads
-their wording, so a message can be improved without breaking a reader. Older clients still read the same words, so the
-sentences below must stay as long as those clients are supported.
+A node puts the code into `error.facts["reason"]`. Nodes before 0.4.0 state these causes only in the message. This is
+the only module that matches their wording, so other code does not depend on message texts. Older clients still match
+the same words, so the messages in `_OLD_WORDING` must stay as long as those clients are supported.
 
-    unknown_request   The node lacks the request.
-    unknown_field     The node lacks a field of the request. The fact `field` names it.
-    too_large         The answer exceeds one message. Any requested change was applied.
-    transferring      The leader of consensus is handing over.
-    fenced, conflict  Consensus has refused the token of a hold, or the options of a claim.
+    unknown_request   The node does not know the request.
+    unknown_field     The node does not know a field of the request. The fact "field" names it.
+    too_large         The reply exceeds one message. Any requested change was applied.
+    transferring      The Raft leader is transferring its leadership.
+    fenced, conflict  Consensus has refused the fencing token of a hold, or the options of a claim.
     lost              A hold has ended before its release.
 
 This module is not public API.
@@ -24,7 +24,8 @@ __all__ = ("reason_of", "unknown_field")
 # The patterns are narrow, because a message may quote a user's text.
 _OLD_WORDING: Final = {
     "unknown_request": r"^this node does not answer ",
-    "unknown_field": r"^\S+ has the unknown field `|unknown field `ttl_s`",  # the latter: keys of version 0.1.0
+    # the second form: the key-value store of 0.1.0
+    "unknown_field": r"^\S+ has the unknown field `|unknown field `ttl_s`",
     "too_large": r"^too much for one answer|frame_bytes_max leaves",
     "transferring": r"leadership is being handed over",
 }

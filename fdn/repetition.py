@@ -1,10 +1,10 @@
-"""The one retry loop. `Port.ask` and `Port.poll` use it, and so does every attempt that is no single request.
+"""The shared retry loop. `Port.ask` and `Port.poll` use it, and so does any attempt made of several requests.
 
 Invariants:
 
-- Only an `fdn.Error` is repeated. A bug or a cancellation ends the loop at once.
+- Only an `fdn.Error` is retried. A bug or a cancellation ends the loop at once.
 - The caller gets the last attempt's error, because that error names the cause.
-- Once an attempt may have run, no later error says that nothing was done.
+- Once an attempt may have run, the final error never claims that nothing was done.
 - No attempt begins without time to finish, because its bare timeout would hide the cause.
 
 This module is not public API.
@@ -26,7 +26,7 @@ _BACKOFF: Final = Backoff(0.1, 1.0)
 
 
 class Clock(abc.ABC):
-    """Measures and waits. Each `Port` is a clock."""
+    """The time source and the sleep of a retry loop. Each `Port` is a clock."""
 
     @abc.abstractmethod
     def steady(self) -> float:
@@ -34,15 +34,15 @@ class Clock(abc.ABC):
 
     @abc.abstractmethod
     async def sleep(self, seconds: float) -> None:
-        """Wait."""
+        """Sleep for `seconds`."""
 
     def is_closed(self) -> bool:
-        """Return whether the user has closed the face. Another attempt would connect a closed client again."""
+        """Return whether the user has closed the client. A further attempt would reconnect it."""
         return False
 
 
 class _LoopClock(Clock):
-    """The running event loop. A blocking client imports this module, and must not load asyncio."""
+    """The clock of the running event loop. It imports asyncio lazily, because a blocking client must not load it."""
 
     def steady(self) -> float:
         import asyncio
@@ -59,7 +59,7 @@ _LOOP: Final = _LoopClock()
 
 
 def any_error(error: Error) -> bool:
-    """Accept every error. Pass it as `when` for background work, which has no caller to tell."""
+    """Return True for every error. Pass it as `when` for background work, which has no caller to report to."""
     return True
 
 
@@ -77,13 +77,13 @@ async def repeat(
     """Await `attempt()` until it succeeds, and return its result.
 
     Args:
-        attempt: It must be harmless to run twice.
-        pause: The seconds between two attempts, growing or fixed. A function chooses them for each accepted error.
-        when: Returns whether an error deserves another attempt.
+        attempt: The operation. It must be safe to run twice.
+        pause: The delay between two attempts: a `Backoff`, fixed seconds, or a function from the error to seconds.
+        when: Returns whether to retry after an error.
         limit_s: No attempt begins later than this. The limit does not interrupt an attempt.
         tries_max: The maximum number of attempts.
-        on_retry: Gets each error that another attempt follows, before the pause.
-        is_read: The attempt changes nothing, so no error is marked as `may_have_run`.
+        on_retry: Called with each error that will be retried, before the delay.
+        is_read: Whether the attempt changes nothing, so that no error is marked with `may_have_run`.
         clock: A handle passes its port. The default is the running event loop.
     """
     ends_at = clock.steady() + limit_s
@@ -116,6 +116,7 @@ def _pause_s(pause: _Pause, failures: int, error: Error) -> float:
 
 
 def _did_nothing(error: Error) -> bool:
+    """Return whether `error` proves that its attempt had no effect."""
     if "maybe_carried_out" in error.facts:
         return not error.facts["maybe_carried_out"]
     return error.retryable or isinstance(error, BadRequest | Conflict | NotFound)

@@ -1,6 +1,9 @@
-"""The coordination verbs that nodes and clients share. Each imports its class at the first use."""
+"""The coordination methods that nodes and clients share, such as `semaphore`, `election` and `queue`.
 
-from __future__ import annotations  # evaluating them would slow the start of a script
+Each method imports the class that it returns at its first use.
+"""
+
+from __future__ import annotations  # evaluating annotations would slow the start of a script
 
 import functools
 from collections.abc import Collection
@@ -27,7 +30,7 @@ __all__ = ("SharedVerbs",)
 
 
 class SharedVerbs:
-    """A face provides the three private members."""
+    """A mixin of nodes and clients. The subclass provides `_claim_service`, `_store` and `_ask_node`."""
 
     __slots__ = ()
 

@@ -106,7 +106,11 @@ class TaskOutbox:
         app.outboxes.append(OutboxTable(name or own_name, execute, engine.dialect.name, table, address))
 
     def _bind_arguments(self, session: "Session", insert: sql.Insert) -> dict[str, Any]:
-        """Return what selects a session's engine. `binds={Base: engine}` names none for a table without a class."""
+        """Return the arguments that select the session's engine for the insert.
+
+        `binds={Base: engine}` does not cover a table without a mapped class, so the engine is then found by its
+        metadata.
+        """
         try:
             session.get_bind(clause=insert)
         except sql.exc.UnboundExecutionError:
@@ -118,7 +122,7 @@ class TaskOutbox:
         return {"clause": insert}
 
     def _placement(self, connection: sql.Connection) -> dict[str, Any]:
-        """Return the execution options that put a tenant's row where a relay reads."""
+        """Return the execution options that put a tenant's row into a schema that a relay reads."""
         if not (schema := _mapped_schema(connection)):
             return {}
         relays = [it for it in self._relays if _address(it) == _address(connection.engine)]
@@ -132,7 +136,7 @@ def _mapped_schema(bind: sql.Engine | sql.Connection) -> str | None:
 
 
 def _default_schema(engine: sql.Engine) -> str | None:
-    return sql.inspect(engine).default_schema_name  # it connects
+    return sql.inspect(engine).default_schema_name  # this opens a connection
 
 
 def _address(engine: sql.Engine) -> tuple[object, ...]:
@@ -140,9 +144,10 @@ def _address(engine: sql.Engine) -> tuple[object, ...]:
 
 
 def _execute(engine: sql.Engine, statement: str, values: Sequence[Any]) -> Sequence[Sequence[Any]]:
+    """Run one statement of the relay in its own transaction, and return its rows."""
     named = {f"v{place}": value for place, value in enumerate(values)}
     with engine.connect() as connection:
-        # A frozen relay then holds no lock, and each statement is one round trip.
+        # With autocommit, a frozen relay holds no lock, and each statement is one round trip.
         connection.execution_options(isolation_level="AUTOCOMMIT")
         result = connection.execute(sql.text(statement % tuple(f":{key}" for key in named)), named)
         rows = result.all() if result.returns_rows else []

@@ -1,7 +1,10 @@
-"""Carries a call's deadline to another process of this machine, so that the call's answer still lifts it there.
+"""Shares a call's deadline with another process on this machine, through a marker file.
 
-The deadline holds while an empty file exists. The answer removes the file. The file of an unanswered call is removed
-some time after its deadline, or when the process exits.
+A call's deadline is lifted when its handler replies, so that work which the handler leaves running does not time out.
+Another process cannot see that change in memory. It therefore applies the deadline only while an empty temporary file
+exists, and the reply removes the file.
+
+The file of a call that never gets a reply is removed some time after its deadline, or when the process exits.
 """
 
 import atexit
@@ -14,10 +17,12 @@ from fdn.scopes.context import NestedScope, Scope, lifted_with, loop_time, neste
 
 __all__ = ("for_another_process", "mark")
 
-_LINGER_S: Final = 60.0  # after the deadline
+_LINGER_S: Final = 60.0  # how long a marker file stays after its deadline, at least
 
 
 class _MarkedDeadline(NamedTuple):
+    """A picklable deadline that applies only while the file at `path` exists."""
+
     path: str
     at: float
 
@@ -26,11 +31,12 @@ class _MarkedDeadline(NamedTuple):
         return self.at if os.path.exists(self.path) else 0.0
 
 
-_marks: dict[int, tuple[Scope, _MarkedDeadline, int]] = {}  # by the id of the call's scope; with the owner's pid
+# by `id()` of the call's scope: the scope, its deadline, and the owner's pid
+_marks: dict[int, tuple[Scope, _MarkedDeadline, int]] = {}
 
 
 def mark(scope: Scope) -> _MarkedDeadline | None:
-    """Return the deadline of the call that `scope` belongs to, as other processes can read it; None without one."""
+    """Return the deadline of the call that `scope` belongs to, backed by a marker file; None without a deadline."""
     call = scope.call if isinstance(scope, NestedScope) else scope
     if not isinstance(call, Scope):
         return call if isinstance(call, _MarkedDeadline) else None
@@ -41,22 +47,23 @@ def mark(scope: Scope) -> _MarkedDeadline | None:
     _remove(loop_time() - _LINGER_S)
     try:
         descriptor, path = tempfile.mkstemp(prefix="fdn-deadline-")
-    except OSError:  # without a deadline, the work still gets done
+    except OSError:  # the work still runs, only without a deadline
         return None
     os.close(descriptor)
     _marks[id(call)] = call, (marked := _MarkedDeadline(path, at)), os.getpid()
     lifted_with[id(call)] = lambda: _lift(id(call))
-    if not call.deadline_at:  # another thread has answered meanwhile
+    if not call.deadline_at:  # another thread has replied meanwhile
         _lift(id(call))
     return marked
 
 
 def for_another_process(scope: Scope) -> Scope:
-    """Return a copy of `scope` that follows the call's answer from any process."""
+    """Return a copy of `scope` for another process, whose deadline is still lifted by the call's reply."""
     return nested(scope, call=mark(scope))
 
 
 def _lift(key: int) -> None:
+    """Forget a call's deadline, and remove its marker file if this process has created it."""
     lifted_with.pop(key, None)
     if (known := _marks.pop(key, None)) is not None and known[2] == os.getpid():
         with contextlib.suppress(OSError):
@@ -65,6 +72,7 @@ def _lift(key: int) -> None:
 
 @atexit.register
 def _remove(expired_before: float = float("inf")) -> None:
+    """Remove the marker files of the deadlines up to `expired_before`; by default, all of them."""
     for key, (_, marked, _) in list(_marks.items()):
         if marked.at <= expired_before:
             _lift(key)

@@ -1,10 +1,12 @@
 """The context that travels with a call: its trace, its deadline and the user's headers.
 
-They live in one context variable, so that they follow the work through `await`, tasks and threads started with
-`asyncio.to_thread`, and over the wire to the next node.
+A `Scope` holds these values in one context variable. They thus follow the work through `await`, into tasks, and into
+threads started with `asyncio.to_thread`. The `meta` map of a message's envelope carries the trace and headers to the
+next node. `Context` is the public form that a handler receives.
 
 A scope has two time limits. Its *deadline* limits waiting, and any timeout sets it. Its *expiry* limits the handling of
-casts and events, for which no sender waits. Only a `deadline` block sets an expiry, here or at a caller.
+casts and events, for which no sender waits. Only a `deadline` block sets an expiry, here or at a caller. A call's reply
+lifts the limits that its handler has inherited, so that work which the handler leaves running does not time out.
 """
 
 import asyncio
@@ -74,14 +76,14 @@ _ids = random.Random(random.SystemRandom().getrandbits(128))  # ids need to be u
 _IDS_PER_BLOCK: Final = 32
 
 
-class Scope(msgspec.Struct, frozen=True):  # made for every call: a frozen dataclass costs five times as much
+class Scope(msgspec.Struct, frozen=True):  # created for every call; a frozen dataclass costs five times as much
     """The trace, the deadline and the headers that the running code inherits.
 
     Attributes:
         trace_id: 16 bytes; empty when there is no trace.
-        span_id: 8 bytes, this piece of work; empty when there is no trace.
-        deadline_at: Loop time in seconds, or 0.0 for none.
-        headers: None for none; never changed.
+        span_id: 8 bytes that identify the current span; empty when there is no trace.
+        deadline_at: Loop time in seconds, or 0.0 without a deadline.
+        headers: The user's headers, or None. The mapping is never modified.
         expires_at: Loop time at which casts and events expire, or 0.0. Only `deadline` sets it.
         parent_id: 8 bytes, the span of the sender; empty at the root.
         flags: The W3C trace flags.
@@ -105,11 +107,14 @@ class Scope(msgspec.Struct, frozen=True):  # made for every call: a frozen datac
 
 
 class NestedScope(Scope, frozen=True):
-    """The scope of a block such as `headers`. It reads the deadline of its call anew each time, so an answer lifts it.
+    """The scope inside a block such as `headers` or `deadline`.
+
+    Its `deadline_at` is computed from the enclosing call's scope at each read. The call's reply therefore lifts the
+    inherited deadline here too.
 
     Attributes:
         until: The deadline that `deadline` blocks have set, or 0.0.
-        call: The scope of the call, or anything else with its `deadline_at`; None outside a call.
+        call: The scope of the enclosing call, or another object with a `deadline_at`; None outside a call.
         added: The headers that `headers` blocks have set, or None. A client sends only these.
     """
 
@@ -123,14 +128,14 @@ def _nested_deadline(scope: NestedScope) -> float:
     return min(inherited, scope.until) if inherited and scope.until else inherited or scope.until
 
 
-NestedScope.deadline_at = property(_nested_deadline)  # type: ignore[assignment]  # a Struct's body cannot hide a field
-lifted_with: Final[dict[int, Callable[[], None]]] = {}  # by the id of a scope: what `end_deadline` also calls
+NestedScope.deadline_at = property(_nested_deadline)  # type: ignore[assignment]  # a Struct cannot override a field
+lifted_with: Final[dict[int, Callable[[], None]]] = {}  # by `id()` of a scope: a callback for `end_deadline`
 scope_var: contextvars.ContextVar[Scope | None] = contextvars.ContextVar("fdn_scope", default=None)
 # Set in the context of every service and worker: see `fdn.handlers.callees`.
 callees_var: contextvars.ContextVar[set[str] | None] = contextvars.ContextVar("fdn_callees", default=None)
 # The event loop's clock, for threads. Only a loop in virtual time sets it.
 clock_var: contextvars.ContextVar[Callable[[], float]] = contextvars.ContextVar("fdn_clock", default=time.monotonic)
-# For hot paths: CPython 3.11 makes a bound method for each call of a method on an imported name.
+# Bound once for hot paths: CPython 3.11 creates a bound method at each call of a method on an imported name.
 get_scope: Final = scope_var.get
 set_scope: Final = scope_var.set
 get_callees: Final = callees_var.get
@@ -145,7 +150,7 @@ def loop_time() -> float:
 
 
 def current_scope() -> Scope | None:
-    """The scope of the running code, or None outside of any."""
+    """Return the scope of the running code, or None outside any scope."""
     return scope_var.get()
 
 
@@ -162,7 +167,7 @@ def expiry_of(scope: Scope) -> float:
     """Return the loop time at which the at-most-once casts and events of a scope expire, or 0.0."""
     if inherited := scope.inherited_expiry_at:
         call = scope.call if type(scope) is NestedScope else scope
-        if call is not None and call.deadline_at:  # a call's answer lifts both limits
+        if call is not None and call.deadline_at:  # a call's reply lifts both limits
             return min(inherited, scope.expires_at or inherited)
     return scope.expires_at
 
@@ -185,7 +190,7 @@ def end_deadline(scope: Scope | None) -> None:
 
 
 def nested(outer: Scope | None, **changes: Any) -> NestedScope:
-    """Return a changed copy of a scope, whose inherited deadline ends with that of `outer`."""
+    """Return a copy of `outer` with `changes`. Its inherited deadline is lifted together with that of `outer`."""
     if type(outer) is not NestedScope:
         fields: tuple[Any, ...] = () if outer is None else (*msgspec.structs.astuple(outer), 0.0, outer)
         outer = NestedScope(*fields)
@@ -285,13 +290,13 @@ def headers(added: Mapping[str, str]) -> Iterator[None]:
 
 
 def current_meta() -> dict[int, Any]:
-    """Return the trace, headers and expiry of the running code as meta."""
+    """Return the envelope meta for a call from the running code: its trace, headers and expiry."""
     scope = scope_var.get()
     return (None if scope is None else inherited_meta(scope, True)) or {}
 
 
 def inherited_meta(scope: Scope, is_call: bool = False) -> dict[int, Any] | None:
-    """Return the meta of a message sent in `scope`, whose span becomes the parent of the receiver's."""
+    """Return the envelope meta of a message sent in `scope`. The scope's span becomes the receiver's parent span."""
     meta: dict[int, Any] = {}
     if scope.trace_id:
         meta[_TRACE] = scope.trace_id, scope.span_id, scope.flags
@@ -340,9 +345,10 @@ def forwarded_scope(meta: Mapping[int, Any] | None, deadline_at: float) -> Scope
 
 
 def patient_scope(meta: Mapping[int, Any] | None, deadline_ms: int, arrived_at: float) -> Scope:
-    """Return the scope in which a gateway forwards a cast or event that gets no answer.
+    """Return the scope in which a gateway forwards a client's cast or event that gets no reply.
 
-    The client's verb has returned, so a timeout could only lose the message. It waits for room until its expiry.
+    The client's send has already returned, so a timeout could only lose the message. The message therefore waits for
+    free capacity until its expiry.
     """
     expiry_at = arrived_at + deadline_ms / 1000 if deadline_ms else 0.0
     scope = received_scope(meta or {}, 0.0, False, 0, arrived_at, expiry_at)
@@ -351,7 +357,7 @@ def patient_scope(meta: Mapping[int, Any] | None, deadline_ms: int, arrived_at: 
 
 
 def client_scope(meta: Mapping[int, Any], deadline_at: float) -> Scope:
-    """Return the scope of a client's handler, which shares the span that its node made for the message, if any."""
+    """Return the scope of a client's handler. It shares the span that the client's node has made, if there is one."""
     scope, parent_id = received_scope(meta, deadline_at), meta.get(_PARENT_SPAN)
     if type(parent_id) is bytes:  # the scope is new, so no other code sees the change
         _force_setattr(scope, "span_id", scope.parent_id)
@@ -360,14 +366,14 @@ def client_scope(meta: Mapping[int, Any], deadline_at: float) -> Scope:
 
 
 def unpack_tracestate(packed: object) -> str:
-    """Return `packed` if it is fit for an HTTP header and within the limit, else an empty string."""
+    """Return `packed` if it is valid in an HTTP header and within the size limit, or else an empty string."""
     if not isinstance(packed, str) or len(packed) > HEADERS_BYTES_MAX:
         return ""
     return packed if packed.isascii() and packed.replace("\t", " ").isprintable() else ""
 
 
 def unpack_headers(packed: object) -> Mapping[str, str] | None:
-    """The headers in `meta`; None if there are none, or they are not what the specification says."""
+    """Return the received headers, or None if they are missing, malformed or too large."""
     if not isinstance(packed, dict) or not packed:
         return None
     size = 0
@@ -379,7 +385,10 @@ def unpack_headers(packed: object) -> Mapping[str, str] | None:
 
 
 def _id_source(size: int) -> Callable[[], bytes]:
-    """Return a function that gives fresh ids. It cuts them from random blocks in C code, so it is fast and atomic."""
+    """Return a function that generates ids of `size` bytes.
+
+    The function cuts the ids from random blocks entirely in C code, so it is fast and atomic.
+    """
     numbers = map(_ids.getrandbits, itertools.repeat(8 * size * _IDS_PER_BLOCK))
     blocks = map(int.to_bytes, numbers, itertools.repeat(size * _IDS_PER_BLOCK))
     return itertools.chain.from_iterable(map(struct.Struct(f"{size}s" * _IDS_PER_BLOCK).unpack, blocks)).__next__
@@ -390,11 +399,11 @@ new_span: Final = _id_source(_SPAN_BYTES)
 
 
 def unpack_trace(packed: Any) -> tuple[bytes, bytes]:
-    """(trace id, span id) from `MetaKey.TRACE`; empty when it is not what the specification says."""
+    """Return (trace id, span id) from the value of `MetaKey.TRACE`. Both are empty if the value is malformed."""
     if type(packed) not in (list, tuple) or len(packed) != 3:
         return b"", b""
     trace_id, span_id, flags = packed
-    # Not a pattern of `match`, which costs twice as much, for every call.
+    # Not a `match` statement: this runs for every call, and a pattern costs twice as much.
     if type(trace_id) is not bytes or type(span_id) is not bytes or type(flags) is not int:
         return b"", b""
     if len(trace_id) != _TRACE_BYTES or len(span_id) != _SPAN_BYTES:
@@ -403,16 +412,16 @@ def unpack_trace(packed: Any) -> tuple[bytes, bytes]:
 
 
 def seed_ids(seed: int | None = None) -> None:
-    """Draw the next ids of traces and spans from a seed. None takes a seed from the system."""
+    """Seed the generator of trace and span ids. None takes a seed from the system."""
     _ids.seed(random.SystemRandom().getrandbits(128) if seed is None else seed)
     for new_id in (new_trace, new_span):
         state = _ids.getstate()
-        while _ids.getstate() == state:  # use up the block of the former seed
+        while _ids.getstate() == state:  # discard the ids left in the block from the previous seed
             new_id()
 
 
 def _after_fork() -> None:
-    seed_ids()  # parent and child must not make the same ids
+    seed_ids()  # parent and child must not generate the same ids
     scope_var.set(None)  # a pool's worker outlives the deadline of the call that forked it
 
 

@@ -1,7 +1,8 @@
-"""Keeps OpenTelemetry's current span and fdn's scope equal. Imported only in a program that has imported the SDK.
+"""Keeps OpenTelemetry's current span and fdn's scope in sync.
 
-OpenTelemetry has no hook for a change of the current span, so this module wraps its runtime context. Sending a message
-needs no work of its own then, and no context token is held across a handler's `yield`.
+This module is imported only in a program that has imported the OpenTelemetry SDK. OpenTelemetry has no hook for a
+change of the current span, so the module wraps its runtime context. Sending a message then needs no extra work, and no
+context token is held across a handler's `yield`.
 """
 
 import functools
@@ -21,7 +22,7 @@ _NO_SCOPE: Final = Scope()
 
 
 def is_decided(scope: Scope) -> bool:
-    """Return whether a sampler has decided about the scope's trace."""
+    """Return whether a sampler has made its sampling decision for the scope's trace."""
     return bool(scope.flags & 1) or NOT_SAMPLED in scope.tracestate
 
 
@@ -35,7 +36,7 @@ def with_decision(scope: Scope, flags: int, state: str) -> Scope:
 
 
 def span_context(scope: Scope, span_id: bytes, *, is_remote: bool = False) -> trace.SpanContext:
-    """Describe one span of the scope's trace to OpenTelemetry."""
+    """Return the OpenTelemetry `SpanContext` of one span in the scope's trace."""
     state = trace.TraceState.from_header([scope.tracestate.replace(NOT_SAMPLED, "").strip(",")])
     ids = int.from_bytes(scope.trace_id), int.from_bytes(span_id)
     return trace.SpanContext(*ids, is_remote, trace.TraceFlags(scope.flags), state)
@@ -43,7 +44,7 @@ def span_context(scope: Scope, span_id: bytes, *, is_remote: bool = False) -> tr
 
 @functools.cache
 def join_contexts() -> None:
-    """Wrap the runtime context, once in a process, and adopt the span that is current."""
+    """Wrap OpenTelemetry's runtime context, once in each process, and copy its current span into the scope."""
     runtime: Any = getattr(context, "_RUNTIME_CONTEXT", None)
     if not all(hasattr(runtime, name) for name in ("get_current", "attach", "detach", "__dict__")):
         logging.getLogger("fdn.otel").warning("this version of OpenTelemetry cannot share its context with fdn")
@@ -66,7 +67,7 @@ def join_contexts() -> None:
         if type(token) is tuple:
             inner_detach(token[0])
             _set_trace(token[1])
-        else:  # attached before the contexts were joined
+        else:  # the token is from before the runtime context was wrapped
             inner_detach(token)
             _follow(inner_get(), b"")
 
@@ -79,7 +80,11 @@ def _span_id(of: Any) -> bytes:
 
 
 def _follow(new: Any, handler_id: bytes) -> None:
-    """Make the span of `new` the parent of what is sent. `handler_id` keeps the calls in fdn's own tree."""
+    """Make the span of the OpenTelemetry context `new` the parent of the messages sent from now on.
+
+    `handler_id` becomes the scope's `parent_id`, which keeps those messages under their handler in fdn's own trace
+    tree.
+    """
     span, scope = trace.get_current_span(new).get_span_context(), scope_var.get() or _NO_SCOPE
     if not span.is_valid:
         if is_decided(scope):
@@ -90,7 +95,8 @@ def _follow(new: Any, handler_id: bytes) -> None:
 
 
 def _set_trace(source: Scope) -> None:
+    """Copy the trace fields of `source` into the current scope."""
     fields = {name: getattr(source, name) for name in _TRACE_FIELDS}
     outer = scope_var.get() or _NO_SCOPE
     scope = nested(outer, **fields) if outer.deadline_at else msgspec.structs.replace(outer, **fields)
-    scope_var.set(None if scope == _NO_SCOPE else scope)  # only casts without a scope are batched
+    scope_var.set(None if scope == _NO_SCOPE else scope)  # prefer None, because only casts without a scope are batched

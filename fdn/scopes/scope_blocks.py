@@ -1,8 +1,9 @@
-"""Sets the scope for a `with` block that may span a `yield`.
+"""`ScopeBlock`: sets the scope for a `with` block, even if the block encloses a generator's `yield`.
 
-A generator's block can end in another context than it began in, out of order, or long after its consumer has left the
-loop. A token cannot reset the variable then. The block revokes its scope instead: it overwrites the scope's fields with
-the outer values, so that every context that still holds the scope stops passing it on.
+A block normally restores the context variable with a token. That fails in a generator: its block can end in another
+context than it began in, out of order, or long after the consumer has left the loop. The block then *revokes* its scope
+instead. It overwrites the scope's fields with the outer values, so that every context that still holds the scope stops
+propagating it.
 """
 
 import asyncio
@@ -26,26 +27,28 @@ from fdn.warnings.messages import BLOCK_LOSES_CONTEXT
 
 __all__ = ("ScopeBlock", "warn_in_process", "warning_logs")
 
-# Of the running nodes. A block belongs to no node, so it warns on each of them.
+# The warning logs of the running nodes. A block belongs to no node, so it warns on each of them.
 warning_logs: weakref.WeakSet[WarningLog] = weakref.WeakSet()
 _innermost: contextvars.ContextVar["ScopeBlock | None"] = contextvars.ContextVar("fdn_block", default=None)
 
 
 class ScopeBlock:
-    """Gives `variable` the value `inner` until the block ends. `outer` has the values that apply without the block."""
+    """A context manager that sets `variable` to `inner`. `outer` holds the values that apply outside the block."""
 
     def __init__(self, variable: contextvars.ContextVar[Any], outer: msgspec.Struct, inner: msgspec.Struct) -> None:
         self._variable = variable
         self._outer = outer
         self._inner = inner
-        self._revoked_within: list[msgspec.Struct] = []  # the scopes of nested blocks, which are copies of `inner` now
+        # revoked scopes of nested blocks, which hold the values of `inner`
+        self._revoked_within: list[msgspec.Struct] = []
         self._is_open = True
         self._is_revoked = False
 
     def __enter__(self) -> None:
         self._parent = _open_block(_innermost.get())
         self._tokens = self._variable.set(self._inner), _innermost.set(self)
-        # After `break`, asyncio closes an async generator only in a later pass of the loop. It is dropped at once.
+        # After `break`, an async generator is dropped at once, but asyncio closes it only in a later pass of the loop.
+        # A weak reference revokes the scope at the drop.
         self._watches = [weakref.ref(it, lambda _: self._revoke()) for it in _async_generators(sys._getframe(1))]
 
     def __exit__(self, *exception: object) -> None:
@@ -53,7 +56,7 @@ class ScopeBlock:
         while block is not None and block is not self:
             block = block._parent
         if block is self and self._is_open:
-            with contextlib.suppress(ValueError):  # this context is a copy of the one that began the block
+            with contextlib.suppress(ValueError):  # raised if this context is a copy of the one that began the block
                 self._variable.reset(self._tokens[0])
                 _innermost.reset(self._tokens[1])
                 self._is_open, self._watches = False, []
@@ -62,7 +65,7 @@ class ScopeBlock:
         self._revoke()
 
     def _has_lost_context(self) -> bool:
-        """Return whether a thread ends the block in a foreign context, and not merely out of order."""
+        """Return whether a thread ends the block in another context than it began in, and not merely out of order."""
         if asyncio._get_running_loop() is not None:
             return False
         innermost = _innermost.get()
@@ -74,10 +77,12 @@ class ScopeBlock:
         return False
 
     def _revoke(self) -> None:
+        """Overwrite this block's scope, and the revoked scopes nested in it, with the values outside the block."""
         if not self._is_open:
             return
         self._is_open, self._is_revoked, self._watches = False, True, []
-        while self._parent is not None and self._parent._is_revoked:  # `outer` still has the values of that block
+        # `_outer` still holds the values of that revoked block
+        while self._parent is not None and self._parent._is_revoked:
             self._outer, self._parent = self._parent._outer, self._parent._parent
         scopes = [self._inner, *self._revoked_within]
         for name in self._outer.__struct_fields__:
@@ -95,7 +100,7 @@ def _warn_of_lost_context(frame: types.FrameType) -> None:
 
 
 def warn_in_process(kind: WarningKind, place: str, detail: str) -> None:
-    """Warn from code that knows no node or client: on each node of this process, or only in the log."""
+    """Warn from code that has no node or client at hand: on each node of this process, or else only in the log."""
     for warnings in list(warning_logs) or [_warnings_without_node()]:
         warnings.warn(kind, place, detail)
 
@@ -106,15 +111,16 @@ def _warnings_without_node() -> WarningLog:
 
 
 def _open_block(block: ScopeBlock | None) -> ScopeBlock | None:
+    """Return the nearest block that is still open, from `block` outwards."""
     while block is not None and not block._is_open:
         block = block._parent
     return block
 
 
 def _async_generators(frame: types.FrameType | None) -> list[object]:
-    """Return the async generator whose body enters the block, and the async generators that drive it.
+    """Return the async generator whose body enters the block, and the async generators that iterate over it.
 
-    A dropped generator keeps the generators that it drives until it is closed, so the block watches them all.
+    A dropped generator keeps its inner generators alive until it is closed, so the block must watch all of them.
     """
     while frame is not None and (frame.f_code.co_flags & inspect.CO_GENERATOR or frame.f_globals is vars(contextlib)):
         frame = frame.f_back
@@ -128,7 +134,7 @@ def _async_generators(frame: types.FrameType | None) -> list[object]:
     if hasattr(frames[0], "f_generator"):  # Python 3.14
         return [it.f_generator for it in frames]
     loop = asyncio._get_running_loop()
-    # uvloop shows its set of generators only to the garbage collector.
+    # uvloop exposes its set of async generators only to the garbage collector.
     held = [getattr(loop, "_asyncgens", None), *gc.get_referents(loop)]
     begun = next((it for it in held if isinstance(it, weakref.WeakSet)), ())
     return [it for it in begun if getattr(it, "ag_frame", None) in frames]

@@ -1,6 +1,7 @@
-"""Runs a coroutine in a context of its own, inside the current task.
+"""Runs a coroutine in its own `contextvars` context, inside the current task.
 
-A task for each message would cost more than a short handler. The module imports nothing heavy, so clients use it too.
+The alternative, a task for each message, would cost more than a short handler. The module imports nothing heavy, so
+clients use it too.
 """
 
 from collections.abc import Callable, Coroutine, Generator
@@ -10,14 +11,15 @@ __all__ = ("SteppedCoroutine",)
 
 
 class SteppedCoroutine:
-    """The rest of a coroutine that has begun to wait. Awaiting it runs each further step through `run`.
+    """An awaitable that continues a coroutine which has suspended once, and runs each further step in its context.
 
     Args:
-        run: The method `run` of the coroutine's context.
-        waits_for: What the coroutine's first step has yielded.
+        coroutine: The coroutine, after its first step.
+        run: The method `run` of the coroutine's `contextvars.Context`.
+        waits_for: The value that the first step has yielded, usually a future.
 
     Attributes:
-        closed: Whether the awaiting coroutine is being closed, which is no failure of this coroutine.
+        closed: Whether the awaiting coroutine is being closed. That does not count as a failure of this coroutine.
     """
 
     __slots__ = ("_run", "_waits_for", "closed", "coroutine")

@@ -1,4 +1,4 @@
-"""Read the current span, join a W3C trace, and carry trace and deadline to threads and worker processes.
+"""The tracing API: reads the current span, joins a W3C trace, and propagates the scope to threads and processes.
 
 Each run of a handler or timer is one span, and is the parent of whatever it sends. The text forms are those of W3C
 Trace Context. `fdn.scopes.context` holds the values and their wire format.
@@ -28,7 +28,8 @@ __all__ = (
     "traceparent_of",
 )
 
-# In `tracestate`. Flags of 0 do not say whether a sampler has seen the trace: fdn begins its own traces with 0.
+# The `tracestate` entry of a trace that a sampler has dropped. Flags of 0 cannot express that, because fdn also begins
+# its own traces with 0.
 NOT_SAMPLED: Final = "fdn=drop"
 
 P = ParamSpec("P")
@@ -120,7 +121,7 @@ def carry(function: Callable[P, T]) -> Callable[P, T]:
 def carry_through_executors(loop: asyncio.AbstractEventLoop) -> None:
     """Make `loop.run_in_executor` apply `carry` for the standard thread and process pools. Idempotent.
 
-    A default executor of our own would not cover the pools that a program passes explicitly.
+    Replacing the default executor would not cover the pools that a program passes explicitly.
     """
     submit = loop.run_in_executor
     if getattr(submit, "__module__", "") == __name__:
@@ -131,19 +132,19 @@ def carry_through_executors(loop: asyncio.AbstractEventLoop) -> None:
             return submit(executor, _run_for_future, carry(func), *args)
         return submit(executor, func, *args)
 
-    with contextlib.suppress(AttributeError):  # a loop written in C may take no attributes
+    with contextlib.suppress(AttributeError):  # a loop written in C may not allow new attributes
         loop.run_in_executor = run_in_executor  # type: ignore[method-assign,assignment]
 
 
 def _is_local(executor: object) -> bool:
-    """Other executors may run on another machine, where a deadline's clock means nothing."""
+    """Return whether an executor is known to run on this machine. A deadline's clock is meaningless elsewhere."""
     if executor is None or isinstance(executor, concurrent.futures.ThreadPoolExecutor):
         return True
     return "concurrent.futures.process" in sys.modules and isinstance(executor, concurrent.futures.ProcessPoolExecutor)
 
 
 class _CarriedScope:
-    """A scope on its way to a thread, or to a process by pickle or fork."""
+    """A scope that is passed to a thread, or to another process by pickle or fork."""
 
     def __init__(self, scope: Scope | None) -> None:
         self._scope, self._pid = scope, os.getpid()
@@ -155,6 +156,7 @@ class _CarriedScope:
         return self._scope if self._pid == os.getpid() else self._exported()
 
     def _exported(self) -> Scope | None:
+        """Return the scope in a form that stays valid in another process."""
         if self._scope is None or not self._scope.deadline_at:
             return self._scope
         from fdn.scopes.carried_deadlines import for_another_process
@@ -178,9 +180,10 @@ def _run_for_future(function: Callable[..., T], *arguments: Any) -> T:
 
 
 def _span_of(scope: Scope) -> Span:
-    state = scope.tracestate.removeprefix(NOT_SAMPLED).lstrip(",")  # the flags tell the next service
+    # the flags already carry the decision to the next service
+    state = scope.tracestate.removeprefix(NOT_SAMPLED).lstrip(",")
     return Span(scope.trace_id.hex(), scope.span_id.hex(), scope.parent_id.hex(), scope.flags, state)
 
 
-# The child of a fork finds the mark of the call's deadline in its memory.
+# Create the marker file of the call's deadline before a fork, so that the child inherits its path.
 os.register_at_fork(before=lambda: _CarriedScope(scope_var.get())._exported())

@@ -1,9 +1,9 @@
-"""Every setting of a node: its type, unit, default and range, and what is traded by changing it.
+"""Every setting of a node: its type, unit, default and range, and the trade-off in changing it.
 
-A `Settings` is checked when it is made and never changes afterwards. `fdn.config_file` builds one from flags,
-environment and files; a program makes one itself: `Settings(join=("10.0.0.1:7400",), calls=CallSettings(timeout_s=1))`.
+A `Settings` is validated at its construction, and is immutable. `fdn.config_file` builds one from flags, environment
+and files. A program builds one directly: `Settings(join=("10.0.0.1:7400",), calls=CallSettings(timeout_s=1))`.
 
-Units and bounds are part of the name: `_s` is seconds, `_bytes` is bytes, `_max` is a count that is never passed.
+Units and bounds are part of the name: `_s` is seconds, `_bytes` is bytes, and `_max` is a limit that is never exceeded.
 """
 
 from fdn.settings.checking import check_value

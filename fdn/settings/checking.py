@@ -1,4 +1,4 @@
-"""The check of a section and of each value: type, range, choices, and the grammar of names and addresses."""
+"""Validates the sections and values of the settings: type, range, choices, and the syntax of names and addresses."""
 
 import dataclasses
 import re
@@ -20,10 +20,15 @@ _TAGS_MAX: Final = 32
 
 
 def check_section(section: Any, prefix: str, but: Container[str] = ()) -> None:
-    """Read and check every field of a section, except nested sections and the keys in `but`.
+    """Convert and validate every field of a section in place. Nested sections only have their class checked.
+
+    Args:
+        section: The dataclass instance.
+        prefix: The section's key, for error messages.
+        but: Full keys to skip.
 
     Raises:
-        ConfigError: Names the key, its value and what is expected.
+        ConfigError: A value is invalid. The message names the key, the value and what is expected.
     """
     for field in dataclasses.fields(section):
         key = f"{prefix}.{field.name}" if prefix else field.name
@@ -43,16 +48,16 @@ def check_section(section: Any, prefix: str, but: Container[str] = ()) -> None:
 
 
 def check_value(key: str, field: dataclasses.Field[Any], value: object) -> None:
-    """Check one value against its field: type, range, choices, and the grammar of names and addresses.
+    """Validate one value against its field: type, range, choices, and the syntax of names and addresses.
 
     Raises:
-        ValueError: It does not fit; the text says what is expected.
+        ValueError: The value is invalid. The message says what is expected.
     """
     check_field(key, field, value)
     if key.startswith("federation."):
         check_link_value(field.name, value)
     elif key.startswith("streams.") and isinstance(value, tuple):
-        check_link_value("events", value)  # subjects have one grammar
+        check_link_value("events", value)  # a stream's subjects have the syntax of a federation link's `events`
         if len(value) > 32 or not all(len(pattern) <= 256 and pattern.isprintable() for pattern in value):
             raise ValueError("expected at most 32 subjects of at most 256 printable characters")
     else:
@@ -94,6 +99,7 @@ def _check_grammar(key: str, value: object) -> None:
 
 
 def _tag_fault(tag: str) -> str:
+    """Return how to correct an invalid tag."""
     key, _, value = tag.partition("=")
     if character := unprintable(tag):
         return f"remove {character}"

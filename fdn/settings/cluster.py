@@ -1,4 +1,7 @@
-"""The cluster sections of the settings: `links`, `discovery`, `overlay`, `consensus` and others."""
+"""The cluster sections of the settings: `links`, `discovery`, `overlay`, `consensus` and others.
+
+The comment above each field is its documentation for users.
+"""
 
 import os
 from typing import ClassVar, Final
@@ -88,7 +91,7 @@ class LinkSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiscoverySettings:
-    """`discovery`: looking for the other nodes of the cluster, for as long as this one runs."""
+    """`discovery`: how this node finds the other nodes of the cluster, for as long as it runs."""
 
     KEY: ClassVar[str] = "discovery"
 
@@ -116,7 +119,7 @@ class DiscoverySettings:
 
     @property
     def looks(self) -> bool:
-        """Whether there is anywhere to look."""
+        """Whether any discovery source is configured."""
         return bool(self.sources or self.libcluster_topologies)
 
 
@@ -168,7 +171,7 @@ class OverlaySettings:
 
     @property
     def pairs(self) -> tuple[tuple[str, str], ...]:
-        """`links`, taken apart."""
+        """The `links` setting as pairs of node names."""
         return tuple((one, other) for one, _, other in (link.partition(":") for link in self.links))
 
 
@@ -231,8 +234,9 @@ class ConsensusSettings:
     # `voters_target`.
     witness: bool = False
 
-    # Seconds that `expect` nodes wait for silent addresses in `join` or from discovery before they found without them.
-    # A partition at the first start that lasts longer can give two groups, unless `expect` is above half of all nodes.
+    # Seconds that `expect` nodes wait for silent addresses in `join` or from discovery before they bootstrap without
+    # them. A partition at the first start that lasts longer can give two groups, unless `expect` is above half of all
+    # nodes.
     founding_wait_s: Seconds = duration(30.0, 0.0, 86400.0)
 
     # Seconds that a voter must be dead before a learner replaces it. Lower also replaces voters that are only

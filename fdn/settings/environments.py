@@ -1,6 +1,7 @@
 """The defaults that `environment = "dev"`, `"test"` or `"prod"` supplies for settings that are not set.
 
-It is no setting: it stands below all of them, above their defaults. `fdn config explain KEY` names it where it won.
+`environment` is not a setting itself. Its values override the built-in defaults, and every other source overrides them.
+`fdn config explain KEY` names the environment when it has supplied the value.
 """
 
 from collections.abc import Mapping
@@ -9,19 +10,19 @@ from typing import Final
 __all__ = ("ENVIRONMENTS",)
 
 ENVIRONMENTS: Final[Mapping[str, Mapping[str, object]]] = {
-    # Nodes on this machine find each other in any start order. Other machines do not hear them.
+    # Nodes on this machine find each other in any start order. Their announcements do not reach other machines.
     "dev": {
         "bind": "tcp://127.0.0.1:7400+",
         "discovery.sources": ("gossip://?interface=127.0.0.1",),
     },
-    # Nodes of many tests at once do not meet, and none of them takes long to end.
+    # The nodes of concurrent tests do not find each other, and stop quickly.
     "test": {
         "bind": "tcp://127.0.0.1:0",
         "drain_timeout_s": 1.0,
         "log.level": "warning",
         "stop_timeout_s": 2.0,
     },
-    # Machines start in any order, work is finished before a node goes, and logs are read by programs.
+    # Machines may start in any order, a node finishes its work before it leaves, and programs parse the logs.
     "prod": {
         "drain_timeout_s": 30.0,
         "join_timeout_s": 120.0,

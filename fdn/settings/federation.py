@@ -13,7 +13,7 @@ from fdn.values.addresses import parse_join
 __all__ = ("FederationSettings", "check_link_value", "checked_links")
 
 _CLUSTER: Final = re.compile(r"[a-z0-9._-]{1,64}")
-_LINK: Final = re.compile(r"[a-z0-9_-]{1,32}")  # one part of the names that begin with it
+_LINK: Final = re.compile(r"[a-z0-9_-]{1,32}")  # no dots, because it is the first token of the imported services' names
 _LINKS_MAX: Final = 64
 _PATTERN: Final = re.compile(r"(([^\s.*>]+|\*)\.)*([^\s.*>]+|\*|>)")
 _PATTERNS: Final = ("exports", "imports", "events")
@@ -24,7 +24,7 @@ class FederationSettings:
     """`federation.NAME`: a link to another cluster, which is called NAME here. A node that has one is a gateway.
 
     Raises:
-        ConfigError: A value is not possible.
+        ConfigError: A value is invalid.
     """
 
     KEY: ClassVar[str] = "federation.NAME"
@@ -73,10 +73,10 @@ class FederationSettings:
 
 
 def checked_links(links: object, cluster: str) -> dict[str, FederationSettings]:
-    """The links of a node of this cluster, by what the others are called here.
+    """Validate and return the federation links of a node in `cluster`, by the remote clusters' local names.
 
     Raises:
-        ConfigError: They cannot be.
+        ConfigError: A name or link is invalid, a link points at `cluster` itself, or two links point at one cluster.
     """
     if not isinstance(links, Mapping) or len(links) > _LINKS_MAX:
         raise ConfigError(f"federation: expected at most {_LINKS_MAX} links by name", key="federation")
@@ -101,10 +101,10 @@ def checked_links(links: object, cluster: str) -> dict[str, FederationSettings]:
 
 
 def check_link_value(name: str, value: Any) -> None:
-    """Check the grammar of a setting of this name, whose type is right.
+    """Validate the syntax of the link's setting `name`. The caller has already checked the value's type.
 
     Raises:
-        ValueError: It does not fit; the text says what is expected.
+        ValueError: The value is invalid. The message says what is expected.
     """
     if name == "cluster" and value and not _CLUSTER.fullmatch(value):
         raise ValueError("expected 1 to 64 characters of a-z 0-9 . _ -")

@@ -1,4 +1,4 @@
-"""The ranges and choices of settings fields, and the checks against them."""
+"""Declares the dataclass fields of settings with their ranges and choices, and converts and validates their values."""
 
 import dataclasses
 import math
@@ -34,32 +34,32 @@ else:
 
 
 def within(default: _T, low: _T, high: _T) -> _T:
-    """A number with its range. Typed as the number, because that is what an instance holds."""
+    """Declare a numeric field with its range. The result is typed as the number, which is what an instance holds."""
     value: _T = dataclasses.field(default=default, metadata={"low": low, "high": high})
     return value
 
 
 def duration(default: float, low: float, high: float) -> Seconds:
-    """A duration with its range, in seconds."""
+    """Declare a duration field with its range, in seconds."""
     return cast(Seconds, dataclasses.field(default=default, metadata={"low": low, "high": high, "seconds": True}))
 
 
 def one_of(default: str, *others: str) -> str:
-    """A string that is one of these."""
+    """Declare a string field with its choices. The first choice is the default."""
     value: str = dataclasses.field(default=default, metadata={"choices": (default, *others)})
     return value
 
 
 def is_path(name: str) -> bool:
-    """Whether the setting with this name holds a path."""
+    """Return whether the setting with this name holds a path."""
     return name.endswith(("_dir", "_file", "_topologies"))
 
 
 def read_field(field: dataclasses.Field[Any], value: object) -> object:
-    """The value that was meant, from a file, a variable, a flag or Python. `check_field` judges the result.
+    """Convert a value from a file, a variable, a flag or Python to its field's form. `check_field` validates it.
 
-    The field's name gives the unit: `_bytes` is a size, a final `_s` is a duration. An infinite duration becomes the
-    top of the field's range.
+    The field's name gives the unit: `_bytes` is a size, and a final `_s` is a duration. An infinite duration becomes
+    the top of the field's range.
 
     Raises:
         ValueError: The value is not the duration, size, number or path that the field takes.
@@ -89,10 +89,10 @@ def read_field(field: dataclasses.Field[Any], value: object) -> object:
 
 
 def check_field(key: str, field: dataclasses.Field[Any], value: object) -> None:
-    """Check a value against the type, range and choices of its field.
+    """Validate a value against the type, range and choices of its field.
 
     Raises:
-        ValueError: It does not fit; the text says what is expected.
+        ValueError: The value is invalid. The message says what is expected.
     """
     kind = field.type
     if kind is float:

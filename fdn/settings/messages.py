@@ -1,4 +1,7 @@
-"""The messaging sections of the settings: `data`, `calls`, `events`, `delivery`, `blobs` and `shared`."""
+"""The messaging sections of the settings: `data`, `calls`, `events`, `delivery`, `blobs` and `shared`.
+
+The comment above each field is its documentation for users.
+"""
 
 from typing import ClassVar, Final
 
@@ -128,7 +131,7 @@ class DataSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallSettings:
-    """`calls`: requests that wait for an answer, and the services that answer."""
+    """`calls`: requests that wait for a reply, and the services that handle them."""
 
     KEY: ClassVar[str] = "calls"
 
@@ -228,7 +231,7 @@ class EventSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BlobSettings:
-    """`blobs`: large objects that are held here and fetched in pieces."""
+    """`blobs`: large objects that this node holds, and that other nodes fetch in chunks ("pieces")."""
 
     KEY: ClassVar[str] = "blobs"
 

@@ -1,4 +1,8 @@
-"""All settings of a node together. Checked when it is made; never changed afterwards."""
+"""`Settings`: the top-level settings of a node, and all their sections.
+
+An instance is validated at its construction, and is immutable. The comment above each field is its documentation for
+users.
+"""
 
 import dataclasses
 import re
@@ -47,7 +51,8 @@ TABLES: Final[Mapping[str, type[Policy] | type[FederationSettings] | type[Stream
     "streams": StreamSettings,
 }
 
-# Equals "full-mesh", the published default. It is an object of its own, so `is` tells it from a value that was given.
+# Equals "full-mesh", the published default. It is a separate object, so `is` distinguishes it from an explicit
+# "full-mesh".
 _TOPOLOGY_UNSET = b"full-mesh".decode()
 
 
@@ -111,7 +116,7 @@ class Settings:
 
     # Number of nodes, each with this value, that must meet before consensus starts. More nodes may share the value.
     # Address lists in `join`, names with several addresses and discovery need it. With 0, the node that joins no other
-    # node founds consensus on its first use.
+    # node bootstraps consensus on its first use.
     expect: int = within(0, 0, 64)
 
     # The directory that keeps this node's identity across restarts. Each node needs its own. If empty, every start
@@ -304,7 +309,10 @@ def part_sections() -> dict[str, str]:
 
 
 def setting_fields() -> Iterator[tuple[str, dataclasses.Field[Any]]]:
-    """Every setting by its full key (`data.credit_bytes`), in the order of `Settings`, but for `TABLES`."""
+    """Yield each setting's full key (`data.credit_bytes`) and field, in order.
+
+    The sections in `TABLES` are left out.
+    """
     for field in dataclasses.fields(Settings):
         if field.name in (*TABLES, "parts"):
             continue
@@ -319,7 +327,7 @@ def setting_fields() -> Iterator[tuple[str, dataclasses.Field[Any]]]:
 
 
 def value_of(settings: "Settings", key: str) -> Any:
-    """The value of a setting by its full key; of a name that has no table, what holds without one."""
+    """Return the value of a setting by its full key. A name without its own table gets the option's default."""
     section, _, rest = key.partition(".")
     if section in TABLES:
         name, _, option = rest.rpartition(".")

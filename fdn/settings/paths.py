@@ -1,6 +1,7 @@
-"""Checks the folders and files that a node first uses long after its start. All functions block.
+"""Checks early that the folders and files are usable which a node first needs long after its start.
 
-A settings section takes part with a method `path_faults`. It returns a fault, or an empty string, for each setting.
+A settings section takes part by defining `path_faults`, which returns an error text or an empty string for each
+setting. All functions here block.
 """
 
 import os
@@ -32,9 +33,10 @@ def folder_fault(folder: str | Path) -> str:
 
 
 def exposed_mode(folder: os.stat_result) -> int:
-    """Return a folder's mode, or 0700 for a volume that only its own pod can reach.
+    """Return the permission bits by which a folder's exposure is judged: its mode, or 0700 for a pod's private volume.
 
-    Kubernetes' `fsGroup` leaves the volume to root, and gives it to the pod's group with the setgid bit at each mount.
+    With `fsGroup`, Kubernetes leaves root as the volume's owner. At each mount, it gives the volume to the pod's group,
+    and sets the setgid bit.
     """
     is_of_pod = "KUBERNETES_SERVICE_HOST" in os.environ or folder.st_uid != os.geteuid()
     if is_of_pod and folder.st_mode & stat.S_ISGID and folder.st_gid in (os.getegid(), *os.getgroups()):
@@ -43,7 +45,8 @@ def exposed_mode(folder: os.stat_result) -> int:
 
 
 def _write_fault(existing: Path, wanted: object) -> str:
-    import tempfile  # here, because most nodes check no path
+    """Try to create a file in `existing`. Return an error text that names `wanted`, or an empty string."""
+    import tempfile  # imported lazily, because most nodes check no path
 
     try:
         tempfile.TemporaryFile(dir=existing).close()

@@ -1,9 +1,13 @@
 """A caller's policy for a service: load balancing, retries, hedging, limits and the circuit breaker.
 
-One `Policy` says all of it, for a service (`[services.NAME]` in the settings) or for single calls. The order in which
-its parts act is fixed, whatever the order in which they are written: the limits on what is begun (`rate_max`,
-`calls_max`), once for a call; then, for each try, the breaker, the choice of an instance, and the try's own time; then
-whether there is a further try. A call has one deadline, which holds for all of it.
+A `Policy` applies to a service (`[services.NAME]` in the settings) or to single calls. Its mechanisms act in a fixed
+order:
+
+1. Once for each call: the admission limits `rate_max` and `calls_max`.
+2. For each attempt: the circuit breaker, the choice of an instance, and the attempt's timeout.
+3. After a failed attempt: the decision whether to retry.
+
+The call's single deadline covers all of these steps.
 """
 
 import dataclasses
@@ -23,7 +27,7 @@ class Policy:
     """`services.NAME`: this node's policy for calls to one service. `[services."*"]` covers all other services.
 
     Raises:
-        ConfigError: A value is not possible.
+        ConfigError: A value is invalid.
     """
 
     KEY: ClassVar[str] = "services.NAME"

@@ -51,7 +51,7 @@ class StreamSettings:
 
 
 def checked_stream(name: object, stream: Any) -> StreamSettings:
-    """Return one declaration, given as a `StreamSettings` or as a map of its fields.
+    """Validate and return one stream's declaration, given as a `StreamSettings` or as a map of its fields.
 
     Raises:
         ConfigError: The name or a value is invalid.
@@ -75,7 +75,7 @@ def checked_stream(name: object, stream: Any) -> StreamSettings:
 
 
 def checked_streams(streams: object) -> dict[str, StreamSettings]:
-    """Return a node's declarations by name.
+    """Validate and return a node's stream declarations, by name.
 
     Raises:
         ConfigError: A name or a value is invalid.

@@ -1,3 +1,3 @@
-"""Values as people write them and as users get them back: durations, sizes, times, text, addresses and tables."""
+"""Parsing and formatting of plain values: durations, sizes, times, text, addresses, arrays and tables."""
 
 __all__ = ()

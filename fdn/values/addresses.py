@@ -1,6 +1,7 @@
 """Parses the addresses in settings: where a node listens, what it advertises, and which seeds it joins.
 
-A node has one port per channel, counted from a base port (`fdn.transports.endpoint`). People write the base.
+A node has one port for each channel, at a fixed offset from a base port (`fdn.transports.endpoint`). Settings name only
+the base port.
 """
 
 import dataclasses
@@ -19,11 +20,11 @@ _BASE_PORT_MAX: Final = 65535 - max(channel.port_offset for channel in Channel)
 
 @dataclass(frozen=True, slots=True)
 class Bind:
-    """Where to listen.
+    """A parsed address to listen on.
 
     Attributes:
-        base: The base endpoint; port 0 takes an ephemeral port for each channel.
-        search: Whether a taken port means to try the next group of four.
+        base: The base endpoint. Port 0 takes an ephemeral port for each channel.
+        search: Whether to try the next group of four ports if a port is in use.
     """
 
     base: Endpoint
@@ -35,16 +36,16 @@ class Bind:
         return self.base.port
 
     def endpoints(self, base_port: int | None = None) -> dict[Channel, str]:
-        """The endpoint of each channel, counted from this base port or from another one."""
+        """Return the endpoint of each channel, counted from `base_port`, or by default from `base`."""
         base = self.base if base_port is None else dataclasses.replace(self.base, port=base_port)
         return {channel: str(base.for_channel(channel)) for channel in Channel}
 
 
 def parse_bind(text: str) -> Bind:
-    """Read a `bind` setting: a base endpoint, or `HOST:PORT` for short; a `+` after the port searches for a free group.
+    """Parse a `bind` setting: a base endpoint or `HOST:PORT`. A `+` after the port searches for free ports.
 
     Raises:
-        ValueError: It is not one; the text says what one looks like.
+        ValueError: The text is invalid. The message says what is expected.
     """
     text = full_address(text)
     search = text.startswith("tcp:") and text.endswith("+")
@@ -57,19 +58,19 @@ def parse_bind(text: str) -> Bind:
 
 
 def parse_advertise(text: str) -> str | dict[Channel, str]:
-    """Read an `advertise` setting: a host, which keeps the bound ports, or an endpoint for every channel.
+    """Parse an `advertise` setting: a host, which keeps the bound ports, or an endpoint for every channel.
 
     Returns:
-        The host (IPv6 in brackets, ready for an endpoint), or the map.
+        The host, with an IPv6 address in brackets, or the endpoints by channel.
 
     Raises:
-        ValueError: It is neither; the text says what is wrong.
+        ValueError: The text has neither form. The message says what is wrong.
     """
     if "=" not in text:
         host = f"[{text}]" if text.count(":") > 1 and not text.startswith("[") else text
         try:
-            # Appending a port makes an endpoint of a host. A value that already has a port then has two, and gets the
-            # error.
+            # Validate the host as an endpoint with a dummy port. A value that already has a port then has two, and is
+            # refused.
             _dialable(f"tcp://{host}:1")
         except ValueError:
             raise ValueError(
@@ -90,19 +91,19 @@ def parse_advertise(text: str) -> str | dict[Channel, str]:
 
 
 def parse_join(text: str) -> str:
-    """Read one address of a `join` setting: an endpoint, or `HOST:PORT` for short; in full.
+    """Parse one address of a `join` setting, an endpoint or `HOST:PORT`, and return the full endpoint.
 
     Raises:
-        ValueError: It cannot be dialled; the text says what is expected.
+        ValueError: The address cannot be dialled. The message says what is expected.
     """
     return _dialable(full_address(text))
 
 
 def parse_listen(text: str) -> Bind:
-    """`http` and `dns`: HOST:PORT, one port; 0 takes any, and a `+` behind it the next free one.
+    """Parse the `HOST:PORT` of an `http` or `dns` setting. Port 0 takes any port, and a final `+` the next free one.
 
     Raises:
-        ValueError: It is none; the text says what is expected.
+        ValueError: The text is invalid. The message says what is expected.
     """
     if "://" in text:
         raise ValueError("expected HOST:PORT (IPv6 in brackets), without a scheme")

@@ -1,4 +1,7 @@
-"""Reads the annotations of user code alike on every Python: `type` aliases are resolved, and late names may wait."""
+"""Reads the annotations of user code in the same way on every supported Python version.
+
+`type` aliases are resolved. A name that is not defined yet can be left for a later check.
+"""
 
 import contextlib
 import functools
@@ -16,9 +19,9 @@ __all__ = ("annotate", "hints_of", "is_function", "resolved", "signature", "unle
 
 
 def hints_of(target: Any, *, include_extras: bool = True, needs_return: bool = False) -> dict[str, Any]:
-    """Return `typing.get_type_hints`, with the value of each alias in its place.
+    """Return `typing.get_type_hints` of `target`, with each `type` alias replaced by its value.
 
-    A name that the module imports under `if TYPE_CHECKING:` is imported here.
+    A name that the target's module imports under `if TYPE_CHECKING:` is imported here.
 
     Args:
         needs_return: Whether an undefined name in a function's return annotation raises. Otherwise it is left out.
@@ -39,6 +42,10 @@ def hints_of(target: Any, *, include_extras: bool = True, needs_return: bool = F
 
 
 def _hints_of(target: Any, names: dict[str, Any] | None, include_extras: bool, needs_return: bool) -> dict[str, Any]:
+    """Evaluate the annotations.
+
+    If a function's fail, try again without its return annotation, unless `needs_return`.
+    """
     try:
         return typing.get_type_hints(target, localns=names, include_extras=include_extras)
     except NameError:
@@ -79,10 +86,10 @@ def signature(function: Callable[..., Any]) -> inspect.Signature:
 
 @contextlib.contextmanager
 def unless_undefined() -> Iterator[None]:
-    """End a decorator's check at an annotation with an undefined name. The node's start checks again."""
+    """Skip the rest of a decorator's check if an annotation has an undefined name. The node's start checks again."""
     try:
         yield
-    except (NameError, AttributeError):  # the second: a name in a module that is still being imported
+    except (NameError, AttributeError):  # AttributeError: a name in a module that is still being imported
         pass
     except ConfigError as error:
         if not isinstance(error.__cause__, NameError):
@@ -90,7 +97,7 @@ def unless_undefined() -> Iterator[None]:
 
 
 def resolved(kind: Any, bound: Mapping[Any, Any]) -> Any:
-    """Return a type with the value of each alias, and of each type variable in `bound`, in its place."""
+    """Return `kind` with each alias, and each type variable in `bound`, replaced by its value."""
     return _unaliased(kind, bound, (), True)
 
 
@@ -99,7 +106,11 @@ def _resolved(hints: Mapping[str, Any], include_extras: bool) -> dict[str, Any]:
 
 
 def _unaliased(kind: Any, bound: Mapping[Any, Any], around: tuple[Any, ...], include_extras: bool) -> Any:
-    """Resolve one type. `bound` has the arguments of a generic alias. An alias inside itself stands for `Any`."""
+    """Replace the aliases and type variables in one type.
+
+    `bound` maps the parameters of a generic alias to their arguments. `around` holds the aliases that are being
+    expanded, so that a recursive reference becomes `Any`.
+    """
     if isinstance(kind, typing.TypeVar):
         return bound.get(kind, kind)
     origin = typing.get_origin(kind)

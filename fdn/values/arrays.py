@@ -1,6 +1,6 @@
-"""Converts numpy arrays to and from their wire form: type, shape and octets (`docs/spec/0001-wire.md`, section 4.10).
+"""Converts numpy arrays to and from their wire form: dtype, shape and bytes (`docs/spec/0001-wire.md`, section 4.10).
 
-numpy is imported when the first array is sent or taken, and never by a process that does neither.
+numpy is imported only when the first array is sent or received.
 """
 
 import math
@@ -19,32 +19,35 @@ _DIMENSIONS_MAX: Final = 32
 
 
 def is_array(value: object) -> bool:
-    """Whether `value` is an array that can be sent. Subclasses that mean more (masked arrays) are not."""
+    """Return whether `value` is an array that can be sent.
+
+    A subclass with extra state, such as a masked array, is not.
+    """
     numpy = sys.modules.get("numpy")
     return numpy is not None and type(value) in (numpy.ndarray, numpy.memmap, numpy.recarray)
 
 
 def is_array_type(kind: object) -> bool:
-    """Whether a class is that of arrays."""
+    """Return whether `kind` is one of numpy's array classes `ndarray` and `recarray`."""
     numpy = sys.modules.get("numpy")
     return numpy is not None and (kind is numpy.ndarray or kind is numpy.recarray)
 
 
 def plain_scalar(value: object) -> Any:
-    """The Python number that a numpy scalar is; None if it is none."""
+    """Return the Python value of a numpy number or boolean, or None for any other value."""
     numpy = sys.modules.get("numpy")
     return value.item() if numpy is not None and isinstance(value, numpy.number | numpy.bool_) else None
 
 
 def describe(array: "numpy.ndarray[Any, Any]") -> tuple[str, tuple[int, ...], str, memoryview]:
-    """Take an array apart.
+    """Split an array into the components of its wire form.
 
     Returns:
-        Its dtype (`<f8`), its shape, the order of its elements (`C` or `F`) and its octets: a view where the array is
-        contiguous, else a constant copy.
+        The dtype (such as `<f8`), the shape, the memory order (`C` or `F`) and the bytes. The bytes are a view of a
+        contiguous array, or else a read-only copy.
 
     Raises:
-        TypeError: Its dtype cannot be sent.
+        TypeError: The dtype cannot be sent.
     """
     import numpy
 
@@ -59,7 +62,7 @@ def describe(array: "numpy.ndarray[Any, Any]") -> tuple[str, tuple[int, ...], st
 
 
 def own_octets(octets: memoryview, dtype: Any) -> bytes | bytearray:
-    """Copy the octets of an array, with zeros between the fields of a structure, so that equal arrays encode alike."""
+    """Copy the bytes of an array, and zero the padding of a structured dtype, so that equal arrays encode alike."""
     if not is_structure(dtype):
         return bytes(octets)
     copy = bytearray(octets)
@@ -68,16 +71,19 @@ def own_octets(octets: memoryview, dtype: Any) -> bytes | bytearray:
 
 
 def _clear_gaps(octets: Any, dtype: Any) -> None:
-    """Numpy copies only the fields of a structure, and leaves former contents of the memory between them."""
+    """Zero the padding between the fields of a structured dtype.
+
+    numpy copies only the fields, and leaves the memory's former contents in the padding.
+    """
     if is_structure(dtype) and len(octets) and not (mask := used_octets(dtype)).all():
         octets.reshape(-1, dtype.itemsize)[...] &= mask
 
 
 def rebuild(dtype: object, shape: object, order: object, data: bytes | memoryview) -> "numpy.ndarray[Any, Any]":
-    """An array over `data`, which is not copied. It cannot be written to.
+    """Return a read-only array over `data`, without copying it.
 
     Raises:
-        ValueError: This does not describe an array of that size, or not one that may be received.
+        ValueError: The dtype, shape or order is not allowed, or does not match the size of `data`.
     """
     if order not in ("C", "F"):
         raise ValueError(f"an array of order {order!r:.40}")

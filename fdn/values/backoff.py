@@ -1,6 +1,7 @@
-"""Exponential backoff: the one formula for a pause that grows with each failure.
+"""Exponential backoff: the shared formula for a delay that grows with each failure.
 
-It reads no clock and draws no random number. A caller that wants jitter passes its own draw, so a seed replays.
+It reads no clock and draws no random number. A caller that wants jitter passes its own random number, so that a seeded
+simulation is reproducible.
 """
 
 from typing import Final, NamedTuple
@@ -11,10 +12,10 @@ _DOUBLINGS_MAX: Final = 64  # a higher power could overflow a float
 
 
 class Backoff(NamedTuple):
-    """A pause that doubles from `first_s` up to `max_s`.
+    """A delay that doubles from `first_s` up to `max_s`.
 
     Attributes:
-        jitter: The share of each pause that is random. It keeps senders that failed together from returning together.
+        jitter: The share of each delay that is random. It keeps senders that failed together from retrying together.
     """
 
     first_s: float
@@ -22,14 +23,14 @@ class Backoff(NamedTuple):
     jitter: float = 0.0
 
     def pause_s(self, failures: int, draw: float = 1.0) -> float:
-        """Return the pause after the given number of consecutive failures, counted from 1.
+        """Return the delay after the given number of consecutive failures, counted from 1.
 
         Args:
-            draw: A random number from 0 to 1, for the jitter. 1 gives the longest pause.
+            draw: A random number from 0 to 1, for the jitter. 1 gives the longest delay.
         """
         longest_s: float = min(self.max_s, self.first_s * 2.0 ** min(failures - 1, _DOUBLINGS_MAX))
         return longest_s * (1 - self.jitter + self.jitter * draw)
 
     def after(self, pause_s: float) -> float:
-        """Return the pause that follows `pause_s`, without jitter. The first pause follows 0."""
+        """Return the delay that follows the delay `pause_s`, without jitter. Pass 0 to get the first delay."""
         return min(self.max_s, max(self.first_s, 2 * pause_s))

@@ -1,6 +1,7 @@
 """Imports a name that a module imports only under `if TYPE_CHECKING:`, because a handler's annotation needs it.
 
-Such an import often avoids a circle. So it waits until its module is complete, and it changes no name of that module.
+Such an import often avoids an import cycle. It is therefore run only after its module has finished loading, and it
+changes no global of that module.
 """
 
 import ast

@@ -1,6 +1,10 @@
-"""Converts the element type of a numpy array to and from its wire form (`docs/spec/0001-wire.md`, section 4.10).
+"""Converts the dtype of a numpy array to and from its wire form (`docs/spec/0001-wire.md`, section 4.10).
 
-No form describes objects, whose octets would be pointers. numpy parses only the type strings that are listed here.
+A numeric dtype travels as numpy's type string, such as `<f8`. An *extended* dtype is fixed-width text or a structure.
+It travels as a prefix, followed by a type string or by JSON.
+
+Object dtypes have no wire form, because their bytes are pointers. A peer's type string reaches numpy's parser only if
+it matches a pattern in this module.
 """
 
 import math
@@ -9,10 +13,10 @@ from typing import Any, Final
 
 __all__ = ("FEATURE", "find_extended", "is_extended", "is_structure", "read_dtype", "used_octets", "write_dtype")
 
-FEATURE: Final = "dtypes"  # in a client's HELLO: it takes arrays of text and of structures
-# Precedes text and structures. An older receiver's error quotes the dtype, and so tells its own remedy.
+FEATURE: Final = "dtypes"  # the feature in a client's HELLO that says that it accepts extended dtypes
+# The prefix of an extended dtype. An older receiver quotes the dtype in its error, which thus names the remedy.
 _EXTENDED: Final = "needs fdn 0.5: "
-_HEAD_BYTES: Final = 32  # of an array's extension, within which its dtype begins
+_HEAD_BYTES: Final = 32  # the dtype begins within this many bytes of an array's MessagePack extension
 _NUMBER: Final = re.compile(
     r"[|<>](?:b1|[iu][1248]|f[248]|c8|c16|[mM]8(?:\[(?:Y|M|W|D|h|m|s|ms|us|ns|ps|fs|as)\])?)", re.ASCII
 )
@@ -22,16 +26,17 @@ _LENGTH_MAX: Final = 1024 * 1024  # of a wire form, in characters
 _DEPTH_MAX: Final = 16
 _DIMENSIONS_MAX: Final = 32
 
-find_extended: Final = re.compile(_EXTENDED.encode()).search  # in any MessagePack; also true for some text and bytes
+# searches any MessagePack; text and bytes can cause false positives
+find_extended: Final = re.compile(_EXTENDED.encode()).search
 
 
 def is_extended(data: bytes | memoryview) -> bool:
-    """Return whether the data of an array's extension describes text or structures."""
+    """Return whether the data of an array's MessagePack extension has an extended dtype."""
     return find_extended(data, 0, _HEAD_BYTES) is not None
 
 
 def is_structure(dtype: Any) -> bool:
-    """Return whether an element consists of fields. A number with named parts is a number."""
+    """Return whether a dtype is structured. A numeric dtype with named parts counts as a number."""
     return dtype.names is not None and dtype.kind == "V"
 
 
@@ -44,7 +49,7 @@ def write_dtype(dtype: Any, *, is_record_array: bool = False) -> str:
     plain: str = dtype.str
     if _NUMBER.fullmatch(plain):
         return plain
-    import json  # here, because the thin client starts without it
+    import json  # imported lazily, to keep the start of a client fast
 
     try:
         form = _form_of(dtype, _DEPTH_MAX)
@@ -65,7 +70,7 @@ def read_dtype(text: object) -> tuple[Any, bool]:
     """Return the numpy dtype of a wire form, and whether its array is a record array.
 
     Raises:
-        ValueError: It is no wire form.
+        ValueError: `text` is not a valid wire form.
     """
     import numpy
 
@@ -86,7 +91,7 @@ def read_dtype(text: object) -> tuple[Any, bool]:
 
 
 def used_octets(dtype: Any) -> Any:
-    """Return an array with 255 for each octet of an element that belongs to a field, and 0 for each other octet."""
+    """Return a byte mask for one element: 255 for each byte that belongs to a field, and 0 for padding."""
     import numpy
 
     if not is_structure(dtype.base):
@@ -101,6 +106,7 @@ def used_octets(dtype: Any) -> Any:
 
 
 def _form_of(dtype: Any, depth: int) -> Any:
+    """Describe a dtype as a type string, or a structure as a dict for JSON. `depth` is the nesting still allowed."""
     if not is_structure(dtype):
         # A dtype of another package may pose as raw bytes.
         if not (_NUMBER.fullmatch(dtype.str) or _TEXT.fullmatch(dtype.str)) or dtype != dtype.str:
@@ -123,6 +129,7 @@ def _form_of(dtype: Any, depth: int) -> Any:
 
 
 def _dtype_of(form: Any, depth: int) -> Any:
+    """Build the dtype that `_form_of` has described, and validate it. `depth` is the nesting still allowed."""
     import numpy
 
     match form:

@@ -19,7 +19,7 @@ TTL_S_MAX: Final = 86_400.0  # the longest session that consensus grants
 
 
 def read_seconds(value: Any) -> float:
-    """The seconds of a duration in any form. The result may be negative or infinite.
+    """Return the seconds of a duration in any form. The result may be negative or infinite.
 
     Raises:
         ValueError: `value` is not a duration.
@@ -38,10 +38,10 @@ def read_seconds(value: Any) -> float:
 
 
 def refuse_months(name: str, value: Duration | None) -> None:
-    """Check an argument for a period that may last months.
+    """Refuse an ambiguous duration for a period that may last months: "6M" could mean minutes or months.
 
     Raises:
-        BadRequest: `value` is text such as "6M", or is no duration.
+        BadRequest: `value` is text such as "6M", or is text that is not a duration.
     """
     if isinstance(value, str):
         from fdn.values.units import parse_long_duration
@@ -66,10 +66,10 @@ def to_seconds(
     longest: float | None = NO_LIMIT_S,
     required: bool = False,
 ) -> float | None:
-    """The seconds of an argument. The caller checks the lower bound.
+    """Convert a duration argument to seconds. The caller checks the lower bound.
 
     Args:
-        name: The parameter's name, for the message.
+        name: The parameter's name, for the error message.
         value: The argument.
         error: The exception to raise when `value` is not a duration.
         longest: The result for `math.inf`, and for anything from `NO_LIMIT_S` upwards. None keeps such values.

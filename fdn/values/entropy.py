@@ -1,6 +1,7 @@
-"""The random bytes and the time that fdn puts into its ids. A loop with virtual time replaces both, so a seed replays.
+"""The sources of the random bytes and timestamps in fdn's ids.
 
-Keys, tokens and nonces must be secret. They use `os.urandom` or `secrets`, and never this module.
+A simulation in virtual time replaces both sources, so that its seed reproduces the ids. Keys, tokens and nonces must be
+secret: they use `os.urandom` or `secrets`, and never this module.
 """
 
 import os
@@ -29,9 +30,12 @@ def wall_ms() -> int:
 
 
 def use_sources(sources: _Sources | None = None) -> None:
-    """Take random bytes and the seconds since 1970 from two functions. None takes them from the system."""
+    """Replace the sources by two functions: one for random bytes, one for seconds since 1970.
+
+    None restores the system's.
+    """
     global _sources
     _sources = sources
 
 
-os.register_at_fork(after_in_child=use_sources)  # parent and child must not make the same ids
+os.register_at_fork(after_in_child=use_sources)  # parent and child must not generate the same ids

@@ -1,4 +1,4 @@
-"""JSON numbers that keep their digits until the type of their place is known."""
+"""JSON numbers that keep their original digits until the target type is known."""
 
 import math
 

@@ -1,7 +1,8 @@
-"""The one grammar of `since` and `until`: a time ago, a date, a time of day, seconds since 1970, or a journal entry.
+"""Parses the points in time that users pass, such as `since` and `until`.
 
-It reads every time that fdn prints. `read_start` reads the same dates as times ahead. A date without a time zone is
-local. Pure.
+A *moment* is a time ago, a date, a time of day, seconds since 1970, or the id of a journal entry. The parser accepts
+every time format that fdn prints. `read_start` accepts the same dates, but resolves incomplete ones into the future. A
+date without a time zone is local time. The module does no I/O, and reads no clock.
 """
 
 import calendar
@@ -29,7 +30,7 @@ _START_HINT: Final = (
 )
 _START_MAX: Final = 1e10
 _DAYS_AHEAD: Final = {"yesterday": -1, "today": 0, "tomorrow": 1}
-_EPOCH_MIN: Final = 1e9  # as a duration, this would be 31 years
+_EPOCH_MIN: Final = 1e9  # from here on, a number is seconds since 1970; as a duration, it would be 31 years
 _EPOCH_MAX: Final = 1e12
 _YEAR_S: Final = 365 * 86_400.0
 _JOURNAL_ID: Final = re.compile(r"journal:(.+)|([0-9a-f]{16}-.+)")
@@ -46,15 +47,16 @@ _TIME: Final = re.compile(
 
 
 def read_moment(name: str, value: Any, now: float) -> float | str:
-    """Return seconds since 1970, or the id of a journal entry.
+    """Parse a moment, and return its seconds since 1970, or the id of a journal entry.
 
     Args:
-        name: The parameter or option, for the message. `until` and `--until` end a period; any other name begins one.
+        name: The parameter or option, for the error message. `until` and `--until` end a period; any other name begins
+            one.
         value: The argument. 0 sets no limit: a period begins at the oldest record, or ends now.
         now: The wall time.
 
     Raises:
-        BadRequest: `value` names no moment, or has two readings.
+        BadRequest: `value` is not a moment, or is ambiguous.
     """
     is_end = name.endswith("until")
     try:
@@ -71,10 +73,12 @@ def read_moment(name: str, value: Any, now: float) -> float | str:
 
 
 def read_start(name: str, value: Any, now: float) -> float:
-    """Return the seconds since 1970 of a start. A time without a date, or a date without a year, means the next one.
+    """Parse a start time, and return its seconds since 1970.
+
+    A time without a date, or a date without a year, means its next occurrence. A duration is refused.
 
     Raises:
-        BadRequest: `value` names no point in time.
+        BadRequest: `value` is not a point in time.
     """
     text = " ".join(unquote(value).lower().split()) if isinstance(value, str) else ""
     try:
@@ -93,7 +97,9 @@ def read_start(name: str, value: Any, now: float) -> float:
 
 
 def search_journal(name: str, entry_id: str) -> Generator[dict[str, Any], Mapping[str, Any], float]:
-    """Yield `fdn.journal.read` requests, take their answers, and return the time of an entry.
+    """Find the time of a journal entry, without doing I/O.
+
+    The generator yields the payloads of `fdn.journal.read` requests, and the caller sends the replies in.
 
     Raises:
         NotFound: No member has the entry.
@@ -145,6 +151,7 @@ def _read_text(text: str, now: float, is_end: bool) -> float | str:
 
 
 def _read_number(seconds: float, now: float, is_end: bool) -> float:
+    """Interpret a number as seconds ago if it is small, and as seconds since 1970 otherwise."""
     if seconds == 0 and not is_end:
         return 0.0
     if seconds < _EPOCH_MIN:
@@ -163,7 +170,7 @@ def _read_compact_date(digits: str) -> float | None:
 
 
 def _refuse_partial_date(digits: str, now: float) -> None:
-    """Refuse a number that is as likely a year, a month, a mistyped date or a date with an hour."""
+    """Raise `AmbiguousValue` if a number could be a year, a month, a mistyped date, or a date with an hour."""
     number = int(digits)
     if re.fullmatch(r"20[1-9]\d(0[1-9]|1[0-2])?", digits) and number % 100:
         date = f"{digits[:4]}-{digits[4:] or '01'}-01"
@@ -178,6 +185,7 @@ def _refuse_partial_date(digits: str, now: float) -> None:
 
 
 def _read_date_and_time(text: str, now: float, *, is_end: bool = False, is_ahead: bool = False) -> float | None:
+    """Return the seconds since 1970 of a date, a time of day, or both. Return None if `text` has another form."""
     date = _DATE.match(text)
     if date is None and not re.match(r"\d\d?(:\d\d| ?[ap]m)", text):
         return None
@@ -203,11 +211,12 @@ def _read_date_and_time(text: str, now: float, *, is_end: bool = False, is_ahead
         local += datetime.timedelta(days=1)
     at = local.timestamp()
     fraction = time["fraction"] or "0"
-    # fdn cuts a printed time to milliseconds. A period that ends at such a time includes the printed record.
+    # fdn truncates printed times to milliseconds. A period that ends at such a time must include the printed record.
     return at + float(f"0.{fraction}{'999' * (is_end and len(fraction) == 3)}")
 
 
 def _day(date: re.Match[str] | None, today: datetime.date, is_ahead: bool) -> datetime.date:
+    """Return the day of a matched date. A missing year is its next occurrence if `is_ahead`, or else its latest."""
     if date is None or date["word"]:
         return today + datetime.timedelta(days=_DAYS_AHEAD[date["word"]] if date else 0)
     if date["year"]:

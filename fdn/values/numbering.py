@@ -1,7 +1,7 @@
-"""Numbers for the requests of one process.
+"""Request ids and sequence numbers that do not repeat when a node restarts.
 
-A node's id outlives its process, and so do the answers that are on their way to that id. A count that starts at 1
-would give those answers to the next process.
+A node keeps its id across restarts, so replies to its previous process may still be in flight. If each process counted
+from 1, the new process would mistake those replies for its own.
 """
 
 import itertools
@@ -12,13 +12,17 @@ __all__ = ("number_at", "process_numbers")
 
 
 def process_numbers(rng: random.Random) -> Iterator[int]:
-    """Return rising positive numbers that no other process of this node uses. Any thread may take the next one."""
-    return itertools.count((rng.getrandbits(64) >> 2) + 1)  # 62 bits: the count stays a machine word
+    """Return a counter of positive request ids. Its random start keeps it apart from the node's other processes.
+
+    Any thread may take the next id.
+    """
+    return itertools.count((rng.getrandbits(64) >> 2) + 1)  # 62 bits, so that the ids fit a machine word
 
 
 def number_at(started_at: float) -> int:
-    """Return the first number of a count that must rise above the counts of the node's earlier processes.
+    """Return the first number of a sequence that must exceed the numbers of the node's earlier processes.
 
-    A receiver orders such numbers after the boot generation, which an older copy of a data directory repeats.
+    The number is the start time in microseconds. A receiver compares the boot generation first, but a node that starts
+    from an older copy of its data directory repeats a generation.
     """
     return round(started_at * 1e6)

@@ -1,6 +1,7 @@
 """Makes PyYAML write fdn's subclasses of `int`, `dict`, `list` and `tuple` as their plain values.
 
-PyYAML chooses a representer by the exact class. fdn does not import PyYAML, and registers when a program does.
+PyYAML chooses a representer by the exact class, so each subclass needs its own. fdn does not import PyYAML: it
+registers the representers when the program imports it.
 """
 
 import sys
@@ -19,7 +20,10 @@ def dump_as_plain(plain_types: Mapping[type, type]) -> None:
 
 
 class _ImportWatch:
-    """A finder that finds nothing. `yaml/__init__.py` imports `yaml.cyaml` after its representers."""
+    """An import hook that finds no module, and only notices the import of PyYAML.
+
+    It waits for `yaml.cyaml`, which `yaml/__init__.py` imports after its representers.
+    """
 
     def __init__(self, plain_types: Mapping[type, type]) -> None:
         self._plain_types = plain_types
@@ -30,10 +34,11 @@ class _ImportWatch:
 
 
 def _register(representer: Any, plain_types: Mapping[type, type]) -> None:
+    """Add a representer for each class in `plain_types` to `representer` and to all its subclasses."""
     def represent(dumper: Any, value: object) -> Any:
         return dumper.represent_data(plain_types[type(value)](value))
 
     for kind in plain_types if "yaml_representers" in vars(representer) else ():
         representer.yaml_representers.setdefault(kind, represent)
-    for subclass in representer.__subclasses__():  # some have a copy of the table
+    for subclass in representer.__subclasses__():  # a subclass may have its own copy of the table
         _register(subclass, plain_types)

@@ -1,4 +1,4 @@
-"""The checks of stored names and values, which nodes and clients apply alike."""
+"""Validates the names and values that are stored in the cluster. Nodes and clients share these checks."""
 
 from typing import Any, Final
 
@@ -6,7 +6,7 @@ from fdn.errors import BadRequest
 
 __all__ = ("EXPIRIES", "bytes_of", "valid_text")
 
-EXPIRIES: Final = "fdn.ttl/"  # followed by a key: the row that says when this key expires
+EXPIRIES: Final = "fdn.ttl/"  # followed by a key: the metadata record that holds this key's expiry time
 
 
 def valid_text(what: str, text: object) -> str:
@@ -29,10 +29,11 @@ def bytes_of(value: Any, hint: str = "expected bytes, or a string") -> bytes:
     try:
         if isinstance(value, str):
             return value.encode()
-        if hasattr(value, "__bytes__") or memoryview(value).ndim:  # a number of numpy is a buffer without dimensions
+        # a numpy scalar is a buffer without dimensions, and is refused
+        if hasattr(value, "__bytes__") or memoryview(value).ndim:
             return bytes(value)
     except UnicodeEncodeError as error:
         raise BadRequest(f"{value!r:.80} cannot be encoded", hint="use UTF-8 text, or pass bytes") from error
     except (TypeError, ValueError):
-        pass  # it is no buffer
+        pass  # the value is not a buffer
     raise BadRequest(f"a value of type {type(value).__name__}", hint=hint)

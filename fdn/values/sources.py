@@ -1,16 +1,16 @@
-"""Parses the discovery sources in `discovery.sources`.
+"""Parses the URLs of the discovery sources in the setting `discovery.sources`.
 
-| | finds |
+| Source | Nodes that it finds |
 |---|---|
 | `tcp://HOST:PORT` | the node at that address, if there is one |
-| `file:///PATH` | the addresses in a file, one a line |
-| `dns://NAME:PORT` | every address of a name (A and AAAA) |
-| `srv://NAME` | the hosts and ports that SRV records name |
-| `k8s://NAMESPACE?selector=LABELS` | the pods behind a Kubernetes service, or those with certain labels |
+| `file:///PATH` | the addresses in a file, one on each line |
+| `dns://NAME:PORT` | every address of a name (A and AAAA records) |
+| `srv://NAME` | the hosts and ports in SRV records |
+| `k8s://NAMESPACE?selector=LABELS` | the pods behind a Kubernetes service, or the pods with certain labels |
 | `consul://HOST:PORT/SERVICE` | the instances of a service in Consul |
-| a Consul source with `?of=sessions` | the nodes that have registered there, under that name, as in etcd |
-| `etcd://HOST:PORT/PREFIX` | the nodes that have registered in etcd, as each with this source does |
-| `gossip://ADDRESS:PORT` | the nodes of one network that announce themselves, by multicast or broadcast |
+| a Consul source with `?of=sessions` | the nodes that have registered themselves in Consul under that name |
+| `etcd://HOST:PORT/PREFIX` | the nodes that have registered in etcd; each node with this source registers itself |
+| `gossip://ADDRESS:PORT` | the nodes of one network that announce themselves by multicast or broadcast |
 """
 
 import dataclasses
@@ -29,11 +29,11 @@ from fdn.values.text_files import user_path
 
 __all__ = ("DEFAULT_PORT", "KINDS", "Source", "parse_source")
 
-DEFAULT_PORT: Final = 7400  # the base port of a node, where an address names none
+DEFAULT_PORT: Final = 7400  # a node's base port, for an address without a port
 _PATH_OPTIONS: Final = ("account", "ca", "key_file", "token_file")
 _PORT_MAX: Final = 65532
 _SERVICE: Final = re.compile(r"[A-Za-z0-9_.-]{1,128}")
-# What an address may leave out. The group is one within an organisation, RFC 2365.
+# The default host and port of each scheme. The multicast group has organisation-local scope (RFC 2365).
 _DEFAULTS: Final = {"gossip": ("239.192.74.0", 7399), "consul": ("", 8500), "etcd": ("", 2379)}
 _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]*")
 _NAME_CHARACTERS_MAX: Final = 253
@@ -41,15 +41,15 @@ _NAME_CHARACTERS_MAX: Final = 253
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """One source, taken apart.
+    """One parsed discovery source.
 
     Attributes:
-        text: As it was written.
-        kind: One of `KINDS`.
-        host: What stands behind `://`; for `static` the whole address.
-        port: Behind that; 0 if there is none.
-        path: What follows, without its first slash; of a file, the whole path.
-        options: What stands behind the question mark.
+        text: The source as it was written.
+        kind: One of `KINDS`, or "static" for the address of one node.
+        host: The host of the URL; for "static", the whole address.
+        port: The port of the URL, or the scheme's default; 0 without either.
+        path: The path of the URL without its first slash; for a file, the whole path.
+        options: The query parameters of the URL.
     """
 
     text: str
@@ -64,20 +64,20 @@ class Source:
 
     @property
     def stays_here(self) -> bool:
-        """Of gossip, whether only this machine takes part in it."""
+        """Whether a gossip source is confined to this machine's loopback interface."""
         return ipaddress.ip_address(self.options.get("interface", self.host)).is_loopback
 
     @property
     def believes_anybody(self) -> bool:
-        """Return whether any program that reaches this machine's ports can announce nodes to this source."""
+        """Whether any program that reaches this machine's ports can announce nodes to this source."""
         return self.kind == "gossip" and not self.options.get("key_file") and not self.stays_here
 
 
 def parse_source(text: str) -> Source:
-    """Read one address of `discovery.sources`.
+    """Parse one entry of `discovery.sources`.
 
     Raises:
-        ValueError: It is none; the text says what is expected.
+        ValueError: The entry is invalid. The message says what is expected.
     """
     text = unquote(text)
     scheme, separator, _ = text.lower().partition("://")
@@ -115,7 +115,13 @@ def parse_source(text: str) -> Source:
 
 @dataclass(frozen=True, slots=True)
 class _Form:
-    """What a kind of source looks like."""
+    """The syntax of one kind of source.
+
+    Attributes:
+        example: The expected form, for error messages.
+        fits: Returns whether a parsed source is valid as a whole.
+        options: The allowed query parameters, each with the check of its value.
+    """
 
     example: str
     fits: Callable[[Source], bool]
@@ -127,7 +133,7 @@ def _is_name(text: str) -> bool:
 
 
 def _is_address(text: str) -> bool:
-    """ADDRESS:PORT, where the address is no name: names take a resolver."""
+    """Return whether `text` is ADDRESS:PORT with an IP address. A host name would itself need a resolver."""
     try:
         endpoint = Endpoint.parse(f"tcp://{text}")
     except EndpointInvalid:

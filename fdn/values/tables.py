@@ -1,6 +1,7 @@
-"""Results that a notebook shows as a table, and maps whose keys are also attributes.
+"""Result containers that a notebook displays as a table, and a dict whose keys are also attributes.
 
-Each class is a plain tuple, list or dict in every other respect. A row's class names its columns in `_columns`.
+In every other respect, each class is a plain tuple, list or dict. A row is a dict, or an object whose class lists its
+columns in `_columns`.
 """
 
 from collections.abc import Sequence
@@ -18,7 +19,7 @@ class AttributeDict(dict[str, Any]):
 
     __slots__ = ()
 
-    if not TYPE_CHECKING:  # a subclass annotates its fields, and a type checker finds a misspelt one
+    if not TYPE_CHECKING:  # hidden from type checkers, so that they report a misspelt field of a subclass
 
         def __getattr__(self, name):
             try:
@@ -28,7 +29,7 @@ class AttributeDict(dict[str, Any]):
 
 
 class _Table:
-    """IPython's display methods."""
+    """A mixin with IPython's display methods for a sequence of rows."""
 
     __slots__ = ()
 
@@ -61,6 +62,7 @@ class TableList(_Table, list[T]):
 
 
 def _cells(rows: Sequence[Any]) -> list[list[str]]:
+    """Return the header and the first rows of a table, as text."""
     columns = list(rows[0] if isinstance(rows[0], dict) else rows[0]._columns)
     cells = [columns, *([_cell(getattr(row, name, None)) for name in columns] for row in rows[:_ROWS_MAX])]
     if len(rows) > _ROWS_MAX:

@@ -1,6 +1,7 @@
-"""The one way of reading text that people write: encodings, line ends, surrounding blanks and quotes.
+"""The shared rules for reading text that people write: encodings, line ends, surrounding blanks and quotes.
 
-Pure, and light enough for the thin client. `fdn.values.text_files` applies it to files and paths.
+The module does no I/O, and is light enough for a client to import. `fdn.values.text_files` applies it to files and
+paths.
 """
 
 import codecs
@@ -31,7 +32,7 @@ TRUTH_WORDS: Final = {
     "no": False,
     "off": False,
 }
-# UTF-32 comes first: its little-endian mark begins with that of UTF-16.
+# Byte-order marks. UTF-32 comes first, because its little-endian mark begins with that of UTF-16.
 _MARKS: Final = {
     "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
     "utf-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
@@ -41,9 +42,10 @@ _QUOTES: Final = {'"': '"', "'": "'", "\u201c": "\u201d", "\u2018": "\u2019", "\
 
 
 def decode(content: bytes) -> str:
-    """The text of a file, without byte-order marks, and with a line feed for every kind of line end.
+    """Return the text of a file, without byte-order marks, and with a line feed for every kind of line end.
 
-    This never fails, so that one damaged line hides no other. `check_encoding` finds the bytes that are not UTF-8.
+    It never fails, so that one damaged line does not hide the others. `check_encoding` finds the bytes that are not
+    UTF-8.
     """
     for encoding, marks in _MARKS.items():
         if content.startswith(marks):
@@ -54,7 +56,7 @@ def decode(content: bytes) -> str:
 
 
 def check_encoding(line: str) -> None:
-    """Refuse a line of `decode` that was not text.
+    """Refuse a line from `decode` whose bytes were not valid text.
 
     Raises:
         ValueError: The line has a zero byte, or bytes that are not UTF-8.
@@ -66,19 +68,19 @@ def check_encoding(line: str) -> None:
 
 
 def trim(text: str) -> str:
-    """`text` without the blanks, line ends and invisible characters around it."""
+    """Return `text` without the blanks, line ends and invisible characters around it."""
     return text.strip().strip(_INVISIBLE).strip()
 
 
 def unquote(text: str) -> str:
-    """`text` trimmed, and without one pair of quotes that encloses all of it."""
+    """Return `text` trimmed, and without one pair of quotes that encloses all of it."""
     text = trim(text)
     closing = _QUOTES.get(text[:1])
     return trim(text[1:-1]) if closing and text.find(closing, 1) == len(text) - 1 else text
 
 
 def split_list(text: str) -> list[str]:
-    """The entries of a list that commas or line ends separate. An entry in quotes may hold both."""
+    """Split a list at commas and line ends. A quoted entry may contain both."""
     entries = []
     while text := trim(text):
         closing = _QUOTES.get(text[0])
@@ -90,7 +92,7 @@ def split_list(text: str) -> list[str]:
 
 
 def full_address(text: str) -> str:
-    """An address in its one spelling: ` LocalHost:7400/` is `tcp://localhost:7400`. It is not checked."""
+    """Normalise an address without validating it: ` LocalHost:7400/` becomes `tcp://localhost:7400`."""
     scheme, separator, rest = unquote(text).partition("://")
     if not separator:
         scheme, rest = "tcp", scheme
@@ -119,7 +121,7 @@ def _replaced(line: str) -> str:
 
 
 def unprintable(text: str) -> str:
-    """The name of the first character that cannot be seen, such as `U+00A0 (no-break space)`; empty if none."""
+    """Return the name of the first unprintable character, such as `U+00A0 (no-break space)`; empty if there is none."""
     found = next((character for character in text if not character.isprintable()), "")
     if not found:
         return ""
@@ -130,10 +132,12 @@ def unprintable(text: str) -> str:
 
 
 def _decode_line(line: bytes) -> str:
+    """Decode a line as UTF-8. Invalid bytes become surrogates, or are read as Windows-1252 inside a comment."""
     try:
         return line.decode()
     except UnicodeDecodeError as error:
         before, mark, _ = line[: error.start].partition(b"#")
-        if mark and not before.count(b'"') % 2 and not before.count(b"'") % 2:  # a guess does no harm in a comment
+        # guessing the encoding is harmless in a comment
+        if mark and not before.count(b'"') % 2 and not before.count(b"'") % 2:
             return before.decode() + line[len(before) :].decode("cp1252", "replace")
         return line.decode(errors="surrogateescape")

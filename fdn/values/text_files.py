@@ -1,4 +1,4 @@
-"""Paths and files that people write, read by the rules of `fdn.values.text`."""
+"""Reads paths and text files that people have written, by the rules of `fdn.values.text`."""
 
 import os
 from pathlib import Path
@@ -13,12 +13,13 @@ _BYTES_MAX: Final = 1024 * 1024
 
 
 def user_path(written: str | os.PathLike[str]) -> str:
-    """The path that was meant: without surrounding blanks and quotes, with a leading `~` or `$HOME` expanded.
+    """Normalise a path: remove surrounding blanks and quotes, and expand a leading `~` or `$HOME`.
 
     A path that exists exactly as written is kept, so a node never abandons the data that it has stored there.
 
     Raises:
-        ValueError: The path begins with something that only a shell could resolve, or has a control character.
+        ValueError: The path begins with something that only a shell could resolve. Or it has a comment, stray quotes or
+            a control character.
     """
     literal = os.fspath(written)
     if os.path.lexists(literal):
@@ -37,11 +38,11 @@ def user_path(written: str | os.PathLike[str]) -> str:
 
 
 def read_text(path: str | Path, *, strict: bool = True) -> str:
-    """The text of a file of at most 1 MiB.
+    """Return the text of a file of at most 1 MiB.
 
     Args:
         path: The file.
-        strict: Whether a line that is not UTF-8 refuses the file. Otherwise call `check_encoding` on each line.
+        strict: Whether to refuse a file with a line that is not UTF-8. Otherwise call `check_encoding` on each line.
 
     Raises:
         ConfigError: The file cannot be read, is too large, or is not text.

@@ -1,4 +1,4 @@
-"""Reads a TOML file. A syntax error is reported with its line and the slip that caused it."""
+"""Reads a TOML file, and reports a syntax error with its line and a hint at the likely mistake."""
 
 import re
 import tomllib
@@ -11,7 +11,7 @@ from fdn.values.text_files import read_text
 
 __all__ = ("read_toml",)
 
-# Advice by a pattern in the parser's message, then by a pattern in the line. The first match wins.
+# Hints, selected by a pattern in the parser's message, or else by a pattern in the line. The first match wins.
 _BY_MESSAGE: Final = {
     "Cannot declare": "this table appears twice in the file; merge the two, or rename one",
     "Cannot overwrite|Duplicate": "this key appears twice in the file; remove one",
@@ -34,11 +34,11 @@ _BY_LINE: Final = {
     r"^\s*[\w.-]+\s*:(?!//|[0-9])": "write key = value, not key: value",
     r"""^\s*[\w.-]+\s*=[\s\[]*[^\s"'\[{]""": 'strings need quotes: bind = "tcp://127.0.0.1:7400"',
 }
-_LINE_CHARACTERS_MAX: Final = 500  # that are searched for a slip
+_LINE_CHARACTERS_MAX: Final = 500  # the characters of a line that are searched for a mistake
 
 
 def read_toml(path: Path) -> tuple[dict[str, Any], str]:
-    """A TOML file, parsed, and its text.
+    """Return the parsed contents of a TOML file, and its text.
 
     Raises:
         ConfigError: The file cannot be read or is not TOML. The message names the line.

@@ -1,4 +1,4 @@
-"""Durations ("250ms", "1m30s") and sizes ("64KiB") as people write them, in settings and on the command line."""
+"""Parses and formats the numbers, durations ("250ms", "1m30s") and sizes ("64KiB") of settings and commands."""
 
 import math
 import re
@@ -39,20 +39,21 @@ _SIZE_NAMES: Final = {"byte": 1, "bytes": 1} | {
     name.lower(): size for unit, size in _BYTES.items() for name in (unit, unit.removesuffix("B"))
 }
 _SIZE: Final = re.compile(_NUMBER + r"\s*([a-z]*)")
-# More digits than a double holds exactly are a slip of the hand, or hostile: both deserve a message, not a number.
+# A value with more digits than a double holds exactly is a typo or an attack, and is refused.
 _CHARACTERS_MAX: Final = 32
 _CALENDAR_DAYS: Final = {"mo": 30, "mon": 30, "month": 30, "months": 30, "y": 365, "yr": 365, "year": 365, "years": 365}
 
 
 class AmbiguousValue(ValueError):
-    """A value has two readings. The message names both."""
+    """A value can be interpreted in two ways. The message names both."""
 
 
 def parse_number(text: str, expected: str = "expected a number") -> float:
-    """A finite number with a decimal point or a decimal comma.
+    """Parse a finite number with a decimal point or a decimal comma.
 
     Raises:
-        ValueError: With `expected`. A comma that may separate thousands is refused with both readings.
+        ValueError: The text is not a number; `expected` is the message. A comma that may separate thousands raises
+            `AmbiguousValue`.
     """
     text = unquote(text)
     if re.fullmatch(r"\+?[1-9][0-9]{0,2},[0-9]{3}", text):
@@ -69,7 +70,7 @@ def parse_number(text: str, expected: str = "expected a number") -> float:
 
 
 def parse_share(text: str) -> float:
-    """A share, written as 0.2 or 20%.
+    """Parse a fraction that is written as 0.2 or 20%.
 
     Raises:
         ValueError: The text is not a number.
@@ -79,12 +80,13 @@ def parse_share(text: str) -> float:
 
 
 def parse_duration(text: str) -> float:
-    """Seconds. A bare number is in seconds; parts go from the largest unit to the smallest, each at most once.
+    """Parse a duration, and return its seconds.
 
-    "inf" is `math.inf`. Letter case and blanks around units do not matter.
+    A bare number is in seconds. Units go from the largest to the smallest, each at most once. "inf" is `math.inf`.
+    Letter case and blanks around units do not matter.
 
     Raises:
-        ValueError: It is not a duration; the text says what one looks like.
+        ValueError: The text is not a duration. The message says what is expected.
     """
     expected = 'expected seconds as a number, or a duration such as "250ms", "5s" or "1m30s"'
     text = unquote(text).casefold()
@@ -105,10 +107,12 @@ def parse_duration(text: str) -> float:
 
 
 def parse_long_duration(text: str) -> float:
-    """Seconds, for a period that may last months, such as a retention. NATS and others read "6M" as six months.
+    """Parse a duration that may last months, such as a retention, and return its seconds.
+
+    "6M" is refused as ambiguous: `parse_duration` reads six minutes, but NATS and others read six months.
 
     Raises:
-        ValueError: It is not a duration, or its only unit is a capital M.
+        ValueError: The text is not a duration, or its only unit is a capital M.
     """
     seconds = parse_duration(text)
     if seconds and (found := re.fullmatch(_NUMBER + r"\s*M", unquote(text))):
@@ -119,10 +123,10 @@ def parse_long_duration(text: str) -> float:
 
 
 def parse_size(text: str) -> int:
-    """Bytes. A bare number is in bytes; the units are powers of 1024.
+    """Parse a size, and return its bytes. A bare number is in bytes, and the units are powers of 1024.
 
     Raises:
-        ValueError: It is not a size; the text says what one looks like.
+        ValueError: The text is not a size. The message says what is expected.
     """
     expected = 'expected a whole number of bytes, or a size such as "64KiB" or "8MiB"'
     match = _SIZE.fullmatch(unquote(text).lower()) if len(text) <= _CHARACTERS_MAX else None
@@ -135,13 +139,14 @@ def parse_size(text: str) -> int:
             raise ValueError(f'{expected}; units are powers of 1024 and written so: "{number}{unit[0].upper()}iB"')
         raise ValueError(expected)
     size = parse_number(number) * _SIZE_NAMES[unit]
-    if not size.is_integer() or (_SIZE_NAMES[unit] == 1 and number.endswith(".000")):  # a point for thousands
+    # the point in "1.000" may separate thousands
+    if not size.is_integer() or (_SIZE_NAMES[unit] == 1 and number.endswith(".000")):
         raise ValueError(expected)
     return int(number) * _SIZE_NAMES[unit] if number.isdigit() else int(size)
 
 
 def format_duration(seconds: float) -> str:
-    """A duration that `parse_duration` reads back: the unit that suits its size, three significant digits."""
+    """Format a duration so that `parse_duration` can read it. Below two minutes, it has three significant digits."""
     if seconds == 0:
         return "0s"
     if seconds >= 120:
@@ -157,7 +162,7 @@ def format_duration(seconds: float) -> str:
 
 
 def format_size(size: int) -> str:
-    """A size for people, exact where it can be: 65536 is "64KiB", 1000 is "1000B", 1500000 is "1.4MiB"."""
+    """Format a size for people, exactly if possible: 65536 is "64KiB", 1000 is "1000B", 1500000 is "1.4MiB"."""
     unit = max((unit for unit in _BYTES if _BYTES[unit] <= max(size, 1)), key=_BYTES.__getitem__)
     value = size / _BYTES[unit]
     return f"{int(value)}{unit}" if value.is_integer() else f"{value:.1f}{unit}"

@@ -1,12 +1,14 @@
-"""The marks of the fields that a model's sender has left unset. Wire format: `docs/spec/0001-wire.md`, section 4.25.
+"""Marks the fields of a pydantic model that its sender has left unset (`docs/spec/0001-wire.md`, section 4.25).
 
-A model travels with all its fields, because a dict, a Struct or another language may receive it. A further key would
-reach those receivers too, and an older peer's closed model would refuse it. So a mark is a spelling, and no value:
+A model travels with all its fields, because its receiver may be a dict, a Struct or a program in another language. An
+extra key that lists the unset fields would reach those receivers too, and an older peer's model that forbids extra keys
+would refuse it. A mark therefore changes only how a key is represented, and never a value:
 
-- In MessagePack, an unset field's key has the form str 32, which encoders otherwise use only from 64 KiB on.
-- In a decoded map, that key is one particular `str` object. An untyped receiver thus gets a plain dict of plain keys.
+- In MessagePack, an unset field's key has the format str 32, which encoders otherwise use only from 64 KiB on.
+- In a decoded map, that key is one particular `str` object, which `is_unset` recognises by identity. An untyped
+  receiver thus gets a plain dict of plain keys.
 
-A digest of bytes must use `without_marks`, so that it equals the digest of an older release.
+Apply `without_marks` before computing a digest of the bytes, so that it equals the digest of an older release.
 """
 
 import re
@@ -16,21 +18,22 @@ from typing import Any, Final
 
 __all__ = ("SCALARS", "UnsetKey", "copy_marks", "is_unset", "may_have_marks", "with_unset_keys", "without_marks")
 
-SCALARS: Final = frozenset((type(None), bool, int, float, str, bytes))  # the plain values without parts
-_MARK: Final = b"\xdb\x00\x00\x00"  # str 32, and the high octets of a length below 256
+SCALARS: Final = frozenset((type(None), bool, int, float, str, bytes))  # the plain types that contain no other values
+_MARK: Final = b"\xdb\x00\x00\x00"  # the type byte of str 32, and the three high bytes of a length below 256
 _ARRAYS: Final = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
 _MAPS: Final = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))
 _CONTAINERS: Final = frozenset((dict, list))
 _KEYS_MAX: Final = 65536
 _BUFFER_BYTES: Final = 16 * 1024
-_idle_readers: list[Any] = []  # at most one for each thread; a new reader costs more than a small model
-_keys: dict[str, str] = {}  # the object that stands for each unset key
+# reusable unpackers, at most one for each thread; creating one costs more than reading a small model
+_idle_readers: list[Any] = []
+_keys: dict[str, str] = {}  # by key: the one `str` object that marks this key as unset
 
-may_have_marks: Final = re.compile(_MARK).search  # also true for some numbers and bytes
+may_have_marks: Final = re.compile(_MARK).search  # some numbers and bytes cause false positives
 
 
 class UnsetKey:
-    """Stands for the key of an unset field on its way to the encoder."""
+    """Wraps the key of an unset field, so that the encoder writes it in the marked format."""
 
     __slots__ = ("packed",)
 
@@ -45,7 +48,7 @@ def is_unset(key: Any) -> bool:
 
 
 def copy_marks(packed: Any, value: Any) -> None:
-    """Mark the keys of a plain value in place, as its MessagePack marks them."""
+    """Copy the marks in the MessagePack `packed` to its decoded form `value`, in place."""
     import msgpack
 
     data = bytes(packed)
@@ -76,13 +79,13 @@ def copy_marks(packed: Any, value: Any) -> None:
     try:
         follow(value)
     except (ValueError, RecursionError, msgpack.UnpackException):
-        return  # no model has such an encoding
+        return  # the data is not an encoded model
     if reader.tell() - start == len(data) <= _BUFFER_BYTES:
         _idle_readers.append(reader)
 
 
 def with_unset_keys(value: Any) -> Any:
-    """Return a plain value in the form that keeps its marks in another encoding."""
+    """Return a plain value with its marked keys wrapped in `UnsetKey`, so that encoding it again keeps the marks."""
     if type(value) is dict:
         return {UnsetKey(key) if is_unset(key) else key: with_unset_keys(it) for key, it in value.items()}
     is_nested = type(value) is list and not _CONTAINERS.isdisjoint(map(type, value))
@@ -90,7 +93,7 @@ def with_unset_keys(value: Any) -> Any:
 
 
 def without_marks(packed: bytes) -> bytes:
-    """Return MessagePack with the shortest form of each marked key. Other bytes come back unchanged."""
+    """Return MessagePack with each marked key in its shortest format. Invalid MessagePack is returned unchanged."""
     if _MARK not in packed:
         return packed
     import msgpack
@@ -117,7 +120,7 @@ def without_marks(packed: bytes) -> bytes:
 
 
 def _reader_of(packed: bytes) -> Any:
-    import msgpack  # here, because a node needs it only for marks
+    import msgpack  # imported lazily, because a node needs it only for marks
 
     try:
         reader = _idle_readers.pop()
@@ -128,7 +131,10 @@ def _reader_of(packed: bytes) -> Any:
 
 
 def _unset_key(name: str) -> str:
-    """Return an equal text that no decoder returns: `join` makes a new object, and another object is interned."""
+    """Return the `str` object that marks `name` as unset.
+
+    No decoder can return that object: `join` creates a new one, and a different, equal object is interned.
+    """
     if len(_keys) >= _KEYS_MAX:
         _keys.clear()
     return _keys.get(name) or (name and _keys.setdefault(sys.intern(name), "".join((name, ""))))

@@ -1,7 +1,8 @@
-"""The methods of a running node ("verbs"), one module for each kind. `fdn.node.Node` inherits them all.
+"""The public methods of `fdn.Node`, as one mixin class for each topic.
 
-Each stands on `fdn.assembly.Assembly`, a node's parts, and knows nothing of the others. Another kind is another file
-here, with a class that `Node` names among its bases: a verb is a method, a whole service a thin property.
+Each mixin derives from `fdn.assembly.Assembly`, which holds the node's components, and `fdn.node.Node` inherits them
+all. To add a topic, add a module here, and list its class among the bases of `Node`. An operation becomes a method, and
+a whole service becomes a thin property.
 """
 
 __all__ = ()

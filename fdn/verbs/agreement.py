@@ -1,4 +1,4 @@
-"""The coordination verbs of a node. `fdn.shared_verbs` holds those that clients have too."""
+"""The coordination methods of a node: `kv`, `lock` and `once`. `fdn.shared_verbs` holds those shared with clients."""
 
 import functools
 from collections.abc import Awaitable, Callable
@@ -19,10 +19,10 @@ __all__ = ("AgreementVerbs",)
 
 
 class AgreementVerbs(SharedVerbs, Assembly):
-    """A node as far as it takes part in consensus. Nothing of that is imported before it is used."""
+    """The methods of a node that use consensus. Their modules are imported at the first use."""
 
     __slots__ = ()
-    _port: "NodePort"  # of `MemberVerbs`
+    _port: "NodePort"  # provided by `MemberVerbs`
 
     @functools.cached_property
     def kv(self) -> "Kv":
@@ -72,6 +72,7 @@ class AgreementVerbs(SharedVerbs, Assembly):
         return self.kv
 
     async def _ask_node(self, request: str, payload: dict[str, Any], timeout: float | None) -> Any:
+        """Check this node's own permission for a system request, and handle the request on its control plane."""
         self._check_running()
         if self._access is not None and (denied := self._access.permissions.objection_to(self.id, request, payload)):
             raise denied
@@ -80,14 +81,16 @@ class AgreementVerbs(SharedVerbs, Assembly):
 
     @functools.cached_property
     def _bridge(self) -> "Bridge":
+        """The bridge from the user's loop to consensus, which runs on the control plane's loop."""
         from fdn.coordination.requests.bridge import Bridge
 
-        if self._state != "starting":  # a service's `__init__` may make locks and counters; each use checks again
+        if self._state != "starting":  # a service's `__init__` may create locks and counters; each use checks again
             self._check_running()
         return Bridge(self._host, self._consensus, self._loop, self._data.links)
 
     @functools.cached_property
     def _claim_service(self) -> "NodeClaimService":
+        """The service that acquires and renews the claims of locks, semaphores, elections, barriers and queues."""
         from fdn.coordination.locks.node_claims import NodeClaimService
 
         own = self.settings.consensus

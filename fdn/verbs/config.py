@@ -1,4 +1,8 @@
-"""The live configuration of a node. `fdn.services.config` is imported only when the node or its cluster uses it."""
+"""`node.config`, and the steps of a node's start that load the live configuration.
+
+A *release* is one numbered version of the live configuration, and a *section* is a subclass of `fdn.Config`.
+`fdn.services.config` is imported only when the node or its cluster uses the live configuration.
+"""
 
 import contextlib
 import logging
@@ -30,7 +34,10 @@ def has_sections() -> bool:
 
 
 class SectionHandles(dict[type, Any]):
-    """Handles by class. After the first use, its `__getitem__` replaces `node.config`: a read runs no Python code."""
+    """A cache of `LiveConfig` handles by section class.
+
+    After the first use, its `__getitem__` replaces the method `node.config`, so that a look-up runs no Python code.
+    """
 
     def __init__(self, declare: Callable[[Any], Any]) -> None:
         self._declare = declare
@@ -58,6 +65,7 @@ class ConfigVerbs(MemberVerbs):
         return handle
 
     def _declare_config(self, section: type[_C]) -> "LiveConfig[_C]":
+        """Register a section at its first use, and return its handle."""
         if self._guard.forked:
             raise Error("this section was not used before the fork", hint="call node.config(...) in the parent first")
         if self._state == "stopped":
@@ -69,10 +77,10 @@ class ConfigVerbs(MemberVerbs):
         return handle
 
     def _open_config(self) -> None:
-        """Take the released settings from the data directory, before anything reads `settings`."""
+        """Apply the settings of the release that the data directory stores, before anything reads `settings`."""
         self._configs = SectionHandles(self._declare_config)
-        self._holders: list[ConfigHolder] = []  # if two threads add one, the first counts
-        self._loaded: Loaded | None = None  # the command line sets it
+        self._holders: list[ConfigHolder] = []  # created lazily; if two threads append one, only the first is used
+        self._loaded: Loaded | None = None  # set by the command line
         self._is_joined = False
         self._closers.append(self._close_config)
         if (file := self._config_file()) is not None and os.path.exists(file):
@@ -82,6 +90,7 @@ class ConfigVerbs(MemberVerbs):
         return Path(self.settings.data_dir, "config.json") if self.settings.data_dir else None
 
     def _config_holder(self) -> "ConfigHolder":
+        """Return the local state of the live configuration, and create it at the first use."""
         if not self._holders:
             from fdn.services.config.holder import ConfigHolder
 
@@ -92,7 +101,7 @@ class ConfigVerbs(MemberVerbs):
         return holder
 
     async def _join_config(self) -> None:
-        """Get the current release before lifespans and handlers run."""
+        """Fetch the cluster's current release, before lifespans and handlers run."""
         if has_sections() and not (self._holders and self._holders[0].tree.release):
             await self._events.gate.redialled()
         self._is_joined = True
@@ -106,7 +115,7 @@ class ConfigVerbs(MemberVerbs):
             _log.warning("this node runs the defaults of its configuration, because it has not met its cluster")
 
     def _compare_version(self, service: str, version: str) -> None:
-        """Watch a new service beside its instances of other versions."""
+        """Start comparing a new version of a service with the running instances of its other versions."""
         if version and self._registry is not None:
             instances = (it for it in self._registry.instances(service) if not (it.external or it.beyond))
             others = {it.node_name: it.version for it in instances if it.version not in ("", version)}
@@ -114,8 +123,12 @@ class ConfigVerbs(MemberVerbs):
                 self._tell_config("watch_deployment", service, version, others)
 
     def _tell_config(self, method: str, *arguments: Any) -> None:
+        """Call a method of the config part on the control plane's loop, without waiting.
+
+        The part is loaded if necessary.
+        """
         async def tell() -> None:
-            with contextlib.suppress(Error):  # the node stops
+            with contextlib.suppress(Error):  # the node is stopping
                 getattr(await self._parts.load("config"), method)(*arguments)
 
         self._host.post(lambda: self._consensus.keep(start_task(tell())))

@@ -1,4 +1,4 @@
-"""The event verbs of a node: `publish`, `subscribe`, and `flush` for acknowledged delivery."""
+"""The event methods of a node: `publish`, `subscribe`, and `flush` for acknowledged delivery."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from threading import get_ident
@@ -159,7 +159,7 @@ class EventVerbs(WorkVerbs):
         """
         if get_ident() != self._thread:
             raise self._misuse_error()
-        if options:  # not parameters of their own, whose defaults would cost every message as much as its envelope
+        if options:  # not named parameters, whose defaults would cost each message as much as building its envelope
             if headers := options.pop("headers", None):
                 return with_headers(headers, self._publish_as, subject, payload, **options)
             return self._publish_as(subject, payload, **options)
@@ -343,6 +343,7 @@ class EventVerbs(WorkVerbs):
         return made
 
     def _check_payload_option(self, pattern: str, handler: Callable[..., Any], payload: Any) -> None:
+        """Warn, or refuse under `strict`, if `payload=` differs from the type in the handler's annotation."""
         declared = signature_of(f"of {pattern}", handler).single
         if declared is None or declared.type != decoder_for(payload).type:
             detail = "payload= has no effect, because the handler's annotation selects the type"
@@ -356,10 +357,10 @@ class EventVerbs(WorkVerbs):
         subscription: DurableSubscription[Any] = await part.subscribe(pattern, handler, timeout_s, **options)
         return subscription
 
-    # -- how they leave
+    # -- the send path
 
     def _open_events(self) -> None:
-        """Bind `publish` to the shortest way that the settings and interceptors leave it."""
+        """Bind `publish` to the shortest code path that the settings, observers and interceptors allow."""
         publish = observed_eagerly(self._observer, "event.out", self._events.publisher.publish)
         publish_with = observed(self._observer, "event.out", self._events.publisher.publish_with)
         self._publish_kept = observed(
@@ -373,6 +374,7 @@ class EventVerbs(WorkVerbs):
             self._publish = self._publish_with = self._send_publish
 
     def _shut_events(self) -> None:
+        """Make `publish` raise, because the node is not running."""
         self._publish = self._publish_with = self._refuse_send
 
     def _publish_as(
@@ -391,6 +393,7 @@ class EventVerbs(WorkVerbs):
         durable: bool = False,
         copy: bool = True,
     ) -> Awaitable[int]:
+        """Publish an event that has options. It selects acknowledged delivery or the at-most-once path."""
         id = valid_event_id(id) if id is not None else "" if durable else None
         if delivery is not None or causal is not None or confirm:
             options = send_options(key, priority, latest, when_full, self.settings.delivery.when_full)
@@ -403,6 +406,7 @@ class EventVerbs(WorkVerbs):
         return self._publish_with(subject, payload, options if id is None else options.with_id(id))
 
     async def _publish_surely(self, subject: str, payload: Any, asked: Promise) -> int:
+        """Publish an event with acknowledged delivery, through the interceptors if there are any."""
         self._check_running()
         if not self._interceptors:
             return await self._publish_kept(subject, payload, asked)
@@ -411,6 +415,7 @@ class EventVerbs(WorkVerbs):
         return sent
 
     async def _send_publish(self, subject: str, payload: Any, options: SendOptions | None = None) -> int:
+        """Publish an at-most-once event through the interceptors."""
         if options is None and self.settings.events.parallelism > 1:
             options = NO_OPTIONS
         sent: int = await self._send_event(Outgoing(subject, payload, False, None, is_event=True, options=options))

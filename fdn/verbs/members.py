@@ -1,4 +1,4 @@
-"""The membership verbs of a node: its own identity, the other members, and system requests to them."""
+"""The membership methods of a node: its own identity, the other members, and system requests to them."""
 
 import dataclasses
 import functools
@@ -61,7 +61,8 @@ class NodeStats:
 class MemberVerbs(Assembly):
     """The methods of a node that describe the cluster."""
 
-    _sorted: tuple[View, tuple[Member, ...]] = EMPTY_VIEW, TableTuple()  # programs poll `members`
+    # the sorted members of the last view, cached because programs poll `members`
+    _sorted: tuple[View, tuple[Member, ...]] = EMPTY_VIEW, TableTuple()
 
     __slots__ = ()
 
@@ -179,7 +180,7 @@ class MemberVerbs(Assembly):
         if channel == Channel.COORDINATION.value:
             await self.ask(member.node, "fdn.node.ping", timeout=timeout)
         elif channel == Channel.GOSSIP.value:
-            # From the control plane: a new round trip alone is no reason to publish a view.
+            # Fetch a fresh view, because the control plane publishes none when only a round-trip time changes.
             now = (await self._host.call(self._control.view)).members.get(member.node, member)
             if now.rtt_us is None:
                 raise NotFound(f"{node} has not been probed yet", hint="try again in a second")
@@ -271,7 +272,7 @@ class MemberVerbs(Assembly):
         return report
 
     async def stats(self) -> NodeStats:
-        """Counters of every component."""
+        """Return a snapshot of every component's counters."""
         self._check_running()
         control = await self._host.call(self._control.stats)
         work = await self._work_stats()

@@ -1,4 +1,4 @@
-"""The verbs for large objects: blobs that other nodes fetch, and shared memory between nodes of one host."""
+"""The methods of a node for large objects: blobs that other nodes fetch, and shared memory within one host."""
 
 import math
 from typing import TYPE_CHECKING, Any
@@ -74,7 +74,7 @@ class ObjectVerbs(Assembly):
         Raises:
             BadRequest: `shape` or `dtype` is invalid.
         """
-        import numpy  # imported late: only its users pay for it
+        import numpy  # imported lazily, because numpy is slow to import
 
         try:
             kind = numpy.dtype(dtype)

@@ -1,4 +1,4 @@
-"""The options that several verbs share: timeout, result type, key, priority and `when_full`."""
+"""The options that `call`, `cast` and `publish` share: timeout, result type, key, priority and `when_full`."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal
@@ -8,9 +8,9 @@ from fdn.runtime.data.send_options import Key, SendOptions
 from fdn.scopes.context import headers
 from fdn.values.durations import NO_LIMIT_S, Duration, to_seconds
 
-# What `returns=` or `payload=` names, and `Any` where nothing is named: one signature says both, without overloads.
+# The type that `returns=` or `payload=` names. It defaults to `Any`, so one signature needs no overloads.
 if TYPE_CHECKING:
-    from typing_extensions import TypeVar  # every type checker knows it; a program needs it not
+    from typing_extensions import TypeVar  # type checkers always know this package; it is not needed at run time
 
     T = TypeVar("T", default=Any)
 else:
@@ -32,10 +32,10 @@ def send_options(
     match: str | None = None,
     copy: bool = True,
 ) -> SendOptions:
-    """What the caller says of one message; `otherwise` is what happens when it is full and nothing is said.
+    """Build the `SendOptions` of one message. `otherwise` applies when `when_full` is None.
 
     Raises:
-        BadRequest: One of them is not possible.
+        BadRequest: An option is invalid.
     """
     if when_full not in (None, "wait", "refuse"):
         raise BadRequest(f"when_full={when_full!r}", hint="expected 'wait' or 'refuse'")
@@ -45,10 +45,10 @@ def send_options(
 
 
 def check_timeout(timeout: Duration | None) -> float | None:
-    """The seconds of a `timeout` argument.
+    """Convert a `timeout` argument to seconds. None stays None.
 
     Raises:
-        BadRequest: It is not a duration above 0.
+        BadRequest: The argument is not a duration above 0.
     """
     if (type(timeout) is float or type(timeout) is int) and 0 < timeout <= NO_LIMIT_S:
         return timeout

@@ -1,4 +1,4 @@
-"""The port of a node's handles: requests go to the node's own parts."""
+"""The `Port` of a node's handles, which passes their system requests to the node's own parts."""
 
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
@@ -12,11 +12,14 @@ if TYPE_CHECKING:
 
 __all__ = ("NodePort",)
 
-_GRACE_S: Final = 1.0  # a part's own error names the cause, so it gets time to arrive
+_GRACE_S: Final = 1.0  # added to the timeout, so that the part's own, more specific error arrives first
 
 
 class NodePort(Port):
-    """Belongs to the node's loop. A request and its answer are checked as if they had crossed the network."""
+    """Handles requests in this process. Use it only on the user's loop.
+
+    A request and its reply are checked as if they had crossed the network.
+    """
 
     blocks = False
 
@@ -36,7 +39,7 @@ class NodePort(Port):
             raise
 
     async def call(self, target: str, payload: Any, returns: Any, timeout_s: float | None = None) -> Any:
-        node: Any = self._node  # a `Node`, which is a layer above
+        node: Any = self._node  # a `Node`, which cannot be imported from this layer
         return await node.call(target, payload, returns=returns, timeout=timeout_s)
 
     async def sleep(self, seconds: float) -> None:
@@ -56,6 +59,7 @@ class NodePort(Port):
         return self._node.settings.calls.timeout_s
 
     async def _answer(self, name: str, payload: Any, timeout_s: float) -> Any:
+        """Pass a typed request to its part, after the permission check. The control plane handles untyped requests."""
         node = self._node
         if (found := typed_request(name)) is None:
             return await node._host.run(node._control.requests.answer_here(name, payload))

@@ -1,4 +1,7 @@
-"""The request verbs of a node: `call`, `cast`, `stream` and `proxy`."""
+"""The methods of a node that call services: `call`, `cast`, `stream` and `proxy`.
+
+These are hot paths. When the node starts, it binds each to the shortest code path that its configuration allows.
+"""
 
 import dataclasses
 import functools
@@ -36,7 +39,7 @@ __all__ = ("RequestVerbs",)
 
 _Call = Callable[
     [str, Any, float | None, "msgspec.msgpack.Decoder[Any]", Retry | None, SendOptions | None], Coroutine[Any, Any, Any]
-]  # target, payload, timeout, decoder of the result, tries, options
+]  # target, payload, timeout, result decoder, retry, options
 
 
 class RequestVerbs(Assembly):
@@ -44,7 +47,7 @@ class RequestVerbs(Assembly):
 
     __slots__ = ()
     _call: _Call
-    _last_call: _Call  # behind the interceptors
+    _last_call: _Call  # the call that follows the interceptors
     _cast: Callable[[str, Any], Awaitable[None]]
     _cast_with: Callable[[str, Any, SendOptions], Awaitable[None]]
 
@@ -99,7 +102,7 @@ class RequestVerbs(Assembly):
         """
         if get_ident() != self._thread:
             raise self._misuse_error()
-        if options:  # not parameters of their own, whose defaults would cost every message as much as its envelope
+        if options:  # not named parameters, whose defaults would cost each message as much as building its envelope
             if headers := options.pop("headers", None):
                 return with_headers(headers, self._cast_as, target, payload, **options)
             return self._cast_as(target, payload, **options)
@@ -117,7 +120,7 @@ class RequestVerbs(Assembly):
         self._check_running()
         if self._cast == self._caller.cast:
             await self._caller.cast_many(target, payloads, self.cast)
-        else:  # an interceptor, an observer or a lane needs each message
+        else:  # interceptors, observers and the choice of a lane must see each message
             for payload in payloads:
                 await self.cast(target, payload)
 
@@ -187,7 +190,7 @@ class RequestVerbs(Assembly):
         if policy is not None:
             return self._send_call(target, payload, timeout, decoder, tries, options, policy)
         call = self._call
-        return call(target, payload, timeout, decoder, tries, options)  # not awaited here: one coroutine less
+        return call(target, payload, timeout, decoder, tries, options)  # not awaited here, which saves one coroutine
 
     def stream(
         self,
@@ -292,20 +295,21 @@ class RequestVerbs(Assembly):
         policy: Policy | None = None,
         match: str | None = None,
     ) -> T:
+        """Build a proxy that sends through `verbs`, which is this node or its blocking form."""
         blocking = verbs is not self
         if match is not None:
             match_of(match)
         if balance is not None:
             held = policy or self.settings.services.get(name.partition("@")[0]) or self.settings.services.get("*")
             policy = dataclasses.replace(held or Policy(), balance=balance)
-        # Not `type[T]`: to mypy a Protocol is no concrete class, and it would refuse to hand one over.
+        # `protocol` is not a `type[T]`, because mypy refuses a Protocol where it expects a concrete class.
         proxy: T = make_proxy(verbs, protocol, name, retry, to_seconds("timeout", timeout), policy, match, blocking)  # type: ignore[arg-type]
         return proxy
 
-    # -- how they leave
+    # -- the send path
 
     def _open_requests(self) -> None:
-        """Bind each verb to the shortest way that the settings and interceptors leave it."""
+        """Bind `call` and `cast` to the shortest code paths that the settings, observers and interceptors allow."""
         cast = observed_eagerly(self._observer, "cast.out", self._caller.cast)
         cast_with = observed(self._observer, "cast.out", self._caller.cast_with)
         self._cast_kept = observed(self._observer, "cast.out", self._recorder.timed("cast.out", self._courier.cast))
@@ -319,6 +323,7 @@ class RequestVerbs(Assembly):
             self._call = self._send_call
 
     def _shut_requests(self) -> None:
+        """Make `call` and `cast` raise, because the node is not running."""
         self._cast = self._cast_with = self._call = self._refuse_send
 
     def _cast_as(
@@ -335,6 +340,7 @@ class RequestVerbs(Assembly):
         match: str | None = None,
         copy: bool = True,
     ) -> Awaitable[None]:
+        """Send a cast that has options. It selects acknowledged delivery or the at-most-once path."""
         if delivery is not None or confirm:
             if match is not None:
                 raise BadRequest(f"match={match!r} with delivery", hint="leave out one of the two")
@@ -348,6 +354,7 @@ class RequestVerbs(Assembly):
         return self._cast_with(target, payload, options)
 
     async def _cast_surely(self, target: str, payload: Any, asked: Promise) -> None:
+        """Send a cast with acknowledged delivery, through the interceptors if there are any."""
         self._check_running()
         if not self._interceptors:
             await self._cast_kept(target, payload, asked)
@@ -356,6 +363,7 @@ class RequestVerbs(Assembly):
         await send(Outgoing(target, payload, is_call=False, timeout_s=None))
 
     async def _send_cast(self, target: str, payload: Any, options: SendOptions | None = None) -> None:
+        """Send an at-most-once cast through the interceptors."""
         await self._send(Outgoing(target, payload, False, None, options=options or self._no_options))
 
     async def _send_call(
@@ -368,6 +376,7 @@ class RequestVerbs(Assembly):
         options: SendOptions | None,
         policy: Policy | None = None,
     ) -> Any:
+        """Send a call through the interceptors, under `policy` if it is given."""
         self._check_running()
         call: Callable[..., Awaitable[Any]] = self._last_call
         if policy is not None:
@@ -386,6 +395,7 @@ class RequestVerbs(Assembly):
         options: SendOptions | None,
         tried: Sequence[str] = (),
     ) -> OpenCall:
+        """Open a streaming call through the interceptors. Close each opened call that they do not return."""
         self._check_running()
         if not self._interceptors:
             return await self._streams.open(target, payload, items, timeout_s, tried, options)
@@ -399,7 +409,7 @@ class RequestVerbs(Assembly):
         outgoing = Outgoing(target, payload, True, timeout_s, is_stream=True, options=options)
         try:
             chosen = await compose_send(self._interceptors, last)(outgoing)
-        finally:  # an interceptor may fail, or be cancelled, behind `proceed`
+        finally:  # an interceptor may fail, or be cancelled, after `proceed` has opened a call
             for call in opened:
                 if call is not chosen:
                     call.close()
@@ -414,6 +424,7 @@ class RequestVerbs(Assembly):
         items: Items,
         options: SendOptions | None,
     ) -> Any:
+        """Make a call with a request stream, and return its single reply."""
         timeout_s = self.settings.calls.timeout_s if timeout is None else timeout
         outer = nested(scope_var.get())
         ends_at = self._loop.time() + timeout_s

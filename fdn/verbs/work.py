@@ -1,4 +1,7 @@
-"""Work on all cores: `map`, `executor` and `joblib`, and the pools behind `processes=`. The code loads at first use."""
+"""The methods of a node that use worker processes: `map`, `executor`, `joblib`, and the pools of `processes=`.
+
+`fdn.workers` holds the implementation, which is imported at the first use.
+"""
 
 import asyncio
 import functools
@@ -26,7 +29,7 @@ if TYPE_CHECKING:
 __all__ = ("MapProgress", "WorkVerbs")
 
 _T = TypeVar("_T")
-_CHUNKS_MAX: Final = 1024  # that run or wait for a worker on one node
+_CHUNKS_MAX: Final = 1024  # chunks of `map` that may run at once on one node; as many may wait
 MapProgress: TypeAlias = bool | Callable[[int, int | None], object]
 
 
@@ -140,7 +143,7 @@ class WorkVerbs(Assembly):
         return set()
 
     def _own_work(self, task: "asyncio.Task[Any]") -> None:
-        """Keep a task, and cancel it when the node stops."""
+        """Keep a reference to a background task, and cancel it when the node stops."""
         self._work.add(task)
         task.add_done_callback(self._work.discard)
 
@@ -152,7 +155,11 @@ class WorkVerbs(Assembly):
         return self._runner.on_loop("subscription", pattern, bound, has_node=bound is not handler)
 
     def _pooled_handler(self, pattern: str, handler: Any, limits: "PoolLimits", concurrency: int) -> "PooledTarget":
-        """Return a handler with its workers. A blocked thread keeps its share of `concurrency`, as no other starts."""
+        """Return a subscription's handler with its pool of workers.
+
+        The pool has at most `concurrency` threads, so a blocked thread keeps its slot, and no other run starts in its
+        place.
+        """
         threads = min(limits.threads, concurrency) if concurrency > 0 else limits.threads
         return self._pools.handler(pattern, handler, limits._replace(threads=threads))
 
@@ -164,7 +171,10 @@ class WorkVerbs(Assembly):
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
     ) -> Any:
-        """Call a member such as `kv.get` for a worker process. `is_waiting` tells that the worker waits for a task."""
+        """Call a method of this node, such as `kv.get`, on behalf of a worker process.
+
+        If `is_waiting` is set, the worker waits for another task, and its running task lends its slots meanwhile.
+        """
         scope_var.set(scope)
         result = operator.attrgetter(path)(self)(*args, **kwargs)
         if not inspect.isawaitable(result):
@@ -172,7 +182,10 @@ class WorkVerbs(Assembly):
         return await (with_lent_slot(result, is_waiting) if is_waiting else result)
 
     def _serve_map(self) -> None:
-        """Answer `fdn.map` from now on. Only a node with tasks or pooled services does."""
+        """Serve `fdn.map`, which runs the chunks of other nodes' `map`.
+
+        Only a node with tasks or pooled services does.
+        """
         if self._dispatcher.service("fdn.map") is not None:
             return
 
@@ -189,7 +202,8 @@ class WorkVerbs(Assembly):
             allows = None if access is None else lambda *asked: access.permissions.objection(*asked) is None
             return await MapService(find, allows).answer(body, context)
 
-        object_to, self._dispatcher.object_to = self._dispatcher.object_to, None  # each function has its own permission
+        # `fdn.map` itself needs no permission: each function has its own
+        object_to, self._dispatcher.object_to = self._dispatcher.object_to, None
         self._dispatcher.add(Service("fdn.map", answer, concurrency=_CHUNKS_MAX, mailbox_max=_CHUNKS_MAX, system=True))
         self._dispatcher.object_to = object_to
 
@@ -200,6 +214,7 @@ class WorkVerbs(Assembly):
         return stats
 
     async def _close_work(self) -> None:
+        """Cancel the pools' background tasks, and close the pools."""
         if tasks := [task for task in vars(self).get("_work", ()) if task.cancel()]:
             await asyncio.wait(tasks)
         if "_pools" in vars(self):

@@ -1,6 +1,7 @@
-"""Warnings: fdn says so when it accepts a request, and then ignores, replaces or drops a part of it.
+"""Warnings: fdn reports when it accepts a request, and then ignores, replaces or drops a part of it.
 
-`log` is the mechanism. `messages`, `state` and `work` declare the kinds, and `docs/reference/warnings.md` lists them.
+`log` is the mechanism. `messages`, `state`, `values` and `work` declare the kinds, and `docs/reference/warnings.md`
+lists them.
 """
 
 from fdn.warnings.kinds import WarningKind

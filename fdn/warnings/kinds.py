@@ -19,13 +19,13 @@ AREAS: Final = {
 
 
 class WarningKind(NamedTuple):
-    """One way in which fdn does something else than a program has asked for.
+    """One kind of case in which fdn's behaviour differs from what a program has requested.
 
     Attributes:
         id: The stable name, which `warnings_off` takes. A released id is never changed or removed.
         harm: The condition and its effect, in whole sentences, for the reference.
-        remedy: The way to say what was meant: an imperative in lower case, without a full stop.
-        is_refused: Whether `strict` refuses the request.
+        remedy: How to correct the program: an imperative in lower case, without a full stop.
+        is_refused: Whether the setting `strict` refuses the request.
     """
 
     id: str
@@ -35,11 +35,11 @@ class WarningKind(NamedTuple):
 
     @property
     def in_doubt(self) -> "WarningKind":
-        """This kind for a use that may be harmless, which `strict` lets pass."""
+        """A copy of this kind that `strict` does not refuse, for an occurrence that may be harmless."""
         return self._replace(is_refused=False)
 
     def line(self, sentence: str) -> str:
-        """Return the text of one occurrence."""
+        """Return the log line of one occurrence."""
         return f"{sentence}; {self.remedy} [fdn warning {self.id}]"
 
 
@@ -53,7 +53,7 @@ def kinds_of(area: str) -> list[WarningKind]:
 
 
 def checked_ids(given: object) -> tuple[str, ...]:
-    """Return the entries of `warnings_off` in the spelling of the ids. A text holds ids between commas.
+    """Validate the entries of `warnings_off`, and return them as normalised ids. A string is split at its commas.
 
     Raises:
         ConfigError: An entry names no warning.

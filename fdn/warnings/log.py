@@ -1,12 +1,12 @@
-"""The warnings of one node or client: `port.warnings` for a handle, `kernel.warnings` for a part.
+"""The warning log of one node or client: `port.warnings` for a handle, `kernel.warnings` for a part.
 
-A warning keeps a behaviour on which a released program may rely. These rules follow from that purpose:
+fdn warns where it cannot change a behaviour, because released programs may rely on it. These rules follow from that:
 
-- It is a line of the logger `fdn.warnings`, and no Python warning, because programs run with `-W error`.
-  The line has the form `PLACE: DETAIL; REMEDY [fdn warning ID]`.
-- A node also lists it as a notice, which changes no exit status, readiness, alert or upgrade.
-- It fires when the harm happens or is certain, and it contains no value of a payload.
-- `strict` only refuses new input before any effect. It never selects a second behaviour.
+- A warning is a line of the logger `fdn.warnings`, and not a Python warning, because programs run with `-W error`. The
+  line has the form `PLACE: DETAIL; REMEDY [fdn warning ID]`.
+- A node also lists it as a problem of the level "notice", which changes no exit status, readiness, alert or upgrade.
+- It fires when the harm happens or is certain, and it contains no value from a payload.
+- The setting `strict` only refuses new input before any effect. It never selects a different behaviour.
 """
 
 import logging
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 __all__ = ("NOTICES_MAX", "NOTICE_S", "PLACES_MAX", "WarningLog")
 
-PLACES_MAX: Final = 100  # of each kind, so that generated names cannot hide the other kinds
+PLACES_MAX: Final = 100  # for each kind, so that generated names cannot crowd out the other kinds
 NOTICES_MAX: Final = 20  # a node's report holds 100 problems, and the other problems matter more
 NOTICE_S: Final = 3600.0
 _FURTHER_PLACES: Final = "further places"
@@ -34,7 +34,7 @@ _log = logging.getLogger("fdn.warnings")
 
 
 class _Sighting(NamedTuple):
-    """The last occurrence of one kind at one place."""
+    """The latest occurrence of one kind of warning at one place, and the count of its occurrences."""
 
     at: float
     times: int
@@ -42,12 +42,12 @@ class _Sighting(NamedTuple):
 
 
 class WarningLog:
-    """Logs each warning once for each place, and counts its repetitions. Any thread may use it.
+    """Logs each warning once for each place, and counts its further occurrences. Any thread may use it.
 
     Args:
-        is_strict: Whether `warn_or_refuse` refuses.
+        is_strict: Whether `warn_or_refuse` raises for the kinds that allow it.
         off: The ids that cause neither a warning nor a refusal.
-        clock: Returns the seconds by which a notice ages.
+        clock: Returns the current time in seconds, for the age of a notice.
     """
 
     def __init__(
@@ -78,7 +78,8 @@ class WarningLog:
         """Report a warning.
 
         Args:
-            place: The user's function, option or line, such as `task ship`. It holds no id of a single request.
+            place: The user's function, option or line, such as `task ship`. It must not contain the id of a single
+                request.
             detail: The harm at this place, in lower case and without a full stop.
         """
         if kind.id in self._off:
@@ -97,7 +98,8 @@ class WarningLog:
 
     def problems(self) -> "list[Problem]":
         """Return a notice for each of the newest warnings of the last hour."""
-        from fdn.problems import CODE_WARNING, Problem  # a client has no notices, and its import stays light
+        # imported lazily, because a client has no notices and must start fast
+        from fdn.problems import CODE_WARNING, Problem
 
         with self._lock:
             seen = [(last, kind, place) for kind, places in self._seen.items() for place, last in places.items()]
@@ -120,5 +122,5 @@ def _sentence(place: str, detail: str) -> str:
 
 
 def _plain(text: str) -> str:
-    """Return a text that a peer may have chosen, shortened, and harmless in a log or terminal."""
+    """Truncate and sanitise a text that a peer may have chosen, so that it is harmless in a log or terminal."""
     return indented(text[:_CHARACTERS_MAX])
