@@ -1,4 +1,4 @@
-"""A durable subscription that this node holds for a client, which gets each event as a CALL."""
+"""A durable subscription that this node holds as a client's proxy. The client gets each event as a CALL."""
 
 import inspect
 from collections.abc import Mapping
@@ -21,12 +21,12 @@ if TYPE_CHECKING:
 __all__ = ("consume",)
 
 _CONCURRENCY_MAX: Final = 1024
-_RESULT_BYTES_MAX: Final = 1024  # of a streamed answer, which nobody reads
+_RESULT_BYTES_MAX: Final = 1024  # the limit of a streamed reply; small, because the reply's content is ignored
 _REJOIN_S: Final = 0.5
 
 
 async def consume(kernel: "Kernel", worker: RemoteWorker, group: str, options: Mapping[str, Any]) -> None:
-    """Join the group for a worker, and return when the group is stored. An outage only delays that.
+    """Join a consumer group for a client worker, and return when the group is stored. An outage only delays that.
 
     Raises:
         Error: An option is invalid, the worker's key may not subscribe, or no stream has the pattern.
@@ -70,7 +70,7 @@ async def consume(kernel: "Kernel", worker: RemoteWorker, group: str, options: M
 
 
 async def _follow(worker: RemoteWorker, subscription: DurableSubscription[Any]) -> None:
-    """Let the end of either side end the other, and fetch nothing for a blocked worker."""
+    """Tie a subscription to its worker: when one ends, end the other. Pause fetching while the worker is blocked."""
 
     def on_change() -> None:
         if worker.is_leaving:

@@ -1,4 +1,8 @@
-"""The part that gives work to connected clients, and takes the large values of tasks on `data`."""
+"""The part that gives tasks and durable events to connected clients.
+
+It also serves `fdn.task.submit` and `fdn.task.get` on the `data` channel, where large arguments and results travel in
+chunks.
+"""
 
 import asyncio
 import functools
@@ -28,22 +32,26 @@ if TYPE_CHECKING:
 
 __all__ = ("ClientWorkersPart",)
 
-_BLOCKED_S: Final = 10.0  # after a CANCEL, from which an unanswered run is a problem
-_SLACK_BYTES: Final = 64 * 1024  # of a request, beside its arguments
-_JOINING_MAX: Final = 4  # requests in pieces at once
+_BLOCKED_S: Final = 10.0  # time after a CANCEL from which a run without a reply is a problem
+_SLACK_BYTES: Final = 64 * 1024  # allowance for the fields of a request other than its arguments
+_JOINING_MAX: Final = 4  # chunked requests that are reassembled at once
 
 
 class ClientWorkersPart(Part):
-    """Loaded by the first worker. The parts `tasks` and `consumers` drain and close what this part adds to them."""
+    """Loaded when the first client worker connects.
+
+    The parts `tasks` and `consumers` drain and close the runners and subscriptions that this part adds to them.
+    """
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
         self._runners: dict[str, ClientTaskRunner] = {}
         self._joining = asyncio.Semaphore(_JOINING_MAX)
-        self._pulls = 0  # of the runners that were dropped
+        # above the pull numbers of all dropped runners, so that a new runner's pulls are not taken as outdated
+        self._pulls = 0
 
     async def admit(self, worker: RemoteWorker, options: dict[str, Any]) -> None:
-        """Give work to a client from now on.
+        """Register a client as a worker for a task name or a consumer group, and start giving it work.
 
         Raises:
             Error: The name or an option is refused.
@@ -71,10 +79,10 @@ class ClientWorkersPart(Part):
     async def answer_on_data(
         self, peer: str, call: Envelope, pieces: StreamReceiver | None, reply: StreamSender
     ) -> object:
-        """Answer `fdn.task.submit` or `fdn.task.get`. Returns the body of the REPLY, or `STREAMED`."""
+        """Handle `fdn.task.submit` or `fdn.task.get`. Return the body of the REPLY, or `STREAMED`."""
         kernel = self.kernel
         if kernel.access is not None and not kernel.access.permissions.may_some(peer, ("call", "read")):
-            pieces = None  # the request is denied below, before it can fill the memory
+            pieces = None  # read no chunks: the request is denied below, before it can fill the memory
         if pieces is None:
             packed = in_one_piece(call.body)
         else:
@@ -129,7 +137,10 @@ class ClientWorkersPart(Part):
         runner.follow(is_ready=self.kernel.is_ready())
 
     def _make_room(self, tasks: TasksPart) -> None:
-        """At the limit, drop the runners without workers. Otherwise they stay, with their counters."""
+        """Make space for a new runner: at the limit, drop the runners without workers, or else raise `Overloaded`.
+
+        Below the limit such runners stay, so that their counters survive.
+        """
         limit = self.kernel.settings.calls.client_services_max
         if len(self._runners) >= limit:
             for name in [name for name, it in self._runners.items() if not it.offers and not it.held]:

@@ -1,4 +1,9 @@
-"""The client's side for `fdn.Client.work`: runs a task's function for each CALL of the connected node."""
+"""The client's side of `fdn.Client.work`: it runs a task's function for each CALL from the connected node.
+
+The node's side is `ClientTaskRunner`, which holds the grants, and applies the slots, the timeout and the count of
+retries. The worker decodes the arguments, and decides which exceptions may be retried. It signals that decision in its
+error's facts: `no_retry`, `retry_after_s` and `has_arguments`.
+"""
 
 import asyncio
 import contextlib
@@ -34,12 +39,13 @@ from fdn.sync.blocking import at_once
 
 __all__ = ("TaskWorker",)
 
-_WHOLE_BYTES_MAX: Final = 1024 * 1024  # a larger result leaves in pieces
-_FRESH_S: Final = 0.5  # well below the silence after which a node takes a run back
+_WHOLE_BYTES_MAX: Final = 1024 * 1024  # a larger result is sent in chunks
+# age up to which a ping's reply counts; well below the silence after which a node takes a run back
+_FRESH_S: Final = 0.5
 
 
 class TaskWorker(ServedName):
-    """One task that a client runs. It is its own handler, for both drivers.
+    """One task name that a client serves. It is its own handler, on both the asyncio and the blocking client.
 
     Raises:
         BadRequest: The function is no task.
@@ -62,7 +68,7 @@ class TaskWorker(ServedName):
         }
         if obstacle := next(filter(obstacles.get, obstacles), None):
             raise ConfigError(f"task {name} {obstacle}", hint="run it on a node, with `fdn run`")
-        # The node keeps to the slots, and a job that waited here could expire without an answer.
+        # No local limit: the node enforces the slots, and a job that queued here could expire without a reply.
         super().__init__("task", client._core.new_number(), concurrency=2**31, handler=self)
         self.name = TASK_PREFIX + name
         self.wish = {key: _plain(it) for key, it in options_of(function).items() if key not in LOCAL_OPTIONS}
@@ -70,7 +76,8 @@ class TaskWorker(ServedName):
         self.wish["parameters"] = definition.policy().parameters
         self.wish["packed"] = True
         if definition.pool.timeout is not None and not issubclass(DeadlineExceeded, definition.retry_on):
-            self.wish["retry_timeouts"] = False  # the node judges a timeout, and knows no class of this process
+            # the node enforces the timeout, and cannot evaluate `retry_on`, whose classes live in this process
+            self.wish["retry_timeouts"] = False
         self._client = client
         self._confirmed_at = -math.inf
         self._definition = definition
@@ -94,7 +101,7 @@ class TaskWorker(ServedName):
         return at_once(self._run(job)) if self._client._BLOCKS else self._run(job)
 
     def _withdraw(self) -> Steps[None]:
-        """Tell the node before BYE, so that it counts no crash for the open runs."""
+        """Withdraw from the task name before BYE, so that the node counts no crash for the open runs."""
         self._client._core.withdraw(self)
         yield from ()
 
@@ -141,7 +148,7 @@ class TaskWorker(ServedName):
         return None
 
     async def _request(self, job: ClientJob, error: RetryAfter, body: dict[str, Any]) -> Error:
-        """Return the error that asks the node for a retry, after sending the new arguments."""
+        """Return the error that requests a retry from the node, after streaming any new arguments to it."""
         try:
             arguments = next_arguments(self._definition, error, body["packed"])
         except Error as refusal:
@@ -155,7 +162,10 @@ class TaskWorker(ServedName):
         return Error(str(error), retry_after_s=error.pause_s, has_arguments=True)
 
     async def _confirm(self, job: ClientJob) -> None:
-        """Wait for a recent answer of the node. A thawed process may read a run before it learns of its loss."""
+        """Ping the node unless it has replied recently, and raise `Cancelled` if the run was taken back.
+
+        A process that was frozen may read a run before it reads the run's cancellation.
+        """
         client = self._client
         if (now := client._clock()) - self._confirmed_at > _FRESH_S:
             with contextlib.suppress(Error):  # a lost connection also ends the job
@@ -165,6 +175,7 @@ class TaskWorker(ServedName):
             raise Cancelled(f"task {self._definition.name} has lost its run")
 
     async def _joined(self, job: ClientJob) -> Any:
+        """Reassemble and decode a request that arrives in chunks."""
         client, joined = self._client, bytearray()
         while (piece := await resolved(client._do(client._verbs.next_request(job)))) is not END:
             joined += piece
@@ -203,7 +214,7 @@ def _report(client: Any, job: ClientJob, done: float, total: float | None, messa
 
 
 def _final(error: Exception) -> Error:
-    """Return the error with the mark that forbids a retry."""
+    """Return a copy of the error with the fact `no_retry`, which forbids a retry."""
     marked = from_wire(to_wire(error))
     marked.facts["no_retry"] = True
     return marked

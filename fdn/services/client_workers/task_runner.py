@@ -1,4 +1,9 @@
-"""Runs the tasks of one name on the workers that are connected to this node."""
+"""The node's proxy for client workers: it pulls one name's tasks, and forwards each run to a client as a CALL.
+
+To the partition's leader, the node looks like any other node that runs the task. A worker may be written in any
+language. It declares its options in its SUBSCRIBE, from which the node builds a `TaskDefinition` around a placeholder
+function.
+"""
 
 import asyncio
 import contextlib
@@ -31,7 +36,7 @@ from fdn.warnings.work import SCHEDULE_STOPPED
 __all__ = ("LOCAL_OPTIONS", "ClientTaskRunner", "WorkerOffer", "read_offer", "refuse_unknown")
 
 _log = logging.getLogger(__name__)
-# The options of `@app.task` that concern the worker's own process, and so never travel.
+# The options of `@app.task` that concern the worker's own process, and so are never sent to the node.
 LOCAL_OPTIONS: Final = frozenset(
     ("name", "retry_on", "no_retry", "threads", "processes", "memory", "recycle_after", "soft_timeout")
 )
@@ -40,7 +45,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class _WireOptions(msgspec.Struct):
-    """The options that only a worker has, and the one whose default differs."""
+    """The options that only a client worker has, and `slots`, whose default differs from that of `@app.task`."""
 
     parameters: Annotated[list[str], msgspec.Meta(max_length=256)] = []
     packed: bool = False
@@ -63,7 +68,7 @@ class _ForeignParameter(inspect.Parameter):
 
 
 class WorkerOffer(NamedTuple):
-    """The checked SUBSCRIBE of a worker. With `is_packed`, the worker decodes the arguments itself."""
+    """The validated options of a worker's SUBSCRIBE. With `is_packed`, the worker decodes the arguments itself."""
 
     definition: TaskDefinition
     slots: int
@@ -91,7 +96,7 @@ def read_offer(name: str, options: Mapping[str, Any], now: float) -> WorkerOffer
     refuse_unknown(f"a worker of task {name}", options, own | (declared - LOCAL_OPTIONS))
 
     async def elsewhere() -> None:
-        """Stands for the worker's function."""
+        """Do nothing: this placeholder only carries the signature of the worker's function."""
 
     try:
         wire = msgspec.convert(options, _WireOptions)
@@ -106,14 +111,15 @@ def read_offer(name: str, options: Mapping[str, Any], now: float) -> WorkerOffer
         chosen = {key: it for key, it in options.items() if key not in own}
         final = () if wire.retry_timeouts else DeadlineExceeded
         definition = define_task(elsewhere, name=name, slots=wire.slots, no_retry=final, **chosen)
-        msgspec.msgpack.decode(_encode(policy := definition.policy()), type=type(policy))  # as the leader will
+        # check that the leader will be able to decode the policy
+        msgspec.msgpack.decode(_encode(policy := definition.policy()), type=type(policy))
     except (TypeError, ValueError, AttributeError, OverflowError) as error:
         raise BadRequest(f"the options of task {name} cannot be read: {error}") from None
     return WorkerOffer(definition, wire.slots, wire.packed, now)
 
 
 class ClientTaskRunner(TaskRunner):
-    """A runner whose place is a set of clients. The newest worker sets the options, and each brings its own slots.
+    """A runner that executes tasks on connected clients. The newest worker sets the options, and each adds slots.
 
     Args:
         pulls: A number above that of every earlier pull of this name from this node.
@@ -136,7 +142,7 @@ class ClientTaskRunner(TaskRunner):
         return self._number
 
     def follow(self, *, is_ready: bool) -> None:
-        """Adapt the options, the slots and the pull to the present workers."""
+        """Update the options, the slots and the open pull after a worker has joined, changed or left."""
         self.offers = {it: offer for it, offer in self.offers.items() if it.running or not it.is_leaving}
         staying = [it for it in self.offers if not it.is_leaving]
         self._slots.size = sum(it.running if it.is_leaving else offer.slots for it, offer in self.offers.items())
@@ -172,6 +178,7 @@ class ClientTaskRunner(TaskRunner):
             raise
 
     async def _send(self, run: HeldRun, packed: bytes, sent: list[WorkerRun]) -> msgspec.Raw:
+        """Send a run to the least loaded worker, and return its encoded result. The run is appended to `sent`."""
         grant = run.grant
         slots = {it: offer.slots for it, offer in self.offers.items() if not it.is_leaving and not it.is_blocked}
         free = [it for it in slots if it.running < slots[it]]
@@ -210,7 +217,8 @@ class ClientTaskRunner(TaskRunner):
         return msgspec.Raw(result)
 
     def _take_progress(self, run: HeldRun, body: Body) -> None:
-        with contextlib.suppress(BadRequest):  # as for any unreadable message, nothing is answered
+        # an unreadable report is dropped without a reply, like any unreadable message
+        with contextlib.suppress(BadRequest):
             progress = decode(body, decoder_for(TaskProgress))
             context = TaskContext(on_progress=functools.partial(self._on_progress, run))
             context.progress(progress.done, progress.total, progress.message)

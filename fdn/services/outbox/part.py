@@ -1,4 +1,4 @@
-"""The relays of a node's outboxes. The first outbox that an app declares loads this part."""
+"""The part that runs a node's relays of transactional outboxes. The first outbox that an app declares loads it."""
 
 import asyncio
 import contextvars
@@ -27,7 +27,7 @@ class OutboxPart(Part):
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
         self._relays: list[OutboxRelay] = []
-        self._addresses: set[tuple[str, str]] = set()  # each with its outbox's name first
+        self._addresses: set[tuple[str, str]] = set()  # the name and the database address of each outbox
         self._places: list[Place] = []
         self._running: list[asyncio.Task[None]] = []
 
@@ -47,6 +47,7 @@ class OutboxPart(Part):
         self._running = [start_task(it, name="fdn-outbox", context=contextvars.Context()) for it in work]
 
     async def _stay_recorded(self) -> None:
+        """Keep this node listed in the cluster's metadata record of outbox relays, until cancelled."""
         await self.kernel.host.run(stay_recorded(self.kernel, self._addresses))
 
     async def leave(self) -> None:

@@ -1,8 +1,11 @@
-"""Hands the rows of one outbox to the cluster, each exactly once.
+"""The relay of the transactional outbox: it polls a database's table, and submits each row exactly once.
 
-The leader of a task name stores a batch together with its receipt: the tokens of its rows. It takes a batch only from
-a relay that names the present receipt, and a relay names a receipt only when it has seen that its rows are gone. So no
-row is stored twice, however many relays run, and however long one of them was dead or frozen.
+A batch's *receipt* is the list of its rows' unique tokens. The leader of a task name stores a batch together with its
+receipt, by compare-and-swap: the relay must name the receipt that is currently stored. Either way the leader replies
+with the stored receipt, and the relay deletes those rows.
+
+Invariant: a relay names a receipt only after it has verified that the receipt's rows are deleted. So no row is stored
+twice, however many relays run, and however long one of them was dead or frozen.
 """
 
 import asyncio
@@ -26,7 +29,8 @@ __all__ = ("OutboxRelay",)
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _PAUSE_S: Final = 1.0  # after a failure
-_REST_FACTOR: Final = 10  # the count of a large table takes at most a tenth of the time
+# sleep this multiple of a count's duration, so that counting a large table takes a tenth of the time
+_REST_FACTOR: Final = 10
 
 
 class OutboxRelay:
@@ -57,7 +61,8 @@ class OutboxRelay:
         self._failures: dict[str, str] = {}  # by name: why the last batch has failed
         self._receipts: dict[str, list[str]] = {}  # by name: the last receipt, whose rows are deleted
         self._undeleted: set[str] = set()  # the names whose last deletion has failed
-        self._other_schemas: dict[str, float] = {}  # the time of the oldest row in each
+        # by schema: the time of the oldest row in an outbox table that this relay does not read
+        self._other_schemas: dict[str, float] = {}
         self._searched_at = -math.inf
         self._sending: dict[str, asyncio.Task[None]] = {}
 
@@ -75,7 +80,7 @@ class OutboxRelay:
                 await asyncio.sleep(max(self._settings.interval_s, pause_s))
 
     def problems(self, node: str) -> Iterator[Problem]:
-        """Yield what is wrong, as the last count has seen it."""
+        """Yield the outbox's problems, as of the last count of its rows."""
         outbox = self._table.name
         waited_s = 0.0 if self._counting_since is None else self._loop.time() - self._counting_since
         if self._unreadable or waited_s >= self._settings.backlog_s:
@@ -120,7 +125,7 @@ class OutboxRelay:
                 )
 
     async def _count(self) -> float:
-        """Count the rows, and return the least pause before the next count."""
+        """Count the rows of each task name, and return the shortest delay before the next count."""
         began = self._counting_since = self._loop.time()
         try:
             self._backlogs = await self._ask(self._table.backlogs)
@@ -149,7 +154,10 @@ class OutboxRelay:
             await asyncio.sleep(_PAUSE_S)
 
     async def _empty(self, name: str) -> None:
-        """Hand over the rows of a name until none waits. Halving a refused batch finds the row that causes it."""
+        """Submit and delete the rows of a task name until none waits.
+
+        A refused batch is halved until the row that causes the refusal is found. That row is marked with the error.
+        """
         limit = self._settings.batch_max
         while rows := await self._ask(self._table.oldest, name, limit):
             tokens = [row.token for row in rows]

@@ -12,7 +12,7 @@ class OutboxSettings:
 
     KEY = "outbox"
 
-    # Time between two looks at the table.
+    # Time between two polls of the table.
     interval_s: Seconds = duration(0.2, 0.01, 3600.0)
     # Number of rows of one task name that the relay hands over at once.
     batch_max: int = within(200, 1, 500)

@@ -55,12 +55,12 @@ def columns_of(name: str, new: NewTask, token: str) -> dict[str, Any]:
 
 
 def address_of(host: str | None, port: int | str | None, database: str) -> str:
-    """Return the `address` of an outbox, alike for Django and SQLAlchemy."""
+    """Return a database's address for `OutboxTable.address`, in the same form for Django and SQLAlchemy."""
     return f"{host or ''}{f':{port}' if port else ''}/{database}"
 
 
 class RowCount(NamedTuple):
-    """The rows of one task name that wait, or those that were refused. `error` is one of the refusals."""
+    """The count of one task name's waiting rows, or of its refused rows. For those, `error` is one of the refusals."""
 
     name: str
     rows: int
@@ -77,14 +77,14 @@ class OutboxRow(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class OutboxTable:
-    """The outbox of one database. Each method blocks.
+    """The outbox table of one database. Each method blocks.
 
     Attributes:
         name: The name of the outbox in problems and receipts.
         execute: Runs and commits a statement with `%s` for each value, and returns its rows.
         dialect: `postgresql`, `mysql` or `mariadb` for the statements that differ.
         table: The table's name in SQL, with its schema if that is not the connection's.
-        address: The database's host, port and name, which tell namesakes apart. It holds no password.
+        address: The database's host, port and name, which distinguish outboxes with one name. It holds no password.
     """
 
     name: str
@@ -129,14 +129,14 @@ class OutboxTable:
         Raises:
             Error: A row is still there.
         """
-        # For a list of tokens, MySQL scans the table, and waits for each row that is not committed.
+        # With a list of tokens, MySQL scans the table, and waits for each uncommitted row. So delete one row at a time.
         for some in [[it] for it in tokens] if self.dialect in _MYSQL else [tokens]:
             self._for_tokens(f"DELETE FROM {self.table}", some)
         if left := self._for_tokens(f"SELECT token FROM {self.table}", tokens):
             raise Error(f"DELETE has left {len(left)} of {len(tokens)} rows; check triggers, rules and permissions")
 
     def refuse(self, token: str, error: str) -> None:
-        """Set a row aside, until an operator empties its `error` or deletes it."""
+        """Mark a row as refused. The relay skips it until an operator empties its `error` or deletes it."""
         text = error.replace("\0", " ")[:_ERROR_CHARACTERS_MAX]
         self.execute(f"UPDATE {self.table} SET error = %s WHERE token = %s", (text, token))
 

@@ -1,14 +1,21 @@
-"""Tasks: function calls that are stored in the partitions until they have run.
+"""Background tasks: a durable task queue whose function calls are stored in the partitions until they have run.
+
+Each task name (a declared function) has its own queue, and hashes to one partition. That partition's leader makes all
+decisions for the name, so ids, priorities and limits are exact. A workflow is a task with a stored history of steps.
+
+The path of a task: `submit` sends it to any node, which forwards it to the leader. Nodes that have the function send
+the leader a *pull*, which is a long poll for work. The leader replies with *grants*: each assigns one task to that
+node, the task's *holder*, under a fencing token. The holder executes one *run* (an attempt), and reports its outcome.
 
 | module | job |
 |---|---|
-| `face/` | what users declare and call |
-| `decisions/` | the leader's decisions; pure |
+| `face/` | the public API: declaring, submitting and inspecting tasks |
+| `decisions/` | the leader's state machine, without I/O |
 | `worker/` | pulls tasks to a node, and runs them |
-| `part`, `leader` | answer the requests on a node, and drive the queues of one partition |
+| `part`, `leader` | handle users' requests on any node, and drive the queues of one partition |
 | `requests`, `messages` | a user's requests to a node, and a node's requests to a partition's leader |
 | `records`, `arguments`, `values` | the stored form of tasks, arguments and results |
-| `context`, `infos`, `schedules` | the values that all three folders share |
+| `context`, `infos`, `schedules` | the types and functions that all three folders share |
 """
 
 __all__ = ()

@@ -1,4 +1,13 @@
-"""The stored arguments of a task, as the leader reads them: without the function and its types. Pure."""
+"""Comparison and hashing of a task's encoded arguments, without the function and its types. Pure.
+
+A partition's leader may lack the task's code. It uses this module to recognise a duplicate submission, and to derive
+the keys of `unique=` and `per=`. `QueuePolicy` gives it the parameters' names, defaults and rules of equality.
+
+Large arguments are stored in a file. The record then holds only an *outline*, with nil for each large argument.
+
+One value can have several encodings; see `fdn.services.tasks.equality`. So a key has two digests: one of the value as
+it was encoded, which every version of fdn computes alike, and one of its canonical form.
+"""
 
 import contextlib
 import hashlib
@@ -29,13 +38,13 @@ __all__ = (
 
 RawArguments: TypeAlias = tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]
 NO_ARGUMENTS: Final = b"\x92\x90\x80"
-_FORMER_MAX: Final = 16  # spellings, so that the leader stays responsive
+_FORMER_MAX: Final = 16  # legacy encodings tried per submission, so that the leader stays responsive
 _NIL: Final = b"\xc0"
 split_arguments: Final = msgspec.msgpack.Decoder(RawArguments).decode
 
 
 def has_arguments(known: TaskRecord | NewTask, task: NewTask, policy: QueuePolicy) -> bool:
-    """Return whether two submissions spell equal arguments, whether they give them by position or by name."""
+    """Return whether two submissions have equal arguments, whether they pass them by position or by name."""
     if known.file is not None or task.file is not None:
         return _digest_of(known) == _digest_of(task)
     if known.packed == task.packed:
@@ -47,7 +56,10 @@ def has_arguments(known: TaskRecord | NewTask, task: NewTask, policy: QueuePolic
 
 
 def former_arguments(task: NewTask, policy: QueuePolicy) -> Iterator[bytes]:
-    """Yield the arguments without the defaults in `task.filled`. A parameter with a shape has defaults of its own."""
+    """Yield the legacy encodings of the arguments, which lack the dataclass defaults listed in `task.filled`.
+
+    A parameter with a `ValueShape` stays unchanged, because its shape supplies the defaults.
+    """
     if not task.filled or task.file is not None:
         return
     shapes = read_shape(policy.shape).fields
@@ -59,7 +71,10 @@ def former_arguments(task: NewTask, policy: QueuePolicy) -> Iterator[bytes]:
 
 
 def conflicting_id(task: NewTask) -> str:
-    """Return the id for a promised task whose own id is known with other arguments. A repetition gets the same id."""
+    """Return a substitute id for a promised task whose id is taken by a task with other arguments.
+
+    A promised task is one that the leader must not refuse. The id is deterministic, so a duplicate gets the same id.
+    """
     return f"{task.id[:230]}~{_digest_of(task).hex()[:12]}"
 
 
@@ -72,14 +87,17 @@ def complete_times(task: NewTask, policy: QueuePolicy) -> None:
 
 
 def needs_file(task: TaskRecord | NewTask, policy: QueuePolicy, parameters: tuple[str, ...]) -> bool:
-    """Return whether the outline of large arguments may lack what a key of these parameters, or of all, is made of."""
+    """Return whether a key over `parameters` needs the arguments' file, because the outline may lack a value.
+
+    Empty `parameters` selects all parameters.
+    """
     if task.file is None or not parameters:
         return task.file is not None and task.file.size <= COMPARED_BYTES_MAX
     return any(key in parameters and bytes(it) == _NIL for key, it in _by_name(task.packed, policy).items())
 
 
 def key_digests(record: TaskRecord, packed: bytes, policy: QueuePolicy) -> tuple[str, str]:
-    """Return the digests of the value that `per` names: as it is spelt, and in its canonical spelling."""
+    """Return two digests of the argument or header that `per` names: as it was encoded, and in canonical form."""
     value: Any
     if policy.per.startswith(HEADER):
         value = (record.headers or {}).get(policy.per.removeprefix(HEADER))
@@ -93,7 +111,10 @@ def key_digests(record: TaskRecord, packed: bytes, policy: QueuePolicy) -> tuple
 
 
 def unique_key(task: NewTask, packed: bytes, policy: QueuePolicy, parameters: tuple[str, ...]) -> str:
-    """Return the digest of some arguments, or of all, as every version stores it. `packed` holds these arguments."""
+    """Return the unique key in the form that every version stores: a digest of the arguments as they were encoded.
+
+    `packed` must hold the values of `parameters`. Empty `parameters` selects all parameters.
+    """
     if not parameters and (task.file is not None or len(task.packed) > INLINE_BYTES_MAX):
         return _with_headers(_digest_of(task).hex()[:32], task, policy)
     values = _values(packed, policy, parameters, dict(policy.defaults))
@@ -101,7 +122,7 @@ def unique_key(task: NewTask, packed: bytes, policy: QueuePolicy, parameters: tu
 
 
 def canonical_key(task: NewTask, packed: bytes, policy: QueuePolicy, parameters: tuple[str, ...]) -> str:
-    """Return a unique key that is equal for all spellings of the values that the function gets."""
+    """Return a unique key that is equal for all encodings that give the function the same values."""
     return _with_headers(arguments_digest(task, packed, policy, parameters, keeps_types=True), task, policy)
 
 
@@ -113,7 +134,11 @@ def arguments_digest(
     *,
     keeps_types: bool = False,
 ) -> str:
-    """Return the digest of the canonical spelling of some arguments, or of all. `packed` holds these arguments."""
+    """Return the digest of the arguments in canonical form.
+
+    `packed` must hold the values of `parameters`. Empty `parameters` selects all parameters. Arguments that are too
+    large or too deeply nested are hashed as bytes.
+    """
     if not parameters and (task.file.size if task.file else len(packed)) > COMPARED_BYTES_MAX:
         return _digest_of(task).hex()[:32]
     shape = read_shape(policy.shape)
@@ -141,7 +166,7 @@ def _with_headers(key: str, task: NewTask, policy: QueuePolicy) -> str:
 def _values(
     packed: bytes, policy: QueuePolicy, parameters: tuple[str, ...], defaults: dict[str, bytes] | None = None
 ) -> dict[str, Any]:
-    """Return the plain values of some parameters, or of all."""
+    """Return the decoded values of `parameters` by name. Empty `parameters` selects all parameters."""
     named = [*(defaults or {}).items(), *_by_name(packed, policy).items()]
     return {str(key): plain_value(it) for key, it in named if key in parameters or not parameters}
 

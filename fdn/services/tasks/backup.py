@@ -1,4 +1,4 @@
-"""The items `tasks/NAME` of a backup: one name's tasks or workflows, with their histories and files."""
+"""Backup and restore of tasks. The item `tasks/NAME` holds one name's tasks or workflows, histories and files."""
 
 import msgspec
 
@@ -13,7 +13,10 @@ _decode_step = msgspec.msgpack.Decoder(StepRow).decode
 
 
 class TasksBackup(TenantBackup):
-    """A record's key ends with the task's name, and every other key begins with it."""
+    """Maps the stored rows and outbox requests of tasks to their backup items.
+
+    The key of a task's record (`r/`) ends with the task name. In every other key, the name follows the first slash.
+    """
 
     def name_of(self, key: str) -> str:
         kind, _, rest = key.partition("/")

@@ -1,4 +1,4 @@
-"""What a running task knows of itself, and the two exceptions that it exchanges with fdn."""
+"""`TaskContext`, which describes the current run to a task's function, and `RetryAfter` and `SoftTimeout`."""
 
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -18,9 +18,9 @@ __all__ = (
 
 
 class RetryAfter(Exception):
-    """A task or a step raises it to ask for another run after a pause. The run counts towards `retries`.
+    """Raised by a task or a step to request another run after a delay. The run counts towards `retries`.
 
-    It passes `retry_on`. It also passes `no_retry`, unless that names `RetryAfter` itself.
+    `retry_on` need not list it. `no_retry` excludes it only by naming `RetryAfter` itself, not a base class.
 
     Args:
         pause: A duration, or the value of the HTTP header `Retry-After`.
@@ -28,14 +28,15 @@ class RetryAfter(Exception):
         kwargs: New values of parameters by name, for all later runs.
 
     Attributes:
-        pause_s: The pause in seconds.
+        pause_s: The delay in seconds.
 
     Raises:
         BadRequest: `pause` is neither a duration nor an HTTP date.
     """
 
-    _arguments = b""  # encoded at once, so that they leave a worker process whole
-    _fault = ("", "")  # the message and the hint for unstorable arguments; an error here would repeat the old ones
+    _arguments = b""  # encoded at once, so that they arrive intact from a worker process
+    # The message and the hint of an encoding error. Raising it in `__init__` would retry with the old arguments.
+    _fault = ("", "")
 
     def __init__(
         self, pause: Duration, *, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None

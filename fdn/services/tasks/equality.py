@@ -1,7 +1,8 @@
-"""Decides whether two stored values are equal for a task's function, without the function. Pure.
+"""Canonical forms of stored values, with which a leader compares a task's arguments without its function. Pure.
 
-MessagePack spells one value in many ways: a set has any order, and JavaScript sends 1.0 as 1. A node that declares a
-task describes its parameters as a `ValueShape`, and the leader reduces each value to one spelling by that description.
+MessagePack can encode one value in many ways: a set has any order, and JavaScript sends 1.0 as 1. A node that declares
+a task describes its parameters as a `ValueShape`. The leader uses that shape to reduce each value to one canonical
+form, for the keys of `unique=` and `per=` and to recognise duplicates.
 """
 
 import contextlib
@@ -21,11 +22,11 @@ _EXACT: Final = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=de
 
 
 class ValueShape(msgspec.Struct, omit_defaults=True):
-    """The rules of equality that an annotation implies.
+    """The rules of equality that a type annotation implies.
 
     Attributes:
-        scalar: `float`, `decimal`, `uuid` or `datetime`, if the function gets that type for a number or a text.
-        is_set: Whether the order and the repetitions of an array mean nothing.
+        scalar: `float`, `decimal`, `uuid` or `datetime`, if the function gets that type for a number or a string.
+        is_set: Whether the order and the duplicates of an array's items are irrelevant.
         items: The shape of an array's items, or of a map's values.
         fields: The shapes that replace `items`, by the key in a map or the position in an array.
         defaults: The MessagePack of each field's default.
@@ -43,7 +44,7 @@ _ANY: Final = ValueShape()
 
 @functools.lru_cache(maxsize=1024)
 def read_shape(packed: bytes) -> ValueShape:
-    """Decode a shape. One that cannot be read says nothing."""
+    """Decode a shape. An unreadable shape becomes the empty shape, which has no rules."""
     try:
         return msgspec.msgpack.decode(packed, type=ValueShape)
     except (ValueError, RecursionError):
@@ -51,7 +52,10 @@ def read_shape(packed: bytes) -> ValueShape:
 
 
 def plain_value(packed: msgspec.Raw | bytes) -> Any:
-    """Decode a value, because encoders differ in the width of a number."""
+    """Decode a value for comparison. Its bytes would not do, because encoders differ in the width of a number.
+
+    A value that is too large is represented by its hash, and an unreadable value by its bytes.
+    """
     if len(packed) > COMPARED_BYTES_MAX:
         return "sha256", hashlib.sha256(packed).digest()
     try:
@@ -61,10 +65,10 @@ def plain_value(packed: msgspec.Raw | bytes) -> Any:
 
 
 def canonical(value: Any, shape: ValueShape | None, *, keeps_types: bool) -> Any:
-    """Return the one spelling of a plain value. Equal values then have an equal `repr`.
+    """Return the canonical form of a decoded value. Equal values then have an equal `repr`.
 
     Args:
-        keeps_types: Whether 1 and 1.0 differ, if the function gets them as they are, or as a `Decimal`.
+        keeps_types: Whether 1 and 1.0 stay different where the function gets them unconverted, or as a `Decimal`.
     """
     shape = shape or _ANY
 
@@ -81,7 +85,7 @@ def canonical(value: Any, shape: ValueShape | None, *, keeps_types: bool) -> Any
         with contextlib.suppress(ValueError, ArithmeticError):  # the value belongs to another member of a union
             value = _typed(value, shape.scalar, keeps_digits=keeps_types)
     if isinstance(value, float) and value.is_integer():
-        return value + 0.0 if keeps_types else int(value)  # the sum has no negative zero
+        return value + 0.0 if keeps_types else int(value)  # adding 0.0 turns a negative zero into zero
     return value
 
 

@@ -1,4 +1,4 @@
-"""The read-only records of tasks: their states, progress, steps, schedules and counts."""
+"""The public, read-only descriptions of tasks: their states, progress, steps, schedules and counts."""
 
 from typing import Any, Final, Literal, TypeAlias, get_args
 
@@ -189,18 +189,18 @@ class StepInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TaskCounts(msgspec.Struct, frozen=True, kw_only=True):
-    """The tasks of one name.
+    """The counts, nodes and options of one task name.
 
     Attributes:
         name: The name of the tasks' function.
-        scheduled: Tasks that are delayed, or pause before a retry.
+        scheduled: Tasks that are delayed, or wait for a retry.
         waiting: Tasks that are ready to start.
         running: Tasks that a node runs.
         succeeded: Stored tasks with a result.
         failed: Stored tasks that have failed for good.
         cancelled: Stored tasks that were cancelled.
         totals: Events since the name's first use: `submitted`, `succeeded`, `failed`, `cancelled`, `retried`,
-            `crashed`, `expired`, and `merged` for a submission that an unfinished task stands for.
+            `crashed`, `expired`, and `merged` for a submission that has merged into an unfinished task.
         oldest_waiting_s: The time for which the oldest waiting task has been ready.
         nodes: The names of the nodes that can run the tasks.
         slots: The number of tasks that those nodes can run at once.
@@ -215,7 +215,8 @@ class TaskCounts(msgspec.Struct, frozen=True, kw_only=True):
         options: The further declared options, such as `ordered` and `key_rate=5/s`.
         texts: The position of each parameter that takes only text, by name; -1 for a keyword-only parameter.
         takes: The function's parameters, such as `user`, `*args`, or `size=` with a default; None if they are unknown.
-        queue_of: For a queue of a task of Django, the name whose orders reach all its queues; otherwise empty.
+        queue_of: For a queue of a Django task, the name under which `pause`, `cancel_all` and the like apply to all its
+            queues; otherwise empty.
     """
 
     name: str

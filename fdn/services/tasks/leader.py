@@ -1,4 +1,15 @@
-"""The tenant of one led partition: it drives the queues, and commits each turn of the loop in one write."""
+"""The driver of the task queues on a partition's leader: request dispatch, long polls, timers and group commit.
+
+The partitions create one `TaskLeader` for each partition that this node leads, as the *tenant* for tasks. The decisions
+themselves are pure, in `fdn.services.tasks.decisions`, with one `TaskQueue` for each task name.
+
+A request is applied at once, to a write buffer. Then one *tick* per iteration of the event loop steps the affected
+queues, and commits all their changes in one write.
+
+Invariant: no reply is sent before the state that it shows is committed. Even a read waits for a commit, which proves
+that this node still leads. A *stable* reply, which would be true under every later leader, needs only the latest write
+to be committed.
+"""
 
 import asyncio
 import contextvars
@@ -41,13 +52,13 @@ __all__ = ("TaskLeader",)
 _log = logging.getLogger(__name__)
 _WRITE_BYTES_MAX: Final = 1024 * 1024
 _ANSWER_BYTES_MAX: Final = 512 * 1024
-_RECHECK_S: Final = 30.0  # the wall clock may be set while a timer waits
-_FINAL_S: Final = 1.0  # after a task's success, in which no other leader can have given its id to a new task
-_GREETING_S: Final = 2.0  # in which a node that has started during a failover sends its first pull
-_GATHERED_IDS_MIN: Final = 8  # a wait for fewer tasks is answered at its first end
+_RECHECK_S: Final = 30.0  # the longest timer, because the wall clock may be set while a timer waits
+_FINAL_S: Final = 1.0  # time after a task's success in which no other leader can have given its id to a new task
+_GREETING_S: Final = 2.0  # time within which a node that has started during a failover sends its first pull
+_GATHERED_IDS_MIN: Final = 8  # a wait for fewer tasks gets its reply at the first outcome
 _GATHER_S_MAX: Final = 0.05
 _DROP_MAX: Final = 1000
-_SCHEDULES_MAX: Final = 50  # in one answer
+_SCHEDULES_MAX: Final = 50  # in one reply
 _LATER: Final = object()
 _Reply: TypeAlias = "asyncio.Future[bytes]"
 _encode = msgspec.msgpack.Encoder().encode
@@ -55,7 +66,7 @@ _decode = msgspec.msgpack.Decoder(messages.ToTaskLeader).decode
 
 
 class _OpenWait(msgspec.Struct):
-    """A long poll. `ends` has the ends of the tasks `ids` that wait for the answer, by id."""
+    """An open long poll. `ends` holds the outcomes of the tasks in `ids` that await the reply, by id."""
 
     timer: asyncio.TimerHandle
     name: str
@@ -65,18 +76,19 @@ class _OpenWait(msgspec.Struct):
 
 
 class TaskLeader:
-    """Answers the requests for the task names of one partition. No answer leaves before its commit.
+    """Handles the requests for the task names of one partition, for the duration of one leadership.
 
     Args:
-        generation_of: Returns the current boot of a member, or 0 if that is unknown.
-        allows: Returns whether a member may do an act to a subject. None in a cluster without keys.
+        generation_of: Returns the current boot generation of a member, or 0 if that is unknown.
+        allows: Returns whether the access rules let a member do an action to a subject. None in a cluster without keys.
         is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
-        has_stopped: Takes a node id, a generation and a time. Returns whether that process has since stopped in order.
+        has_stopped: Takes a node id, a generation and a time. Returns whether that process has since stopped on
+            purpose, and not crashed.
         node: The id of this node.
-        rests: Shared by the leaders of this node.
+        rests: Paces the maintenance of all leaders on this node.
 
     Attributes:
-        queues: The queue of each name.
+        queues: The queue of each task name.
         began_at: The start of this leadership, in seconds since 1970.
     """
 
@@ -107,21 +119,25 @@ class TaskLeader:
         self._limits = SharedLimits(self._rows, self._may_serve, self._warnings.warn)
         self._alive: frozenset[str] = frozenset()
         self._boots = self._known_boots()
-        self._touched = dict.fromkeys(names)  # the names that the next turn steps
+        self._touched = dict.fromkeys(names)  # the names that the next tick steps
         self._step_at: dict[str, float] = {}
-        self._behind: dict[str, None] = {}  # the names whose last step has left chores; the timer steps one at a time
+        # the names whose last step has left maintenance undone; the timer steps one at a time
+        self._behind: dict[str, None] = {}
         self._replies: list[tuple[_Reply, bytes | Error]] = []
-        # Replies that hold under every later leader. They follow the latest write, and need no commit of their own.
+        # Replies that stay true under every later leader. They wait for the latest write, and need no commit of their
+        # own.
         self._lasting: list[tuple[_Reply, bytes | Error]] = []
         self._outbox: list[OutboxEntry] = []
-        self._pulls: dict[str, dict[str, _Reply]] = {}  # by name and node
-        self._watchers: dict[tuple[str, str], list[_Reply]] = {}  # by name and id; `SEPARATOR` follows for any change
+        self._pulls: dict[str, dict[str, _Reply]] = {}  # the open pulls, by name and node
+        # The long polls for a task's end, by name and id. An id followed by `SEPARATOR` watches every change of a
+        # workflow.
+        self._watchers: dict[tuple[str, str], list[_Reply]] = {}
         self._waits: dict[_Reply, _OpenWait] = {}
         self._turn: asyncio.Handle | None = None
         self._written: asyncio.Future[None] | None = None  # the commit of the latest write
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
-        self._awaits_members = False  # whether a silent holder may yet return
+        self._awaits_members = False  # whether a holder that is declared dead is in its grace period
         self._is_closed = False
         self._greeted_at = self._loop.time() + _GREETING_S * (table.epoch > 1)
         self._warned: set[tuple[str, str]] = set()  # a name, and the option that the warning was about
@@ -129,7 +145,7 @@ class TaskLeader:
         self._wake()  # stored timers and limits may be due
 
     def answer(self, sender: str, request: bytes) -> "asyncio.Future[bytes]":
-        """Apply a request at once, and return the future of its answer."""
+        """Apply a request at once, and return the future of its reply, which is set after the commit."""
         reply: _Reply = self._loop.create_future()
         try:
             message = _decode(request)
@@ -166,7 +182,7 @@ class TaskLeader:
         self._wake()
 
     def _known_boots(self) -> set[tuple[str, int]]:
-        """Return the id and the generation of each node that some queue counts on."""
+        """Return the id and the generation of each node that pulls or holds tasks of any queue."""
         boots: set[tuple[str, int]] = set()
         for queue in self.queues.values():
             boots.update(
@@ -180,12 +196,12 @@ class TaskLeader:
         return {node for queue in self.queues.values() for node in queue.ledger.held_by}
 
     def on_restarts(self) -> None:
-        """Free the tasks of the members that have restarted without counting as dead."""
+        """Free the tasks of the members that have restarted without being declared dead."""
         if any(node in self._alive and not self._is_alive(node, generation) for node, generation in self._boots):
             self.on_members(self._alive)
 
     def close(self) -> None:
-        """End the leadership. The askers repeat their open requests at the next leader."""
+        """End the leadership. The requesters retry their open requests at the next leader."""
         self._is_closed = True
         cancel(self._turn, self._timer, *(it.timer for it in self._waits.values()))
         for reply in [*self._waits, *(reply for reply, _ in self._replies + self._lasting)]:
@@ -198,7 +214,7 @@ class TaskLeader:
         return self._next_step_at() - self._wall()
 
     def on_clock(self) -> None:
-        """Look at the wall clock, which may have jumped."""
+        """Step the names that are due by the wall clock. Called by the timer, and after a jump of the clock."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer, self._timer_at, now = None, math.inf, self._wall()
@@ -209,18 +225,24 @@ class TaskLeader:
     # -- requests
 
     def _apply_once(self, sender: str, message: messages.ToTaskLeader, reply: _Reply, order: str) -> bytes:
+        """Apply an idempotent request once, and store its reply with its effects. A duplicate gets the stored reply.
+
+        The stored request id includes the message's class name, so renaming such a class changes a stored format.
+        """
         order = SEPARATOR.join((type(message).__name__, message.name, order))
         if (first := self._table.orders.find(order)) is not None:
             return first
         value = self._apply(sender, message, reply)
         answer = _encode(value)
-        # A stored task's id bars its repetition, and a name that is not gone yet takes another `DropQueue`.
+        # An empty reply of these two is not stored: task ids deduplicate `AddTasks`, and an unfinished `DropQueue` is
+        # sent again to continue.
         if value or not isinstance(message, messages.AddTasks | messages.DropQueue):
             for key, row in self._table.orders.keep(order, answer).items():
                 self._rows.put(key, row)
         return answer
 
     def _apply(self, sender: str, message: messages.ToTaskLeader, reply: _Reply) -> Any:
+        """Apply one request, and return the value of its reply, or `_LATER` if the reply is queued elsewhere."""
         name, now = message.name, self._wall()
         queue = self.queues.get(name)
         selected = ([queue] if queue else []) if name else list(self.queues.values())
@@ -323,6 +345,7 @@ class TaskLeader:
         return None
 
     def _apply_to_name(self, sender: str, queue: TaskQueue | None, message: messages.ToTaskLeader, now: float) -> Any:
+        """Apply a request about a name's pause, stored schedules or groups."""
         name = message.name
         match message:
             case messages.SetPause():
@@ -361,6 +384,7 @@ class TaskLeader:
         )
 
     def _apply_to_flow(self, sender: str, queue: TaskQueue, message: messages.ToTaskLeader, now: float) -> Any:
+        """Apply a request about one workflow, or about one of its children."""
         name, flows = message.name, queue.ledger.flows
         match message:
             case messages.LoadSteps():
@@ -387,7 +411,8 @@ class TaskLeader:
                     if flows.record_late(record.id, message, now) and record.state == "cancelled":
                         queue.retry(record.id, now, messages.RewindFlow(name, record.id, "", False, undo=True))
                     return None
-                if record.expires_at:  # a workflow with effects has begun, and an interruption must not expire it
+                # the workflow has begun to have effects, so it must not expire if its run is interrupted
+                if record.expires_at:
                     record.expires_at = 0.0
                     queue.ledger.touch(record)
                 for step in message.steps:
@@ -432,7 +457,10 @@ class TaskLeader:
         return self._allows is None or self._allows(peer, "serve", f"fdn.task.{name}")
 
     def _object(self, accepts: list[str] | None, place: str, kind: WarningKind, detail: str) -> None:
-        """Raise an objection to a request that has had no effect yet, unless its sender accepts or cannot hear it."""
+        """Reject a request because of a warning, unless its sender accepts that warning. Call it before any effect.
+
+        If `accepts` is None, the sender cannot handle such a rejection, so the leader logs the warning itself.
+        """
         if accepts is None:
             self._warnings.warn(kind, place, detail)
         elif kind.id not in accepts:
@@ -457,9 +485,11 @@ class TaskLeader:
         return node in self._alive and generation >= self._generation_of(node)
 
     def _pull(self, node: str, pull: messages.PullTasks, reply: _Reply, now: float) -> Any:
+        """Open a node's pull as a long poll, which ends the node's previous pull."""
         queue = self._queue(pull.name)
         if not self._is_alive(node, pull.generation):
-            if gone := [token for token in pull.running if token not in queue.ledger.held]:  # they went elsewhere
+            # these tasks were taken back from the node
+            if gone := [token for token in pull.running if token not in queue.ledger.held]:
                 return PullAnswer(revoked=gone)
             raise Unreachable(f"the leader of task {pull.name} takes node {node} for dead")
         if not queue.pull(node, pull, now):
@@ -469,7 +499,8 @@ class TaskLeader:
         if (former := pulls.get(node)) is not None:
             self._end_wait(former, PullAnswer())
         pulls[node] = reply
-        wait_s = PULL_WAIT_S if pull.slots or pull.running else 0.0  # a leaving node waits for this answer
+        # a leaving node waits for this reply, so it gets it at once
+        wait_s = PULL_WAIT_S if pull.slots or pull.running else 0.0
         if pull.stands:
             wait_s = STANDING_S
             reply.add_done_callback(functools.partial(self._on_given_up, pull.name, node), context=self._context)
@@ -477,10 +508,12 @@ class TaskLeader:
         return _LATER
 
     def _on_given_up(self, name: str, node: str, reply: _Reply) -> None:
+        """End an idle node's long poll that the node has stopped renewing."""
         if self._pulls[name].get(node) is reply and not self._is_closed:
             self._end_pull(name, node, True)
 
     def _end_pull(self, name: str, node: str, may_last: bool = False) -> None:
+        """Reply to a node's open pull. With `may_last`, an empty reply needs no commit of its own."""
         queue, answer = self.queues.get(name), None
         if queue is not None and (puller := queue.pullers.get(node)) is not None:
             answer, puller.answer = puller.answer, None
@@ -490,6 +523,7 @@ class TaskLeader:
         self._end_wait(self._pulls[name].pop(node), answer or PullAnswer(), is_lasting=is_empty and may_last)
 
     def _await(self, queue: TaskQueue | None, message: messages.AwaitEnds, reply: _Reply) -> Any:
+        """Reply with the outcomes of the tasks that have ended, or open a long poll if none has."""
         ends: list[TaskEnd] = []
         is_final = True
         final_from = math.inf if queue is None else self._wall() - min(queue.policy.keep_s, _FINAL_S)
@@ -510,6 +544,7 @@ class TaskLeader:
         return _LATER
 
     def _await_answer(self, queue: TaskQueue | None, message: messages.AwaitAnswer, reply: _Reply) -> Any:
+        """Reply to an update or a query, or open a long poll that ends at the workflow's next change."""
         if queue is None or (record := queue.ledger.get(message.id)) is None:
             raise NotFound(f"no workflow {message.name} has the id {message.id!r}")
         answer = queue.ledger.flows.answer(message, record.state)
@@ -524,16 +559,17 @@ class TaskLeader:
         self._waits[reply] = _OpenWait(timer=timer, name=name, ids=ids, opened_at=self._loop.time())
 
     def _gather(self, reply: _Reply, found: list[TaskEnd]) -> None:
-        """Answer a wait, or keep its first ends for a moment: several nodes run a batch, and each reports apart.
+        """Add outcomes to a long poll. Reply at once, or briefly wait for more if the poll covers many tasks.
 
-        Separate answers would also split the submitter's next batch, and each piece costs its own commits.
+        Several nodes run a batch, and each reports separately. Separate replies would also split the submitter's next
+        batch, and each fragment costs its own commits.
         """
         wait = self._waits[reply]
         is_first = not wait.ends
         for end in found:
             wait.ends.setdefault(end.id, end)
 
-        def answer() -> None:  # the commits of these ends have begun during the wait, which proves the leadership
+        def answer() -> None:  # the commits of these outcomes began during the poll, which proves the leadership
             self._end_wait(reply, _bounded([*wait.ends.values()]), is_lasting=True)
 
         if len(wait.ends) == len(wait.ids) or len(wait.ids) < _GATHERED_IDS_MIN:
@@ -544,6 +580,7 @@ class TaskLeader:
             wait.timer = self._loop.call_later(pause_s, answer, context=self._context)
 
     def _end_wait(self, reply: _Reply, value: Any, *, is_lasting: bool = False) -> None:
+        """Close a long poll, and queue its reply. `is_lasting` marks a reply that needs no commit of its own."""
         wait = self._waits.pop(reply)
         wait.timer.cancel()
         for task_id in wait.ids:
@@ -554,7 +591,10 @@ class TaskLeader:
         self._wake()
 
     def _drop(self, queue: TaskQueue) -> bool:
-        """Delete a share of a name's finished tasks, and the name with the last share. Return whether it is gone."""
+        """Delete a batch of a name's ended tasks, and the name itself with the last batch.
+
+        Return whether it is gone.
+        """
         ledger = queue.ledger
         if nodes := sorted(node.rpartition("-")[0] for node in ledger.runners):
             raise Conflict(f"node {nodes[0]} runs task {ledger.name}", hint="remove the task from its app first")
@@ -576,13 +616,14 @@ class TaskLeader:
             by_name.pop(ledger.name, None)
         return True
 
-    # -- turns
+    # -- ticks
 
     def _wake(self) -> None:
         if self._turn is None and not self._is_closed:
             self._turn = self._loop.call_soon(self._take_turn, context=self._context)
 
     def _take_turn(self) -> None:
+        """Step each affected queue, complete its long polls, commit, and set the timer for the next due work."""
         now = self._wall()
         if now < self._turned_at - 1:  # the clock was set back
             self._touched.update(dict.fromkeys(self.queues))
@@ -640,6 +681,7 @@ class TaskLeader:
         return min(min(self._step_at.values(), default=math.inf), self._limits.step_at)
 
     def _answer_waits(self, name: str, queue: TaskQueue) -> None:
+        """Reply to the pulls and long polls that a queue's step has completed, and log the unread signals."""
         for node in queue.granter.news:
             if node in self._pulls.get(name, ()):
                 self._end_pull(name, node)
@@ -673,6 +715,7 @@ class TaskLeader:
         outbox.clear()
 
     def _checkpoint(self) -> None:
+        """Commit early if the write buffer has grown large."""
         if self._rows.size > _WRITE_BYTES_MAX:
             self._commit()
 
@@ -693,6 +736,7 @@ class TaskLeader:
 
 
 def _deliver(replies: list[tuple[_Reply, bytes | Error]], commit: "asyncio.Future[None]") -> None:
+    """Send the replies of a finished commit. If the commit has failed, cancel them, so that the requesters retry."""
     is_lost = commit.cancelled() or commit.exception() is not None
     for reply, value in replies:
         if is_lost:
@@ -706,14 +750,14 @@ def _deliver(replies: list[tuple[_Reply, bytes | Error]], commit: "asyncio.Futur
 
 
 def _is_pulling(queue: TaskQueue) -> bool:
-    """Whether a node's next pull is on its way to waiting tasks."""
+    """Return whether tasks wait while a node is between two pulls, so that a grant is imminent."""
     return bool(queue.ledger.count("waiting")) and any(
         puller.answer is None and puller.pull.slots for puller in queue.pullers.values()
     )
 
 
 def _bounded(ends: list[TaskEnd]) -> list[TaskEnd]:
-    """Cut an answer to a size that fits one message. The asker asks again for the rest."""
+    """Truncate a list of outcomes to fit one message. The requester polls again for the rest."""
     size = 0
     for count, end in enumerate(ends):
         size += len(end.packed) + (len(_encode(end.error)) if end.error else 0)

@@ -1,7 +1,10 @@
-"""A node's requests to the leader of a task name's partition. A request may arrive twice, or late.
+"""The wire messages from a node to the leader of a task name's partition, and their replies.
 
-A request with an `order` gets its first answer again, and acts once. See `fdn.services.log.orders`.
-`accepts` lists warnings. See `fdn.services.tasks.objections`.
+A message may arrive twice, or late. `name` is the task name, which selects the partition. Two fields recur:
+
+- `order` is a request id, which makes the request idempotent: a duplicate gets the first reply. See
+  `fdn.services.log.orders`. The leader stores the id with the message's class name, so keep the names of these classes.
+- `accepts` lists the warnings that the sender accepts. See `fdn.services.tasks.objections`.
 """
 
 from typing import Final, Literal, TypeAlias
@@ -56,7 +59,8 @@ __all__ = (
 
 TENANT: Final = "tasks"
 PULL_WAIT_S: Final = 20.0
-ISOLATED_FROM_CRASHES: Final = 2  # the `crashes` of a grant from which a node of any version isolates the run
+# a node of any version isolates a run whose grant has at least this value in `crashes`
+ISOLATED_FROM_CRASHES: Final = 2
 
 
 class _Message(msgspec.Struct, array_like=True):
@@ -64,9 +68,9 @@ class _Message(msgspec.Struct, array_like=True):
 
 
 class AddTasks(_Message, tag="add"):
-    """Stores tasks. With `is_promised`, the sender has committed to them, so no limit refuses them.
+    """Stores tasks. With `is_promised`, the sender has already committed to them, so no limit refuses them.
 
-    Answers with the id of the unfinished task that stands for a submission, by submitted id; nil without any.
+    The reply maps the id of each merged submission to the id of the task into which it has merged; nil without any.
     """
 
     tasks: list[NewTask]
@@ -77,7 +81,11 @@ class AddTasks(_Message, tag="add"):
 
 
 class AddTasksOnce(_Message, tag="once"):
-    """Stores tasks and their `receipt` if the outbox's receipt is `expected`. Answers with the receipt that holds."""
+    """Stores a batch of tasks from a database's transactional outbox, by compare-and-swap on the outbox's receipt.
+
+    A receipt lists the tokens of a batch's rows. If the stored receipt equals `expected`, the leader stores the tasks
+    and the new `receipt`. The reply is the receipt that is stored afterwards.
+    """
 
     tasks: list[NewTask]
     outbox: str
@@ -86,7 +94,7 @@ class AddTasksOnce(_Message, tag="once"):
 
 
 class StoreTaskChunk(_Message, tag="store"):
-    """Stores a chunk. A full disk refuses it, unless it belongs to a result."""
+    """Stores one chunk of a file. While a disk is full, only the chunks of results are accepted."""
 
     file: StoredFile
     index: int
@@ -95,37 +103,37 @@ class StoreTaskChunk(_Message, tag="store"):
 
 
 class LoadTaskChunk(_Message, tag="load"):
-    """Answers with a chunk."""
+    """Reads one chunk of a file."""
 
     file: StoredFile
     index: int
 
 
 class FindTask(_Message, tag="find"):
-    """Answers with the `TaskInfo` of each task with this id. An empty name selects all names."""
+    """Reads the `TaskInfo` of each task with this id. An empty name selects all names."""
 
     id: str
 
 
 class AwaitEnds(_Message, tag="await"):
-    """Answers with a `TaskEnd` for each task that has ended, as soon as there is one."""
+    """A long poll. The reply has a `TaskEnd` for each task that has ended, as soon as there is one."""
 
     ids: list[str]
     wait_s: float
 
 
 class ScanTasks(_Message, tag="scan"):
-    """Answers with the first `limit` positions, each with its `TaskInfo` or with nil if a filter rejects the task."""
+    """Reads one page of a list: `limit` cursors, each with its `TaskInfo`, or with nil if a filter rejects the task."""
 
     query: ListTasks
 
 
 class CountQueues(_Message, tag="count"):
-    """Answers with `TaskCounts`. An empty name selects all names."""
+    """Reads the `TaskCounts` of a name. An empty name selects all names."""
 
 
 class SteerTasks(_Message, tag="steer"):
-    """Cancels or retries tasks, and answers with the ids of the changed tasks."""
+    """Cancels or retries tasks. The reply lists the ids of the changed tasks."""
 
     action: Literal["cancel", "retry"]
     ids: list[str]
@@ -134,26 +142,30 @@ class SteerTasks(_Message, tag="steer"):
 
 
 class DropQueue(_Message, tag="drop"):
-    """Forgets a share of a name, and answers whether the name is gone."""
+    """Deletes one batch of a name's rows. The reply is whether the name is gone; if not, send the message again."""
 
     order: str = ""
 
 
 class PullTasks(_Message, tag="pull"):
-    """A node's standing offer to run tasks of one name. The leader answers when it has grants or revocations.
+    """A node's long poll for tasks of one name. The leader replies when it has grants or revocations.
 
     Attributes:
-        generation: The boot of the node.
-        started_at: The start of the node, which orders the policies.
-        number: Grows with each pull. A task from an earlier pull that the node does not list was never seen.
+        generation: The boot generation of the node.
+        started_at: When the node started. The policy of the node that started last applies.
+        policy: The options that the node declares.
+        number: Grows with each pull. If the node does not list a grant of an earlier pull, it never received that
+            grant.
         slots: The number of tasks that the node holds at most; 0 while it drains.
-        running: The tokens of the runs that go on.
-        ending: The tokens of the runs that are being stopped or reported.
+        running: The fencing tokens of the runs in progress.
+        ending: The fencing tokens of the runs that are being stopped or reported.
         build: The digest of a workflow's code, or of a task's signature. It is empty on version 0.2.0.
         origin: Where the node's function is defined; empty on version 0.2.0.
         room: The number of further tasks that the node can begin now, or None if only `slots` limits them.
-        stands: Whether the node is idle, and renews this pull together with its other standing requests.
-        worker: The client whose options `policy` holds, as the rules name it; empty for the node's own options.
+        stands: Whether the node is idle. The pull then stays open far longer, and one heartbeat renews it together with
+            the node's other long polls.
+        worker: The client worker that has declared `policy`, as the access rules name it; empty for the node's own
+            options.
     """
 
     node_name: str
@@ -172,10 +184,13 @@ class PullTasks(_Message, tag="pull"):
 
 
 class TaskGrant(msgspec.Struct, array_like=True, gc=False):
-    """The right to run a task. Only a report with its `token` counts. After `probation_s`, the run is settled.
+    """The assignment of one task to a node, for one run. Most fields are those of the `TaskRecord`.
 
     Attributes:
-        is_fresh: Whether the task has no history to load. Version 0.2.0 never says so.
+        token: The fencing token. The leader accepts only reports with the task's current token.
+        crashes: `ISOLATED_FROM_CRASHES` for a task that is suspected of crashing nodes, and otherwise 0.
+        probation_s: After a crash, the time for which the run must survive to clear the suspicion; otherwise 0.
+        is_fresh: Whether the task has no history to load. Version 0.2.0 never sets it.
         has_bare_keys: With `is_fresh`, the value for the workflow's `FlowRow`.
         is_constrained: Whether pydantic's constraints outside a model apply to the arguments.
         is_unvalidated: Whether the arguments are new input, which no validator outside a model has seen.
@@ -201,7 +216,7 @@ class TaskGrant(msgspec.Struct, array_like=True, gc=False):
 
 
 class PullAnswer(msgspec.Struct, array_like=True):
-    """New grants, and the tokens of runs that must stop. The leader has kept the pull for `waited_s`."""
+    """The reply to a pull: new grants, and the tokens of runs that must stop. The pull was open for `waited_s`."""
 
     grants: list[TaskGrant] = []
     revoked: list[int] = []
@@ -209,18 +224,19 @@ class PullAnswer(msgspec.Struct, array_like=True):
 
 
 class RunReport(msgspec.Struct, array_like=True, gc=False):
-    """News of one run.
+    """A node's report on one run: its progress, or its outcome.
 
     Attributes:
         outcome: `progress` and `begun` leave the task with its holder. `stopped` returns it without counting a run.
             Only a workflow reports `suspended`, `parked`, `restarted` with new arguments, and `cancelled`.
         packed: The MessagePack of the result, or of the error's wire form.
-        pause_s: The time before the next run, for `retry`.
-        is_blocked: Whether a thread of the ended run goes on. The task keeps its share of the limits until `stopped`.
+        pause_s: With `retry`: the backoff before the next run.
+        is_blocked: Whether a thread of the ended run is still running. The task counts towards the limits until
+            `stopped`.
         is_settled: With `progress`: the run has outlived its probation.
         is_misfit: With `failed`: the arguments do not fit this node's function, which was not called.
         had_others: With `crashed`: the dead process may have run other tasks too, as a node does.
-        id: The task's id, if the run has lasted so long that its node may have been taken for dead.
+        id: The task's id, if the run has lasted so long that its node may have been declared dead.
         arguments: With `retry`: the stored arguments of the later runs, or empty. Version 0.4.0 ignores them.
     """
 
@@ -251,32 +267,35 @@ class RunReport(msgspec.Struct, array_like=True, gc=False):
 
 
 class ReportRuns(_Message, tag="report"):
-    """Commits reports, and answers with the tokens that are not valid."""
+    """Commits reports. The reply lists the tokens that are not valid, whose runs must stop."""
 
     reports: list[RunReport]
 
 
 class NoteWaits(_Message, tag="waits"):
-    """Tells the name and the id of the tasks that a node's runs wait for, by token."""
+    """Reports the name and the id of each task that a node's runs wait for, by token, for deadlock detection."""
 
     waits: dict[int, list[tuple[str, str]]]
 
 
 class TraceWaits(_Message, tag="trace"):
-    """Answers with the name and the id of all that these tasks wait for; nil if one of them can go on."""
+    """Follows one edge of the wait-for graph, for deadlock detection.
+
+    The reply has the name and the id of everything that these tasks wait for; nil if one of them can make progress.
+    """
 
     ids: list[str]
 
 
 class SetPause(_Message, tag="pause"):
-    """Pauses or resumes a name, and answers whether that has changed anything."""
+    """Pauses or resumes a name. The reply is whether that has changed anything."""
 
     is_paused: bool
     order: str = ""
 
 
 class ChangeSchedule(_Message, tag="schedule"):
-    """Stores a schedule, or deletes it for None. A deletion answers whether there was one."""
+    """Stores a schedule, or deletes it for None. The reply to a deletion is whether the schedule existed."""
 
     id: str
     schedule: NewSchedule | None
@@ -284,13 +303,13 @@ class ChangeSchedule(_Message, tag="schedule"):
 
 
 class LoadSchedules(_Message, tag="schedules"):
-    """Answers with the `TaskSchedule` of the next stored schedules."""
+    """Reads the `TaskSchedule` of the stored schedules whose ids follow `after`."""
 
     after: str
 
 
 class LoadGroup(_Message, tag="group"):
-    """Answers with a `GroupPage`."""
+    """Reads one `GroupPage`: of the named `group`, or else of the tasks in `ids`."""
 
     group: str
     ids: list[str]
@@ -298,7 +317,14 @@ class LoadGroup(_Message, tag="group"):
 
 
 class AskCredits(_Message, tag="ask"):
-    """Tells the shared limit `name` the state of one task name. `wanted` counts the tasks that could start."""
+    """Reports one task name's state and demand to the shared limit `name`.
+
+    Attributes:
+        sharer: The task name.
+        sequence: Orders the task name's messages, so that a late one is ignored.
+        running: The name's granted tasks.
+        wanted: The number of tasks that could start if they had credits.
+    """
 
     sharer: str
     sequence: int
@@ -311,14 +337,14 @@ class AskCredits(_Message, tag="ask"):
 
 
 class GiveCredits(_Message, tag="give"):
-    """Tells a task name the total of the credits that its shared limit has given it."""
+    """Sends a task name the total of the credits that its shared limit has issued to it."""
 
     epoch: int
     granted: int
 
 
 class LoadSteps(_Message, tag="steps"):
-    """Answers with the `StepPage` that follows the key `after`."""
+    """Reads the `StepPage` that follows the key `after`. `has_arguments` also requests the workflow's arguments."""
 
     id: str
     after: str = ""
@@ -326,11 +352,11 @@ class LoadSteps(_Message, tag="steps"):
 
 
 class StepPage(msgspec.Struct, omit_defaults=True):
-    """A part of a history, ordered by key.
+    """One page of a workflow's history, ordered by key.
 
     Attributes:
         now: The leader's time; 0 from version 0.2.0, which keeps no time limit.
-        packed: The workflow's arguments, if they were asked for, and if `file` does not hold them.
+        packed: The workflow's arguments, if they were requested, and if `file` does not hold them.
     """
 
     head: FlowRow
@@ -342,14 +368,17 @@ class StepPage(msgspec.Struct, omit_defaults=True):
 
 
 class RecordSteps(_Message, tag="record"):
-    """Commits steps and submits their children. Answers with them and the ended `awaited`; nil for an old token."""
+    """Commits a run's history entries, submits their children, and polls the entries in `awaited`.
+
+    The reply lists the stored entries, and the awaited entries that can continue. It is nil for an outdated token.
+    """
 
     token: int
     steps: list[StepRow] = []
     children: dict[str, NewTask] = {}
     awaited: list[str] = []
     causes: list[str] = []
-    poll: int = 0  # counts a run's requests with `awaited`
+    poll: int = 0  # numbers a run's requests with `awaited`, so that the leader recognises a duplicate
     build: str = ""
     has_undo: bool = False  # changed code may have given an undo to a stored step
     stops_children: bool = False
@@ -357,18 +386,18 @@ class RecordSteps(_Message, tag="record"):
     limit_s: float = 0.0  # the workflow's time limit
     labels: dict[str, str] | None = None  # None changes nothing
     exposed: dict[str, FlowAnswer] | None = None
-    answers: dict[str, FlowAnswer] = {}  # to the updates whose handlers were interrupted, by id
+    answers: dict[str, FlowAnswer] = {}  # the replies to the updates whose handlers were interrupted, by id
     timers: dict[str, tuple[int, float]] = {}  # adds to `FlowRow.timers`
 
 
 class RecordRuns(_Message, tag="records"):
-    """The `RecordSteps` of several runs. The answer lists their answers; it is nil for an unknown name."""
+    """A batch with the `RecordSteps` of several runs. The reply lists their replies; it is nil for an unknown name."""
 
     records: list[RecordSteps]
 
 
 class NoteFlow(_Message, tag="note_flow"):
-    """Adds to a workflow's `FlowRow.warnings`, or sets `FlowRow.cleanup` as the run with `token` has left it."""
+    """Adds a warning to a workflow's `FlowRow.warnings`, or sets `FlowRow.cleanup` for the run with `token`."""
 
     id: str
     warning: str = ""
@@ -377,9 +406,9 @@ class NoteFlow(_Message, tag="note_flow"):
 
 
 class DeliverSignal(_Message, tag="signal"):
-    """Stores a signal, and wakes its workflow. Stores `start` first if no workflow has the id.
+    """Stores a signal, and wakes its workflow. Submits `start` first if no workflow has the id.
 
-    With `reopens`, `start` also follows a run that has ended, or ends, without reading the signal.
+    With `reopens`, `start` also begins a new run if the workflow has ended, or later ends, without reading the signal.
     """
 
     id: str
@@ -392,7 +421,7 @@ class DeliverSignal(_Message, tag="signal"):
 
 
 class AwaitAnswer(_Message, tag="answer"):
-    """Answers with the `FlowAnswer` to an update or a query. Nil ends a wait: the answer may have changed."""
+    """A long poll for the `FlowAnswer` to an update or a query. A nil reply means that the sender should poll again."""
 
     id: str
     update_id: str = ""
@@ -401,7 +430,7 @@ class AwaitAnswer(_Message, tag="answer"):
 
 
 class RewindFlow(_Message, tag="rewind"):
-    """Retries a workflow, and answers whether its state allowed that."""
+    """Retries a workflow. The reply is whether its state allowed that. `ResumeWorkflow` describes the fields."""
 
     id: str
     step: str
@@ -427,7 +456,7 @@ class CancelChild(_Message, tag="orphan"):
 
 
 class EndChild(_Message, tag="child"):
-    """Tells a workflow how its child has ended."""
+    """Reports a child's outcome to its parent workflow."""
 
     link: ParentLink
     state: Literal["succeeded", "failed"]
@@ -436,7 +465,7 @@ class EndChild(_Message, tag="child"):
 
 
 class AskParent(_Message, tag="parent"):
-    """Tells a workflow that its child has passed `keep`. `ReleaseChild` follows if no retry can need the child."""
+    """Notifies a workflow that its child has passed `keep`. `ReleaseChild` follows if no retry can need the child."""
 
     link: ParentLink
     child: str

@@ -1,11 +1,15 @@
-"""Carries a warning from a partition's leader, which sees the harm, to the requester, whose author can remove it.
+"""The protocol by which a partition's leader returns a warning to the requester, as a rejection of the request.
 
-A request lists the ids of the warnings that its sender `accepts`. For any other warning, the leader changes nothing,
-and raises an objection. The sender then refuses under `strict`, or warns and repeats the request with that id.
-So no answer needs a new form, and only a request with a warning takes a second round trip.
+Only the leader can detect some mistakes, such as an option that has no effect. But the warning belongs in the log of
+the requester, whose author can fix the mistake.
 
-`accepts` is None if the sender cannot hear objections. The next hop then warns in its place: a node for HTTP and older
-clients, and the leader for older nodes and outboxes.
+So a request lists in `accepts` the ids of the warnings that its sender accepts. For any other warning, the leader
+changes nothing, and rejects the request with a `Conflict`. Under `strict` the sender then raises. Otherwise it logs the
+warning, and retries with that id added. No reply needs a new format, and only a request with a warning takes a second
+round trip.
+
+`accepts` is None if the sender cannot handle such a rejection. The next hop then logs the warning instead: a node does
+so for HTTP and older clients, and the leader for older nodes and outboxes.
 """
 
 from typing import Final
@@ -22,22 +26,25 @@ KINDS: Final = {kind.id: kind for kind in kinds_of("work")}
 
 
 def objection(kind: WarningKind, place: str, detail: str) -> Conflict:
-    """Return the error that asks the sender to accept a warning."""
+    """Return the error with which a leader rejects a request until its sender accepts a warning."""
     return Conflict(detail, hint=kind.remedy, objection=kind.id, place=place)
 
 
 def objected(error: Conflict) -> WarningKind | None:
-    """Return the kind of an objection, also one that a later version has added, or None for another conflict."""
+    """Return the kind of warning that a rejection carries, or None for any other conflict.
+
+    A kind that only a later version knows is rebuilt from the error.
+    """
     if (id := error.facts.get("objection")) is None:
         return None
     return KINDS.get(id) or WarningKind(id, "", error.hint)
 
 
 def accept(error: Conflict, accepts: list[str], warnings: WarningLog) -> None:
-    """Warn of an objection, and add its id to `accepts`.
+    """Log the warning that a rejection carries, and add its id to `accepts` for the retry.
 
     Raises:
-        Conflict: The error is no new objection, or `strict` refuses the request.
+        Conflict: The error carries no new warning, or `strict` refuses the request.
     """
     if (kind := objected(error)) is None or kind.id in accepts:
         raise error

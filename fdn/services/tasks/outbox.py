@@ -1,4 +1,8 @@
-"""Tasks for another tenant: a submission that commits with its own changes, and a look at a task's life."""
+"""Task functions for actors, the partitions' other tenant: atomic submission, and a check of a task's state.
+
+An actor submits a task as an entry in its partition's outbox. The entry commits with the actor's new state, and is then
+delivered at least once to the leader of the task's name.
+"""
 
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
@@ -32,7 +36,7 @@ def task_entry(
     now: float | None = None,
     is_constrained: bool = True,
 ) -> OutboxEntry:
-    """Return the entry that submits a task. No limit refuses it, and a repetition changes nothing.
+    """Return the outbox entry that submits a task. No limit refuses it, and a duplicate changes nothing.
 
     Raises:
         BadRequest: An option is invalid, or the arguments do not fit or exceed 256 KiB.
@@ -64,7 +68,7 @@ def refuse_ambiguous(
 
 
 async def may_run_again(ask: Callable[[int, str, bytes], Awaitable[bytes]], name: str, task_id: str) -> bool:
-    """Return whether a task is unfinished or can be retried, or whether its leader gives no answer."""
+    """Return whether a task is unfinished or can be retried. Also return True if the request to its leader fails."""
     try:
         answer = await ask(partition_of(name), TENANT, msgspec.msgpack.encode(FindTask(name, task_id)))
     except Error:

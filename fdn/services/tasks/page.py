@@ -1,4 +1,4 @@
-"""The dashboard's feeds of tasks, and the actions that retry and cancel them."""
+"""The backend of the dashboard's task pages: the feeds that read tasks, and the actions that change them."""
 
 import functools
 import json
@@ -41,8 +41,8 @@ from fdn.services.tasks.values import pack_arguments, pack_value
 __all__ = ("ACTIONS", "FEEDS")
 
 _ROWS_MAX: Final = 50
-_SEARCHED_PAGES_MAX: Final = 10  # for one answer of the list's feed
-_CHANGED_PAGES_MAX: Final = 20  # for one action
+_SEARCHED_PAGES_MAX: Final = 10  # pages searched for one response of the `tasks` feed
+_CHANGED_PAGES_MAX: Final = 20  # pages read for one bulk action, or for one group's progress
 _BYTES_SHOWN_MAX: Final = 64
 _CRON_FIELDS: Final = 5
 
@@ -53,7 +53,10 @@ async def task_names(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
 
 
 async def tasks(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """One page of the tasks that `name`, `state`, `error`, `node`, `label` and the range select, after `before`."""
+    """One page of the tasks that `name`, `state`, `error`, `node`, `label` and the time range select.
+
+    `before` is the cursor: the `next` of the previous page.
+    """
     query = _query(parameters, _ROWS_MAX)
     found: list[TaskInfo] = []
     for _ in range(_SEARCHED_PAGES_MAX):
@@ -229,7 +232,7 @@ def _row(info: TaskInfo) -> dict[str, Any]:
 
 
 def _text(value: Any) -> str:
-    """Show a value as JSON, or as Python writes it if JSON cannot hold it."""
+    """Format a value as JSON, or with `repr` if JSON cannot hold it."""
     if isinstance(value, bytes) and len(value) > _BYTES_SHOWN_MAX:
         return f"{value[:_BYTES_SHOWN_MAX]!r}... ({len(value):,} bytes)"
     try:

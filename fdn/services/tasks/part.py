@@ -1,4 +1,9 @@
-"""Tasks as a part of a node: it answers users' requests, runs the declared tasks, and leads partitions."""
+"""The part that plugs tasks into a node. It has three roles.
+
+- Gateway: it validates each `fdn.task.*` request, and forwards it to the leader of the task name's partition.
+- Worker: it holds a `TaskRunner` for each task that the node's apps declare.
+- Tenant of the partitions: it creates a `TaskLeader` for each partition that this node leads.
+"""
 
 import asyncio
 import dataclasses
@@ -47,9 +52,9 @@ _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _Runner = TypeVar("_Runner", bound=TaskRunner)
 _LEAVE_S: Final = 2.0
-_SCHEDULE_ID_MAX: Final = 220  # characters; the id of a run adds its time
-_CATCH_UP_S: Final = 1.0  # for which a query waits for a workflow to read its signals
-_LIST_ROUNDS: Final = 64  # pages that one request for a list reads, within `_LIST_S`
+_SCHEDULE_ID_MAX: Final = 220  # characters; a run's id appends the due time to the schedule's id
+_CATCH_UP_S: Final = 1.0  # time for which a query with an outdated value waits for the workflow to read its signals
+_LIST_ROUNDS: Final = 64  # the most pages that one list request reads; `_LIST_S` also limits its time
 _LIST_S: Final = 1.0
 _encode = msgspec.msgpack.Encoder().encode
 _decode_scan = msgspec.msgpack.Decoder(list[tuple[str, TaskInfo | None]]).decode
@@ -57,7 +62,7 @@ _decode_scan = msgspec.msgpack.Decoder(list[tuple[str, TaskInfo | None]]).decode
 
 @dataclasses.dataclass(frozen=True)
 class TasksStats:
-    """The tasks of one node.
+    """The task statistics of one node.
 
     Attributes:
         running: The runs on this node now.
@@ -124,7 +129,7 @@ class TasksPart(Part):
         self.kernel.node._serve_map()
 
     def attach(self, name: str, make: Callable[[RunnerHost], _Runner]) -> _Runner:
-        """Count the runs of another part's runner as this node's, and drain them. That part starts the runner."""
+        """Create another part's runner with `make`, and count and drain it with this node's. That part starts it."""
         self._runners[name] = runner = make(self._host)
         return runner
 
@@ -137,12 +142,13 @@ class TasksPart(Part):
         return name in self._definitions
 
     async def add_once(self, batch: messages.AddTasksOnce) -> list[str]:
-        """Store the rows of a database's outbox, and return the receipt that holds."""
+        """Store a batch of rows from a database's outbox, and return the receipt that the leader holds afterwards."""
         name = valid_task_name(batch.name)
         batch.tasks = [await self._normalised(name, task) for task in batch.tasks]
         if self.kernel.identity.may_write("0.3.0"):
             return msgspec.msgpack.decode(await self._send(batch), type=list[str])
-        await self._send(messages.AddTasks(name, batch.tasks))  # version 0.2.0 knows a repetition only by its id
+        # version 0.2.0 has no receipts, and deduplicates only by task id
+        await self._send(messages.AddTasks(name, batch.tasks))
         return batch.receipt
 
     def lead(self, table: Table) -> TaskLeader:
@@ -176,17 +182,18 @@ class TasksPart(Part):
             runner.set_default_slots(slots, threads)
 
     def full_settings(self) -> set[str]:
-        """Return the settings whose slots are mostly taken."""
+        """Return the names of the settings whose slots are mostly taken, so that self-tuning can raise them."""
         return {runner.full_setting for runner in self._runners.values()} - {""}
 
     def run_counts(self) -> "dict[str, Counter[str]]":
         """Return each task's runs on this node, by outcome."""
         return {name: runner.outcomes for name, runner in self._runners.items()}
 
-    # -- the node's life
+    # -- lifecycle
 
     def on_ready(self) -> None:
-        if abs((now := self.kernel.wall()) - self.kernel.clock.machine()) > 1:  # the node has joined meanwhile
+        # the node has joined since its start, and the cluster's time differs from the machine's
+        if abs((now := self.kernel.wall()) - self.kernel.clock.machine()) > 1:
             self._host.started_at = now
         self._is_ready = True
         for runner in self._runners.values():
@@ -327,7 +334,7 @@ class TasksPart(Part):
 
     @answers(requests.ListTasks)
     async def _list(self, request: requests.ListTasks) -> TaskPage:
-        """Merge the partitions' pages. Only the partition whose cursor holds the merge up is asked again."""
+        """Merge the partitions' pages. After the first round, read only the partition whose cursor lags most."""
         numbers = [partition_of(valid_task_name(request.name))] if request.name else [*range(PARTITIONS)]
         if not await self._exists():
             return TaskPage()
@@ -423,10 +430,14 @@ class TasksPart(Part):
         while await self._exists() and not msgspec.msgpack.decode(await self._send(message)):
             pass
 
-    # -- how
+    # -- internals
 
     def _queries_for(self, request: requests.ListTasks) -> list[requests.ListTasks]:
-        """Ask a leader of version 0.3.0 for all scheduled tasks, because it would bound only one of their times."""
+        """Return the queries to send for a list request. A leader of version 0.3.0 needs two for a time filter.
+
+        Such a leader would filter only one of a scheduled task's two times. So scheduled tasks are requested without
+        bounds, and filtered on this node.
+        """
         states = request.states or STATES
         if not (request.since or request.until) or "scheduled" not in states or self.may_use("0.4.0"):
             return [request]
@@ -441,7 +452,7 @@ class TasksPart(Part):
     async def _deliver(
         self, message: messages.DeliverSignal, request: requests.SignalWorkflow | requests.UpdateWorkflow
     ) -> bool:
-        """Store a signal or an update. Return whether another one has its id."""
+        """Store a signal or an update. Return whether a different one has already used its id."""
         if (start := request.start) is not None:
             start.id = message.id
             message.start = await self._normalised(message.name, start)
@@ -450,7 +461,11 @@ class TasksPart(Part):
     async def _send_heeding(
         self, message: messages.AddTasks | messages.SteerTasks | messages.DeliverSignal, accepts: list[str] | None
     ) -> Any:
-        """Return the leader's answer. An objection goes to a requester that hears it, unless this node refuses."""
+        """Send a message that the leader may reject with a warning, and return the decoded reply.
+
+        The rejection is passed on to a requester that handles it, which is one with `accepts`. Otherwise, or if this
+        node is `strict` about the warning, this node logs it and retries, or refuses the request.
+        """
         warnings = self.kernel.warnings
         message.accepts = [it for it in accepts or () if it not in KINDS or not warnings.refuses(KINDS[it])]
         while True:
@@ -462,7 +477,7 @@ class TasksPart(Part):
                 accept(error, message.accepts, warnings)
 
     async def _answer(self, message: messages.AwaitAnswer, wait_s: float) -> requests.FlowAnswer:
-        """Ask again after each change of a workflow, until it has answered or the time is over."""
+        """Poll for a workflow's reply after each of its changes, until it has replied or `wait_s` has passed."""
         began, answer = self.kernel.loop.time(), requests.FlowAnswer()
         while True:
             packed = await self._send(message, message.wait_s + self.kernel.settings.calls.timeout_s)
@@ -490,7 +505,11 @@ class TasksPart(Part):
             raise unconfirmed(feature)
 
     def _has_stopped(self, node: str, generation: int, since: float) -> bool:
-        """Return whether a member's process has stopped in order. A new leader may begin several processes later."""
+        """Return whether a member's process has stopped on purpose since a time, and has not crashed.
+
+        A new leader may see the member only several restarts later. Then the journal must show a deliberate stop for
+        each.
+        """
         if (member := self.kernel.view().members.get(node)) is None:
             return False
         has_left, later = member.status == "left", member.incarnation[0] - generation
@@ -503,7 +522,7 @@ class TasksPart(Part):
         return 0 if member is None else member.incarnation[0]
 
     async def _exists(self) -> bool:
-        """Whether there are partitions, or this node's runners are creating them. Looking creates none."""
+        """Return whether the partitions exist, or this node's runners are creating them. The check creates none."""
         return bool(self._runners) or await self._partitions.exists()
 
     async def _send(self, message: messages.ToTaskLeader, timeout_s: float | None = None) -> bytes:
@@ -511,7 +530,7 @@ class TasksPart(Part):
         return await self._partitions.ask(number, TENANT, _encode(message), timeout=timeout_s, stands=stands)
 
     async def _collect(self, message: messages.ToTaskLeader, kind: type[list[_T]]) -> list[_T]:
-        """Join the answers of the name's partition, or of all partitions for an empty name."""
+        """Send a message to its name's partition, or to all partitions for an empty name, and join the replies."""
         numbers = [partition_of(valid_task_name(message.name))] if message.name else range(PARTITIONS)
         if not await self._exists():
             return []
@@ -557,5 +576,5 @@ def _check_headers(name: str, headers: dict[str, str] | None) -> None:
 
 
 def _trimmed(ids: list[str]) -> list[str]:
-    """Return ids as a submission stores them."""
+    """Return ids without surrounding white space, as a submission stores them."""
     return [it.strip() for it in ids]

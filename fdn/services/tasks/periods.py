@@ -1,13 +1,14 @@
-"""Which scheduled tasks `since` and `until` select. Pure.
+"""The time filter of task lists and bulk changes: which scheduled tasks `since` and `until` select. Pure.
 
-A scheduled task has two times: its entry into that state, and its due time. Released programs mean either of them, so:
+A scheduled task has two times: when it entered that state, and when it is due. Programs written for released versions
+mean either of them, so:
 
 - A list shows the task if either time matches.
-- A cancellation or a retry takes the task only if both times match.
-- A bound in the future means the due time, because no task has entered a state then.
+- A bulk cancellation or retry changes the task only if both times match.
+- A bound in the future applies to the due time, because no task can have entered a state in the future.
 
-Clients of version 0.3.0 apply an order to every task of a list, and read that list in pages of `PAGE_MAX`.
-A page of that size therefore holds only the tasks that an order may take. Later clients ask for `PERIOD_PAGE_MAX`.
+Clients of version 0.3.0 change every task that a list returns, and read that list in pages of `PAGE_MAX`. A page of
+exactly that size therefore holds only the tasks that a bulk change may affect. Later clients request `PERIOD_PAGE_MAX`.
 """
 
 import math
@@ -19,11 +20,11 @@ from fdn.services.tasks.requests import PAGE_MAX, TaskInfo
 __all__ = ("PERIOD_PAGE_MAX", "Period", "spared_text")
 
 PERIOD_PAGE_MAX: Final = PAGE_MAX - 1
-_SKEW_S: Final = 1.0  # the present time of another machine must not count as the future
+_SKEW_S: Final = 1.0  # tolerated clock skew: another machine's present time must not count as the future
 
 
 class Period(NamedTuple):
-    """The bounds of a request at the time `now`, in seconds since 1970. 0 sets no bound."""
+    """The time filter of a request that is evaluated at `now`. Times are seconds since 1970, and 0 sets no bound."""
 
     since: float
     until: float
@@ -31,21 +32,28 @@ class Period(NamedTuple):
 
     @property
     def latest_entry(self) -> float:
-        """The time after which no listed task has become scheduled, or 0. A task is due after its entry."""
+        """An upper bound for the time at which a listed task became scheduled, or 0 for none.
+
+        `until` is such a bound even for a match by due time, because a task is due after it became scheduled.
+        """
         return 0.0 if self._is_future(self.until) else self.until
 
     def lists(self, info: TaskInfo, page_size: int) -> bool:
-        """Return whether a list shows a task. The index of any other state has applied the bounds."""
+        """Return whether a list shows a task.
+
+        For other states than `scheduled`, the index scan has done the filtering.
+        """
         return info.state != "scheduled" or (all if page_size == PAGE_MAX else any)(self._matches(info))
 
     def spares(self, info: TaskInfo) -> bool:
-        """Return whether a cancellation or a retry leaves a listed task alone."""
+        """Return whether a bulk cancellation or retry skips a listed task."""
         return info.state == "scheduled" and not all(self._matches(info))
 
     def _matches(self, info: TaskInfo) -> tuple[bool, bool]:
-        """Return whether a scheduled task matches by its due time, and whether it matches by its entry."""
+        """Return whether a scheduled task matches by its due time, and by the time at which it became scheduled."""
         due_at = info.due_at or NEVER
-        entered_at = info.scheduled_at or max(info.submitted_at, info.started_at)  # version 0.3.0 tells no entry
+        # version 0.3.0 does not report `scheduled_at`
+        entered_at = info.scheduled_at or max(info.submitted_at, info.started_at)
         until = self.until or math.inf
         is_late_enough = self.since <= (due_at if self._is_future(self.since) else entered_at)
         is_early_enough = (due_at if self._is_future(until) else entered_at) <= until
@@ -56,7 +64,7 @@ class Period(NamedTuple):
 
 
 def spared_text(count: int) -> str:
-    """Tell of the listed tasks that an order has left alone."""
+    """Return the message about the listed tasks that a bulk change has skipped."""
     return (
         f"spared {count:,} scheduled task{'s' * (count != 1)}, because the time filter must match "
         "both the due time and the time of scheduling; select such tasks by id, or without a time"

@@ -1,4 +1,8 @@
-"""The problems of the task names that this node leads or cannot run."""
+"""The problems of tasks and workflows that a node reports, such as backlogs, failures and parked workflows.
+
+The leader of a task name's partition reports most of them, from the name's `TaskQueue`. A worker node reports its own
+deadlocked runs and refused pulls.
+"""
 
 from collections.abc import Iterator
 from typing import Final
@@ -20,7 +24,7 @@ from fdn.services.tasks.settings import TaskSettings
 
 __all__ = ("deadlock_problem", "queue_problems", "refusal_problem")
 
-_WITHOUT_NODE_S: Final = 10.0  # a restart or a failover is shorter
+_WITHOUT_NODE_S: Final = 10.0  # a restart or a failover takes less time, and so raises no problem
 _ERRORS_IN_A_ROW_MIN: Final = 10
 _EXPIRY_LEAD_MIN: Final = 10
 _COUNTED_MAX: Final = 1000
@@ -29,11 +33,11 @@ _LATE_PERIODS: Final = 2
 _UNREAD_S: Final = 60.0
 _WAKING_S: Final = 2.0
 _LONG_S_MIN: Final = 60.0
-_LONG_FACTOR: Final = 10.0  # of the usual time of a run
+_LONG_FACTOR: Final = 10.0  # a run is long at this multiple of the name's usual run time
 
 
 def queue_problems(queue: TaskQueue, settings: TaskSettings, now: float, led_s: float) -> Iterator[Problem]:
-    """Yield what is wrong with one name, which this node has led for `led_s` seconds."""
+    """Yield the problems of one task name, which this node has led for `led_s` seconds."""
     counts = counts_of(queue, now)
     name, waiting, age_s = counts.name, counted(counts.waiting, "task"), counts.oldest_waiting_s
     numbers = {"waiting_tasks": counts.waiting, "oldest_waiting_s": age_s}
@@ -93,7 +97,7 @@ def queue_problems(queue: TaskQueue, settings: TaskSettings, now: float, led_s: 
 
 
 def _removal(counts: TaskCounts) -> str:
-    """Say how to get rid of a name's tasks. A schedule would submit the next one."""
+    """Return the advice on how to remove a name's tasks. A schedule must go too, or it would submit the next task."""
     if counts.schedule or counts.schedules:
         return f"cancel the tasks and delete their schedule with `fdn task forget {counts.name}`"
     return "cancel the tasks if the name is misspelt"
@@ -123,6 +127,7 @@ def _late_schedule(queue: TaskQueue, settings: TaskSettings, now: float) -> Iter
 
 
 def _run_problems(queue: TaskQueue, settings: TaskSettings, now: float) -> Iterator[Problem]:
+    """Report runs that take unusually long, and tasks that keep crashing their nodes or worker processes."""
     ledger, name, usual_s = queue.ledger, queue.ledger.name, queue.ledger.row.usual_s
     if (oldest := min(ledger.held.values(), key=lambda it: it.started_at, default=None)) is None:
         return
@@ -154,7 +159,7 @@ def _run_problems(queue: TaskQueue, settings: TaskSettings, now: float) -> Itera
 
 
 def _disagreements(queue: TaskQueue) -> Iterator[Problem]:
-    """Report running nodes that mean different things by one name."""
+    """Report running nodes that declare one task name with different functions, or with different options."""
     name, pulls = queue.ledger.name, sorted(queue.granter.pulls(), key=lambda it: it.started_at)
     origins = {it.origin: it.node_name for it in pulls if it.origin}
     if len(origins) > 1:
@@ -195,6 +200,10 @@ def deadlock_problem(name: str, task_id: str, awaited: tuple[str, str]) -> Probl
 
 
 def _flow_problems(queue: TaskQueue, settings: TaskSettings) -> Iterator[Problem]:
+    """Report parked tasks, skipped undos, timers that cannot fire, and histories near their limit.
+
+    The one-letter marks are listed in `fdn.services.tasks.decisions.workflow_rows`.
+    """
     ledger, name = queue.ledger, queue.ledger.name
     parked = ledger.flows.marked("p", _COUNTED_MAX)
     first = ledger.get(parked[0]) if parked else None
@@ -264,7 +273,7 @@ def _misspelt_signals(queue: TaskQueue, now: float) -> Iterator[Problem]:
 
 
 def _retrying_steps(queue: TaskQueue, now: float) -> Iterator[Problem]:
-    """Report the steps that keep failing. A workflow that rests beyond a retry's time has given that step up."""
+    """Report the steps that keep failing. A workflow still suspended after a retry's time has abandoned that step."""
     ledger, name = queue.ledger, queue.ledger.name
     retrying = [
         (task_id, step)
@@ -287,7 +296,7 @@ def _retrying_steps(queue: TaskQueue, now: float) -> Iterator[Problem]:
 
 
 def refusal_problem(name: str, node: str, refusal: Error) -> Problem:
-    """Describe a node that declares a task, and gets no answer to its pulls."""
+    """Describe a node that declares a task, and whose pulls are refused or keep failing."""
     return Problem(
         kind="task_node_refused",
         subject=f"{name}@{node}",

@@ -1,4 +1,4 @@
-"""The metrics of tasks, read from the counters of the part."""
+"""The metrics of tasks, built from a node's `TasksStats`."""
 
 from typing import TYPE_CHECKING
 

@@ -1,26 +1,32 @@
-"""The stored form of tasks: the rows' values and keys. Add a field at the end of a struct, and give it a default.
+"""The storage schema of tasks: the keys and values of their rows in a partition's table.
+
+To stay compatible, add a field only at the end of a struct, and give it a default.
 
 | key | value |
 |---|---|
-| `n/NAME` | the name's `QueueRow` |
+| `n/NAME` | the task name's `QueueRow` |
 | `r/ID NAME` | a `TaskRecord` |
 | `i/NAME STATE STAMP ID` | none; orders the tasks of a state by time |
 | `entered/NAME STAMP ID` | none; orders the scheduled tasks by the time at which each became scheduled |
-| `q/NAME PRIORITY STAMP ID` | none; orders the waiting tasks for granting |
+| `q/NAME PRIORITY STAMP ID` | none; the ready queue, which orders the waiting tasks for granting |
 | `b/NAME KEY PRIORITY STAMP ID` | none; replaces the `q/` row while the task's `per` key is at its limit |
-| `f/NAME FILE INDEX`, `u/NAME FILE` | a chunk of a file, and the mark of a file that no task names yet |
-| `front/NAME KEY`, `rest/NAME KEY` | the id of a lane's task in the queue; the end of a `key_rate` pause |
+| `f/NAME FILE INDEX`, `u/NAME FILE` | a chunk of a file; the upload state of a file that no task has claimed |
+| `front/NAME KEY` | the id of the task that represents a `per` key in the ready queue, under round robin |
+| `rest/NAME KEY` | the end of a key's `key_rate` cooldown |
 | `unique/NAME KEY` | the ids of the unfinished tasks with a unique key |
-| `spelt-KIND/NAME KEY`, `canonical-KIND/NAME KEY` | the other digest of a `per` or `unique` value that has two |
-| `tie/NAME STAMP` | the number of submissions with this start |
+| `spelt-KIND/NAME KEY` | the `per` or `unique` key in use for a canonical digest, if the two differ |
+| `canonical-KIND/NAME KEY` | the reverse: the canonical digest of such a key |
+| `tie/NAME STAMP` | the number of submissions with this start time |
 | `schedule/NAME ID`, `last/NAME ID` | a `StoredSchedule`; the id of a deleted schedule's unfinished task |
-| `timer/NAME STAMP KIND SUBJECT`, `late/NAME STAMP ID` | none; what is due, and the held-up schedules |
-| `runner/NAME NODE` | the boot generation of a node that takes the tasks |
-| `order/ NUMBER` | the answer to an order; see `fdn.services.log.orders` |
+| `timer/NAME STAMP KIND SUBJECT` | none; the timers of expiries, cooldowns and stored schedules |
+| `late/NAME STAMP ID` | none; the stored schedules that wait for their last task |
+| `runner/NAME NODE` | the boot generation of a node that runs the tasks |
+| `order/ NUMBER` | the reply to an idempotent request; see `fdn.services.log.orders` |
 | `limit/LIMIT` | the names that share a limit, with their credits |
 | `receipt/NAME OUTBOX` | the tokens of the last rows that a database's outbox has handed over |
 
 A space stands for `SEPARATOR`. A stamp is a time in microseconds since 1970, as 14 hex digits.
+`fdn.services.tasks.decisions.workflow_rows` lists the rows of workflows.
 """
 
 import hashlib
@@ -60,34 +66,34 @@ __all__ = (
 SEPARATOR: Final = "\x01"
 STAMP_DIGITS: Final = 14
 NEVER: Final = 2e10  # the due time of a workflow that is parked, or waits without a timeout
-HEADER: Final = "header:"  # begins the name of a header in `per` and `unique`
+HEADER: Final = "header:"  # the prefix of a header's name in `per` and `unique`
 _RATE_SLACK_S: Final = 0.02  # a late timer may catch up by this much
-# The prefixes of three kinds of keys in a history. Version 0.2.0 takes their entries for removed steps.
-BEFORE: Final = "before/"  # holds the undo that was registered before a step
+# `BEFORE`, `FORMER` and `MARKER` are prefixes of keys in a history. Version 0.2.0 treats such entries as removed steps.
+BEFORE: Final = "before/"  # an entry that holds the undo that was registered before its step ran
 _WARNINGS_MAX: Final = 8  # of one workflow
 _WARNING_CHARACTERS_MAX: Final = 500
-FIRED_TIMERS_MAX: Final = 200  # in one history's head, which each step writes anew
-FORMER: Final = "former/"  # a step that an operator has repeated, and whose undo is still owed
-MARKER: Final = "marker:"  # the answer of `flow.patched`
-UPDATE: Final = "update="  # begins the name and the id of a signal whose value is an update's id and value
+FIRED_TIMERS_MAX: Final = 200  # bounded, because they are in the workflow's head, which each step rewrites
+FORMER: Final = "former/"  # a step that an operator has run again, and whose earlier effect is not undone yet
+MARKER: Final = "marker:"  # the result of `flow.patched`
+UPDATE: Final = "update="  # the prefix of the name and the id of a signal that carries an update
 
 
 class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The options of `@app.task` that the leader applies.
+    """The options of `@app.task` that the leader enforces. Each node sends them with its pulls.
 
     Attributes:
         parameters: The names of the function's positional parameters.
-        per_default: The MessagePack of the default of the parameter `per`.
-        rate: The limit as it was declared; `rate_starts` in `rate_period_s` is its meaning.
+        per_default: The MessagePack of the default of the parameter that `per` names.
+        rate: The rate limit as it was declared. It means `rate_starts` starts in `rate_period_s`.
         key_rate: The limit for each value of `per` as it was declared; `key_gap_s` is the time between two starts.
-        shared: The name under which several names share `rate`, and `concurrency` without `per`.
+        shared: The name of a limit under which several task names share `rate`, and `concurrency` without `per`.
         unique: The parameters whose values are the unique key; empty for all of them, and None without a key.
         defaults: The MessagePack of each parameter's default, if there is a unique key.
-        texts: The parameters that take only text.
+        texts: The parameters that take only a `str`.
         takes: The function's parameters, as in `TaskCounts`.
         unique_headers: The headers whose values belong to the unique key.
         shape: The MessagePack of the parameters' `ValueShape`.
-        queue_of: The name whose orders also reach this name, which is one of its queues; or empty.
+        queue_of: For a queue of a Django task, the name under which operations apply to all its queues; or empty.
     """
 
     parameters: tuple[str, ...] = ()
@@ -119,7 +125,7 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def key_limits(self) -> tuple[object, ...]:
-        """The options that decide which waiting tasks stand in the queue."""
+        """The options that decide which waiting tasks are in the ready queue. A change requires reindexing."""
         limits = self.concurrency, self.key_gap_s, self.is_ordered and (self.priority,), self.is_fair
         return (self.per, self.per_default, self.parameters, self.shape, *limits) if self.per else ()
 
@@ -130,7 +136,7 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def has_lanes(self) -> bool:
-        """Whether the values of `per` take turns."""
+        """Whether each value of `per` has its own sub-queue, which is served in round robin."""
         return self.is_fair or self.is_ordered or self.key_gap_s > 0
 
     @property
@@ -159,22 +165,24 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
         return max(former, now - slack_s) + gap_s
 
     def bounded_start(self, next_start_at: float, now: float) -> float:
-        """Return a stored time of the next start, or an earlier one if a clock that was ahead has stored it."""
+        """Return a stored time of the next start, clamped in case it was stored while the clock was ahead."""
         return min(next_start_at, now + 2 * self._pace()[1]) if self.rate_starts else 0.0
 
     def _pace(self) -> tuple[float, float]:
+        """Return the slack by which starts may catch up, and the gap between two starts, both in seconds."""
         slack_s = min(_RATE_SLACK_S, self.rate_period_s / 50)
         return slack_s, (self.rate_period_s + slack_s) / self.rate_starts
 
 
 class ShareRow(msgspec.Struct, array_like=True):
-    """One name's account with a shared limit.
+    """One task name's credit account with a shared limit. The counts are cumulative.
 
     Attributes:
-        epoch: Tells this account from the name's former accounts.
+        limit: The name of the shared limit.
+        epoch: Distinguishes this account from the name's earlier accounts.
         granted: The credits that have arrived.
         used: The credits that the name has spent or returned.
-        told: The state that the limit was last told.
+        told: The state that was last reported to the limit.
         wasted: The value of `used` after the last start whose function was not called.
     """
 
@@ -192,19 +200,21 @@ class ShareRow(msgspec.Struct, array_like=True):
 
 
 class QueueRow(msgspec.Struct, omit_defaults=True):
-    """The state of one task name.
+    """The stored state of one task name.
 
     Attributes:
-        policy_at: The start time of the node that declared `policy`. The youngest running node's policy holds.
-        policy_by: The node or the worker that declared `policy`, as the rules name it; empty from version 0.3.0.
+        policy_at: The start time of the node that declared `policy`. The youngest running node's policy applies.
+        policy_by: The node or the worker that declared `policy`, as the access rules name it; empty from version 0.3.0.
+        counts: The number of stored tasks, by state.
+        totals: The number of events since the name's first use, by kind.
         stamp: The last stamp given out. Stamps only grow, so each is also a fencing token.
         next_start_at: The earliest time at which the rate limit admits a start.
-        schedule_at: When the schedule is due; 0 without a schedule.
-        scheduled_id: The id of the schedule's last task.
+        schedule_at: When the declared schedule is due; 0 without one.
+        scheduled_id: The id of the declared schedule's last task.
         paused_at: When the name was paused; 0 while it is not.
         schedules: The number of stored schedules.
-        usual_s: The longest time of a successful run. Each further success lets it fade a little.
-        is_lined_up: Whether all stored tasks follow the limits of the keys in `policy`.
+        usual_s: The longest time of a successful run. It decays a little with each further success.
+        is_lined_up: Whether all stored tasks are indexed according to the per-key limits in `policy`.
         is_listed: Whether each scheduled task has its `entered/` row.
     """
 
@@ -226,7 +236,7 @@ class QueueRow(msgspec.Struct, omit_defaults=True):
 
 
 class LapsedRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A run whose node was taken for dead at the time `at`, and what that death has counted as."""
+    """A run whose node was declared dead at the time `at`, and whether that death counted as a crash and a strike."""
 
     node: str
     token: int
@@ -236,27 +246,30 @@ class LapsedRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
-    """One task.
+    """The stored state of one task. `fdn.services.tasks.decisions.crashes` explains probation and strikes.
 
     Attributes:
-        stamp: When the task entered its state, or is due. While the task has a holder, this is the grant's token.
-        holder: The id of the node that may still run the task. A cancelled task keeps its holder, and its share of
+        stamp: When the task entered its state, or is due. While the task has a holder, this is the fencing token.
+        packed: The MessagePack of `[args, kwargs]`. If `file` holds them, each large argument is nil here.
+        holder: The id of the node that may still run the task. A cancelled task keeps its holder, and counts towards
             the limits, until the run has stopped.
-        generation: The boot of `holder` that got the grant.
+        generation: The boot generation of `holder` that got the grant.
         pull: The number of the pull that carried the grant.
-        ready_stamp: The place in the queue, to which an interrupted task returns.
+        ready_stamp: The position in the ready queue, to which an interrupted task returns.
+        node: The name of the node that runs the task, or ran it last.
         key: The digest of the argument that `per` names, once the leader has read it.
+        is_blocked: Whether the task waits outside the ready queue for its `per` key.
         runs: The runs that ended with a result or an error.
-        errors: The errors since the submission, or since the last retry by hand.
+        errors: The errors since the submission, or since the last manual retry.
         is_begun: Whether the holder has announced the start of a task that is suspected of crashes.
         error: The MessagePack of the last error's wire form.
         headers: The submitter's headers, or None.
         has_bare_keys: Whether the task was stored after the upgrade to 0.3.0 was confirmed; see `FlowRow`.
         is_checked: Whether the arguments have fitted the submitter's own function.
-        strikes: The deaths of nodes in a row that have come in the run's probation.
+        strikes: The consecutive deaths of nodes during the probation of this task's runs.
         worker_deaths: The deaths of the run's worker process.
         is_settled: Whether the run has outlived its probation.
-        turn: The place in the queue of a task that stands there for its lane; otherwise 0.
+        turn: Under round robin, the position in the ready queue of the task that represents its key; otherwise 0.
         expires_at: The time from which no run begins; 0 for none.
         unique: The unique key, or empty.
         due_at: The earliest start of a task that waits for another task with its unique key.
@@ -267,11 +280,12 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
         is_unvalidated: Whether the submitter lacked the function, so that the first run applies its validators.
         entered: The stamp at which the task last became scheduled, or 0.
         debounced_at: The time of the latest debounced submission, or 0.
-        first_arguments: The digest of the arguments that a debounced submission has first replaced, or empty.
-        canonical: The unique key in its canonical spelling, if that differs from `unique`.
-        own_priority: The priority that `ordered` has replaced, or None.
-        lapsed: The runs whose nodes count as dead, and may yet report.
-        patience_s: The time for which the task stays with a holder that counts as dead, after a refuted death.
+        first_arguments: The digest of the original arguments, once a debounce or a retry has replaced them; or empty.
+        canonical: The unique key's canonical form, if that differs from `unique`.
+        own_priority: The submitted priority while `ordered` overrides it, or None.
+        lapsed: The runs whose nodes were declared dead, and may yet report.
+        patience_s: The grace period for which the task stays with a holder that is declared dead. It is 0 until such a
+            death has proved false.
         options: The options of the submission, by their names in `submit`; None from version 0.3.0.
         merges: The number of submissions from outside its named group that have merged into the task.
     """
@@ -328,12 +342,12 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
 
     @property
     def listed_position(self) -> str:
-        """The place of a scheduled task in a list."""
+        """The position of a scheduled task in the `entered/` index."""
         return position_of(self.entered or stamp_of(max(self.submitted_at, self.started_at)), self.id)
 
 
 class ParentLink(msgspec.Struct, frozen=True, array_like=True):
-    """The step of a workflow that waits for a child."""
+    """A child task's reference to its parent: the workflow's name and id, and the entry's key and sequence number."""
 
     name: str
     id: str
@@ -342,41 +356,45 @@ class ParentLink(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FlowRow(msgspec.Struct, omit_defaults=True):
-    """The further fields in the record of a workflow, or of its child.
+    """The *head* of a workflow: its state beside the `TaskRecord` and the entries of its history.
+
+    A plain task has a head too if it is a child, is parked, or owns its `per` key between runs. A *stable key* is a
+    step's idempotency key; see `stable_key`.
 
     Attributes:
-        submitted_at: The record's time, which tells the stable keys of two workflows with one id apart.
-        round: A part of each stable key. It grows with a restart, and with a retry that version 0.2.0 may run.
-        sequence: The last number given to a step or a signal.
-        accepted: The steps up to this sequence number park the workflow no more.
+        submitted_at: The record's time, which distinguishes the stable keys of two workflows with one id.
+        round: A component of each stable key. It grows with a restart, and with a retry that version 0.2.0 may run.
+        sequence: The last sequence number given to an entry or a signal.
+        accepted: An operator has accepted changed code up to this sequence number, so those entries cause no parking.
+        steps: The number of entries in the history.
         size: The bytes of the stored results.
-        unread: The number of signals that wait for the workflow.
-        wake_at: The earliest due time among the awaited steps; 0 for none.
-        is_woken: Whether a signal or a child's end has arrived since the run last looked.
-        is_cancelling: Whether the workflow must run its compensations, and then end as cancelled.
-        key: The `per` key that the workflow keeps while it waits.
-        causes: The keys of the steps whose errors failed the workflow.
-        poll: The token and the number of the last request for awaited steps.
-        rounds: The rounds that replace `round` for single entries, by key.
-        has_bare_keys: Whether the keys leave out the arguments' fields that have their default.
-        build: The code that has stored the entries after the sequence number `built_from`.
-        rewound: The last sequence number before a retry removed an outcome that older entries may depend on.
-        kept: A changed call may take the result of an entry up to this sequence number.
+        unread: The number of signals that the workflow has not read.
+        wake_at: The earliest due time among the awaited entries; 0 for none.
+        is_woken: Whether a signal or a child's outcome has arrived since the run last polled.
+        is_cancelling: Whether the workflow must run its undos, and then end as cancelled.
+        key: The `per` key that the task owns between its runs.
+        causes: The keys of the entries whose errors failed the workflow.
+        poll: The fencing token and the number of the last poll for awaited entries, which identify a duplicate.
+        rounds: The values that replace `round` for single entries, by key.
+        has_bare_keys: Whether the digests in the entries' keys leave out the arguments' fields that have their default.
+        build: The digest of the code that has stored the entries after the sequence number `built_from`.
+        rewound: The last sequence number before a retry removed an entry that other remaining entries may depend on.
+        kept: A changed call may reuse the result of an entry up to this sequence number.
         undoing_from: The last sequence number before the children were cancelled for the undos; 0 until then.
-        origins: The `StepRow.identity` of each step that a retry repeats, by what its stable key is made of.
+        origins: The `StepRow.identity` of each step that a retry runs again, by its origin; see `origin_of`.
         began_at: When the time limit began; 0 without a limit.
-        awaited: What the workflow waited for when it last looked, in words.
-        exposed: The answers to queries, by name.
-        is_behind: Whether `exposed` may lack the effect of a signal or of the end of a wait.
+        awaited: Descriptions of the entries that the workflow waited for at its last poll, such as `signal picked_up`.
+        exposed: The replies to queries, by name.
+        is_behind: Whether `exposed` may be stale, because the workflow has yet to handle a signal or a finished wait.
         restarted: The last sequence number before the history was emptied.
         swept_at: When the old ids of signals were last deleted.
-        reopened: The number of the signals that have begun this run, and the last one's sequence number.
-        timers: The last sequence number before the end of each fired timer of `asyncio`, and its delay, by key.
-            A cancelled step has such an entry too.
-        intact: The entries up to this sequence number are older than each outcome that led to `rewound`.
+        reopened: The number of the signals that have reopened the workflow, and the last one's sequence number.
+        timers: The last sequence number before the end of each fired timer of `asyncio`, and its delay, by key. A
+            cancelled step has such an entry too.
+        intact: The entries up to this sequence number precede every entry whose removal has set `rewound`.
         is_constrained: The record's field, for the reader of an exported history. It is not stored.
         warnings: The first warnings about the workflow's code.
-        cleanup: The step that the code calls when it is cancelled at its present place, as in `finally`.
+        cleanup: The step that the code would call if it were cancelled at its current wait, as in a `finally` block.
     """
 
     submitted_at: float = 0.0
@@ -419,7 +437,7 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
     cleanup: str = ""
 
     def add_warning(self, text: str) -> bool:
-        """Keep a warning. Return False if it is known, or has no room."""
+        """Add a warning. Return False if it is already listed, or if the list is full."""
         text = text[:_WARNING_CHARACTERS_MAX]
         if is_new := text not in self.warnings and len(self.warnings) < _WARNINGS_MAX:
             self.warnings += (text,)
@@ -427,7 +445,7 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
 
     @property
     def is_workflow(self) -> bool:
-        """Whether the row has a history or a wait. A plain task has a row to keep its key, or a link to its parent."""
+        """Whether this head belongs to a workflow, and not to a plain task."""
         return bool(self.sequence or self.build or self.is_suspended)
 
     def round_of(self, key: str) -> int:
@@ -435,35 +453,43 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
         return self.rounds.get(key, self.rounds.get(key.removeprefix("undo/"), self.round))
 
     def origin_of(self, step: "StepRow") -> str:
-        """Return the lines that tell an entry's stable key from the others: a round and a key, then any text."""
+        """Return an entry's *origin*: the text that distinguishes its stable key from those of other entries.
+
+        Its first two lines are a round and an entry key. Any text may follow.
+        """
         return step.origin or f"{self.round_of(step.key)}\n{step.key}"
 
     def stable_key(self, name: str, task_id: str, step: "StepRow") -> str:
-        """Return the key that an entry of this workflow keeps over all attempts."""
+        """Return an entry's idempotency key, which is equal in all attempts. A step gets it as `TaskContext.id`."""
         text = "\n".join((name, task_id, repr(self.submitted_at), self.origin_of(step)))
         return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
 
 
 class StepRow(msgspec.Struct, array_like=True, gc=False):
-    """One entry of a history. A run sends `started_at` and `due_at` as spans, and the leader makes them times.
+    """One entry of a workflow's history.
+
+    A run sends `started_at` and `due_at` as durations relative to the present, and the leader converts them to times.
 
     Attributes:
+        key: Identifies the entry in its history. It is made of the call's branch, kind, name, digest of the arguments,
+            and occurrence.
         packed: The MessagePack of the result, or of the last error's wire form.
         attempts: The ended calls of a step's function. For a received signal, its sequence number.
         sequence: Orders the entries by their last change.
-        is_read: Whether a run has got the end of a child, which then gets its final `sequence`. None for other entries.
+        is_read: Whether a run has received a child's outcome, which fixes its `sequence`. None for other entries.
         function: The module and qualified name of a step's function; empty with `is_named`.
         undo: The module and qualified name of the compensation.
-        alias: The other digest of the arguments, full or bare, if it differs from the one in `key`.
+        alias: The alternative digest of the arguments, with or without default fields, if it differs from the one in
+            `key`.
         place: `inserted` if changed code has added the entry before older ones, and `astray` if it has skipped them.
         is_named: Whether the code has chosen `name`.
         is_undone: Whether the step was undone at once, because its result could not be stored.
         origin: Replaces the round and `key` in the stable key.
         arguments: The MessagePack of the small arguments by parameter, for display.
-        update_id: The update that this entry answers, or empty.
+        update_id: The update to which this entry is the reply, or empty.
         races: The tags of the races around the entry, with a race's own tag last.
-        until: The end of a sleep as a time, which replaces the span that a run sends as `due_at`; or 0.
-        is_too_large: Whether a child has returned, and its entry has failed because the result does not fit it.
+        until: The end of a sleep as a time, which replaces the duration that a run sends as `due_at`; or 0.
+        is_too_large: Whether a child has succeeded, and its entry has failed because the result is too large to store.
     """
 
     key: str
@@ -500,7 +526,7 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
 
     @property
     def identity(self) -> str:
-        """A step's name, digest and function, in lines. Unlike `key`, they do not depend on other calls."""
+        """A step's name, digest and function, one per line. Unlike `key`, it does not depend on other calls."""
         return f"{self.name}\n{self.key.rsplit(':', 2)[1]}\n{self.function}"
 
     @property
@@ -519,7 +545,7 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
         return self.kind == "child" and self.has_undo
 
     def is_lost_with(self, race: str) -> bool:
-        """Return whether the entry still waits inside a race."""
+        """Return whether the entry still waits inside a race, and so loses when that race is decided."""
         return self.state == "waiting" and self.key.startswith(f"{race}/")
 
 
@@ -550,7 +576,7 @@ def stamp_of(seconds: float) -> int:
 
 
 def position_of(stamp: int, task_id: str = "") -> str:
-    """Return the end of an index key."""
+    """Return a *position*: the last part of an index key, which sorts by stamp and then by id."""
     return f"{stamp:014x}{task_id}"
 
 

@@ -1,4 +1,7 @@
-"""The `fdn.task.*` requests, and their answers."""
+"""The `fdn.task.*` system requests, which users send to any node, and the types of their replies.
+
+`TasksPart` handles them, and forwards each to a partition's leader as one of `fdn.services.tasks.messages`.
+"""
 
 from typing import Annotated, Any, Final, Literal, TypeAlias
 
@@ -77,7 +80,8 @@ _READ: Final = Permission("read", "fdn.task/{name}")
 _STEER: Final = Permission("write", "fdn.task/{name}")
 _Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=1e10)]
 _Ids: TypeAlias = Annotated[list[str], msgspec.Meta(max_length=PAGE_MAX)]
-_Warnings: TypeAlias = Annotated[list[str], msgspec.Meta(max_length=64)] | None  # see `objections`
+# the ids of the warnings that the sender accepts; see `fdn.services.tasks.objections`
+_Warnings: TypeAlias = Annotated[list[str], msgspec.Meta(max_length=64)] | None
 
 
 class StoredFile(msgspec.Struct, frozen=True):
@@ -105,9 +109,10 @@ class NewTask(msgspec.Struct, omit_defaults=True):
         priority: A higher priority starts first. None takes the declared priority.
         trace: The submitter's trace id and span id.
         headers: The headers that each run gets, up to 8 KiB.
-        is_checked: Whether the arguments fit the submitter's function. They then wait for a node that they fit.
+        is_checked: Whether the arguments fit the submitter's function. If they fit no node's, the task waits instead of
+            failing.
         unique: A key among the unfinished tasks of the name. True derives it from the arguments.
-        debounce_s: The pause after the key's latest submission. None takes the declared pause.
+        debounce_s: The delay after the key's latest submission. None takes the declared delay.
         expires_s: The time after the first due time in which a run may begin. 0 takes the declared time.
         expires_at: The time from which no run begins, in seconds since 1970.
         group_size: The number of tasks that the submitter knew of in this task's named group.
@@ -166,12 +171,12 @@ class GroupPage(msgspec.Struct):
 
 
 class FlowAnswer(msgspec.Struct, frozen=True):
-    """A workflow's answer to a query or an update.
+    """A workflow's reply to a query or an update.
 
     Attributes:
-        state: `pending` until the workflow has answered. A pending query may already have an older value.
+        state: `pending` until the workflow has replied. A pending query may already have an older value.
         packed: The MessagePack of the value, or of the body of an ERROR.
-        is_of_other_update: Whether an earlier update has the same id, and another name or value. It has this answer.
+        is_of_other_update: Whether this is the reply to an earlier update with the same id, and another name or value.
     """
 
     state: Literal["pending", "succeeded", "failed"] = "pending"
@@ -187,7 +192,7 @@ class TaskPage(msgspec.Struct):
 
 
 class TaskEnd(msgspec.Struct, omit_defaults=True):
-    """How a task has ended. `state` is `unknown` for an id that is not stored.
+    """The outcome of an ended task. `state` is `unknown` for an id that is not stored.
 
     Attributes:
         packed: The MessagePack of the result, unless `file` holds it.
@@ -202,7 +207,11 @@ class TaskEnd(msgspec.Struct, omit_defaults=True):
 
 
 class TaskOrder(Request[A], kw_only=True):
-    """A request that acts once for each `order`, at whichever node it arrives. Without an id, the node makes one."""
+    """The base of the idempotent requests: each takes effect once, at whichever nodes its attempts arrive.
+
+    Attributes:
+        order: The request id. If it is empty, the receiving node generates one.
+    """
 
     order: Annotated[str, msgspec.Meta(max_length=64)] = ""
 
@@ -220,7 +229,7 @@ class SubmitTasks(TaskOrder[list[str]]):
 class EnqueueTasks(SubmitTasks):
     """`fdn.task.submit` for tasks with `unique`, `debounce_s` or an expiry, which version 0.2.0 must not ignore.
 
-    The returned id is that of the unfinished task that stands for a submission, if there is one.
+    For a submission that has merged into an unfinished task, the returned id is that task's.
     """
 
 
@@ -389,7 +398,7 @@ class SignalWorkflow(Request[None]):
 
 @request("fdn.task.update", _SUBMIT, "deduplicated")
 class UpdateWorkflow(Request[FlowAnswer]):
-    """Stores an update as `SignalWorkflow` stores a signal, and waits up to `wait_s` for the workflow's answer."""
+    """Stores an update as `SignalWorkflow` stores a signal, and waits up to `wait_s` for the workflow's reply."""
 
     name: str
     id: str

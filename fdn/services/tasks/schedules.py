@@ -1,4 +1,4 @@
-"""When a task's schedule is due. All times are seconds since 1970. Pure."""
+"""The due times of a task's `cron` or `every` schedule. All times are seconds since 1970. Pure."""
 
 import datetime
 from typing import Final
@@ -8,7 +8,8 @@ from fdn.services.tasks.records import QueuePolicy
 
 __all__ = ("AHEAD_S", "bounded_due", "first_due", "last_due", "next_due", "run_id")
 
-AHEAD_S: Final = 5.0  # from which a stored time counts as wrong; a smaller step back of the clock is waited out
+# a stored time further ahead than this counts as wrong; a smaller step back of the clock is waited out
+AHEAD_S: Final = 5.0
 
 
 def first_due(policy: QueuePolicy, now: float) -> float:
@@ -41,13 +42,13 @@ def last_due(policy: QueuePolicy, due_at: float, now: float) -> float:
 
 
 def bounded_due(policy: QueuePolicy, due_at: float, now: float) -> float:
-    """Return a stored due time. If it lies beyond the first due time after `now`, return that one."""
+    """Return a stored due time, or the first due time after `now` if a clock that was ahead has stored a later one."""
     first = first_due(policy, now)
     return first if due_at > first + AHEAD_S else due_at
 
 
 def run_id(name: str, due_at: float) -> str:
-    """Return the id of the schedule's task, such as `report@2030-01-31T04:30:00Z`."""
+    """Return the id of a schedule's task, such as `report@2030-01-31T04:30:00Z`."""
     moment = datetime.datetime.fromtimestamp(due_at, datetime.UTC).replace(tzinfo=None)
     return f"{name}@{moment.isoformat(timespec='milliseconds' if due_at % 1 else 'seconds')}Z"
 

@@ -32,9 +32,10 @@ class TaskSettings:
     names_max: int = within(1000, 1, 100_000)
     # Number of schedules that `tasks.schedule` stores for one name.
     schedules_max: int = within(100_000, 1, 10**8)
-    # Number of deaths at which a task fails: of its worker process, or in a row of its node during a probation.
+    # Number of crashes at which a task fails: deaths of its worker process, or consecutive node deaths during
+    # probation.
     crashes_max: int = within(4, 1, 1000)
-    # Time after the start of a repeated run in which the death of its node counts against the task.
+    # Probation: time after a crashed task starts again in which the death of its node counts against the task.
     probation_s: Seconds = duration(2.0, 0.1, 3600.0)
     # Number of steps in a workflow's history at which the workflow is parked, and number of its unread signals.
     steps_max: int = within(10_000, 1, 50_000)
@@ -48,7 +49,8 @@ class TaskSettings:
     signal_ids_keep_s: Seconds = duration(7 * 86_400.0, 1.0, 3650 * 86_400.0)
     # Waiting time of a name's oldest ready task above which the backlog is a problem.
     backlog_s: Seconds = duration(300.0, 1.0, 30 * 86_400.0)
-    # Age above which a run is a problem while no run of its name has succeeded. Then ten times the usual age applies.
+    # Age above which a run is a problem until a run of its name has succeeded. Then ten times the usual run time
+    # applies.
     long_run_s: Seconds = duration(900.0, 1.0, 30 * 86_400.0)
     # Time for which a failed task is a problem, unless it is retried.
     failure_window_s: Seconds = duration(3600.0, 1.0, 30 * 86_400.0)

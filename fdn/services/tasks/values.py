@@ -1,4 +1,8 @@
-"""Arguments and results on their way into a partition: encoding, size limit and chunks."""
+"""Encoding of a task's arguments and results for storage, and the splitting of large ones into chunks.
+
+A value above `INLINE_BYTES_MAX` is stored as a *file* of chunks in the task's partition, with a digest that readers
+verify.
+"""
 
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
@@ -43,12 +47,15 @@ def pack_arguments(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) ->
 
 
 def _ordered(value: Any) -> Any:
-    """Sort a set of texts, whose order differs between processes. Without an annotation, a function gets a list."""
+    """Sort a set of strings, so that all processes encode it alike. Without an annotation, a function gets a list."""
     return sorted(value) if type(value) in _SETS and all(type(it) is str for it in value) else value
 
 
 def outline_of(packed: bytes) -> bytes:
-    """Return packed arguments with nil for each large one. The leader reads small keys from them, and shows them."""
+    """Return the *outline* of encoded arguments, with nil for each large one.
+
+    The task's record holds the outline beside the file. The leader reads small keys from it, and displays it.
+    """
     args, kwargs = split_arguments(packed)
     room = INLINE_BYTES_MAX // 2
 
@@ -63,7 +70,7 @@ def outline_of(packed: bytes) -> bytes:
 
 
 def file_of(packed: bytes, file_id: str = "") -> StoredFile:
-    """Name a new file for a large value. The default id is random."""
+    """Return the descriptor of a new file for a large value. The default id is random."""
     return StoredFile(file_id or random_bytes(12).hex(), len(packed), hashlib.sha256(packed).digest())
 
 
@@ -73,7 +80,7 @@ def chunks_of(packed: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def joined(file: StoredFile, chunks: Sequence[bytes]) -> bytes:
-    """Return the content of a file.
+    """Join the chunks of a file, and verify its digest.
 
     Raises:
         Corrupt: The content does not have the file's digest.

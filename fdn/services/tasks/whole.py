@@ -1,4 +1,8 @@
-"""Reads a task together with a result of any size, for readers that know nothing of files."""
+"""Reading of a task together with its complete result, however large.
+
+`fdn.task.get` omits a large result, which is stored as a file of chunks. The HTTP gateway and the clients on the `data`
+channel do not download chunks themselves, so the node does it for them.
+"""
 
 import msgspec
 
@@ -11,12 +15,12 @@ __all__ = ("whole_task",)
 
 
 async def whole_task(tasks: Part, request: GetTask) -> TaskInfo:
-    """Answer `fdn.task.get`. The `result` of a task that has succeeded is its whole MessagePack, as `msgspec.Raw`."""
+    """Handle `fdn.task.get`. A succeeded task's `result` is its complete MessagePack, as `msgspec.Raw`."""
     info = await tasks.respond(request, None)
     if info.state != "succeeded":
         return info
     [end] = await tasks.respond(AwaitTasks(info.name, [info.id]), None)
-    if end.state != "succeeded":  # the task has expired meanwhile
+    if end.state != "succeeded":  # the task has passed `keep` meanwhile
         return await whole_task(tasks, request)
     packed = end.packed
     if (file := end.file) is not None:

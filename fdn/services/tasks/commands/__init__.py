@@ -52,7 +52,7 @@ _CHANGEABLE: Final = {"retry": ("failed", "cancelled", "scheduled"), "cancel": (
 
 
 def time_text(at: float) -> str:
-    """Return a time of a table, or a dash for 0."""
+    """Format a time for a table cell. The time 0 becomes a dash."""
     return clock(at)[:-4] if at else "-"
 
 
@@ -125,7 +125,7 @@ def _labels(ctx: click.Context, param: click.Parameter, values: tuple[str, ...])
 
 
 def _not_blank(ctx: click.Context, param: click.Parameter, text: str | None) -> str:
-    """Refuse an empty filter, which an unset shell variable gives, and which would select every task."""
+    """Refuse an empty filter value. An unset shell variable produces one, and it would select every task."""
     if text is not None and not text.strip():
         raise click.BadParameter("the value is empty; leave the option out to select all tasks")
     return text or ""
@@ -172,7 +172,10 @@ def _filters(client: "Client", options: dict[str, Any]) -> dict[str, Any]:
 
 
 def check_name(client: "Client", name: str) -> None:
-    """Raise `NotFound` for a name that no node has declared and no task has, if the key may read that."""
+    """Raise `NotFound` for a task name that no node has declared and no stored task has.
+
+    The check passes if the caller's key may not read the name's counts.
+    """
     if name and not _is_known(client, name) and not _other_queues(client, name):
         names = []
         with contextlib.suppress(Denied):
@@ -183,7 +186,7 @@ def check_name(client: "Client", name: str) -> None:
 
 
 def _other_queues(client: "Client", name: str) -> list[str]:
-    """Return the further names that an order for a task of Django reaches."""
+    """Return the names of a Django task's other queues, to which a retry or a cancellation also applies."""
     with contextlib.suppress(Denied):
         if name and all(it.queue_of or it.takes is None for it in client.tasks.counts(name)):
             return [it.name for it in client.tasks.counts() if it.queue_of == name != it.name]
@@ -200,7 +203,7 @@ def _is_known(client: "Client", name: str) -> bool:
 
 
 def read_tasks(client: "Client", ids: Sequence[str], name: str) -> list[TaskInfo] | None:
-    """Read the tasks that a command is to change. Returns None if the key may not read them, and `name` is given."""
+    """Read the tasks that a command will change. Return None if reading is denied and `name` is given."""
     try:
         return [client.tasks.get(each, name) for each in dict.fromkeys(ids)]
     except Denied:
@@ -212,7 +215,7 @@ def read_tasks(client: "Client", ids: Sequence[str], name: str) -> list[TaskInfo
 @examples("fdn task stats", "fdn task ls --state failed --since 2h", "fdn task retry --all --error Timeout")
 @click.group("task")
 def command() -> None:
-    """List, inspect, submit and steer tasks and workflows."""
+    """List, inspect, submit, retry and cancel tasks and workflows."""
 
 
 @examples("fdn task ls", "fdn task ls thumbnail --state failed --since 2h", "fdn task ls --error Timeout --json")
@@ -270,7 +273,7 @@ def show(invocation: Invocation, /, task_id: str, name: str) -> None:
         invocation.emit(plain(task) | ({"steps": plain(steps)} if steps else {}))
         return
     facts = _facts(task)
-    if steps:  # a workflow has a run after each wait
+    if steps:  # a workflow starts a new run after each wait, so the last run's figures would mislead
         facts |= {"attempts": "", "started": time_text(min(steps[0].started_at, task.started_at or math.inf))}
     echo(*(f"{label + ':':<11}{text}" for label, text in facts.items() if text not in ("", "-")))
     if steps:
@@ -280,7 +283,10 @@ def show(invocation: Invocation, /, task_id: str, name: str) -> None:
 
 
 def _time_line(steps: Sequence[StepInfo], end: float) -> list[str]:
-    """Return the lines of each step, with a bar from its start to its end. An open wait is dotted up to `end`."""
+    """Render a workflow's steps as a text chart, with one bar per step. An unfinished step has a dotted bar.
+
+    `end` is the time up to which an unfinished step is measured.
+    """
     start, width = steps[0].started_at, max(len(f"{it.kind} {it.name}") for it in steps)
     scale = (_BAR_WIDTH - 1) / max(1e-6, *(max(it.started_at, it.finished_at or end) - start for it in steps))
     lines = []
@@ -304,6 +310,7 @@ def _time_line(steps: Sequence[StepInfo], end: float) -> list[str]:
 
 
 def _facts(task: TaskInfo) -> dict[str, str]:
+    """Return the text of each field that `fdn task show` prints, by label."""
     arguments = [*map(_text, task.args), *(f"{name}={_text(value)}" for name, value in task.kwargs.items())]
     is_large = task.result is None and task.result_bytes > 1
     result = f"{format_size(task.result_bytes)}; `fdn task result` prints it" if is_large else _text(task.result)
@@ -403,7 +410,10 @@ def submit(
 def arguments_of(
     client: "Client", name: str, words: Sequence[str], first: Sequence[Any] = ()
 ) -> tuple[list[Any], dict[str, Any]]:
-    """Read a task's positional and keyword arguments, behind the arguments `first`."""
+    """Parse command-line words into a task's positional and keyword arguments.
+
+    `first` holds the positional arguments that precede the words.
+    """
     texts = text_parameters(client, name) if any(_is_scalar(it.rpartition("=")[2]) for it in words) else {}
     args, fields = list(first), []
     for word in words:
@@ -416,7 +426,7 @@ def arguments_of(
 
 
 def text_parameters(client: "Client", name: str) -> dict[str, int]:
-    """Return `TaskCounts.texts`, or nothing if the cluster does not tell."""
+    """Return the positions of the parameters of type `str` (`TaskCounts.texts`), or nothing if they are unknown."""
     with contextlib.suppress(Denied, NotFound):
         return {key: at for row in client.tasks.counts(name) for key, at in row.texts.items()}
     return {}
@@ -427,7 +437,7 @@ def _is_scalar(word: str) -> bool:
 
 
 def value_of(word: str, tell: Callable[[str], None] = note) -> Any:
-    """Read a positional argument as JSON, or else as text. `tell` gets the note on a number that changes."""
+    """Parse a positional argument as JSON, or else as text. `tell` gets a note if parsing rewrites a number."""
     try:
         value = json.loads(word, parse_constant=str)
     except (ValueError, RecursionError) as error:
@@ -440,7 +450,7 @@ def value_of(word: str, tell: Callable[[str], None] = note) -> Any:
 
 
 def note_if_no_node(client: "Client", name: str) -> None:
-    """Tell the user that the tasks of a name will wait."""
+    """Print a note if no node runs the task name, so that its tasks will wait."""
     with contextlib.suppress(Error):  # the task is stored, so a failed read must not invite a second submission
         if not any(row.nodes for row in client.tasks.counts(name)):
             near = difflib.get_close_matches(name, [row.name for row in client.tasks.counts() if row.nodes], n=1)
@@ -507,7 +517,13 @@ def _change(
     step: str = "",
     **options: Any,
 ) -> None:
-    """Retry or cancel the tasks with these ids, or all tasks that the filters select."""
+    """Retry or cancel the tasks with the given ids, or all tasks that the filters select.
+
+    Args:
+        verb: The method to call: `retry` or `cancel`.
+        done: The method's past participle, for messages.
+        usual: The states to select without `--state`.
+    """
     possible, given = _CHANGEABLE[verb], [key for key, value in options.items() if value]
     if ids and (every or set(given) - {"name"}):
         raise click.UsageError("give ids, or --all and filters, but not both; --name selects a function")
@@ -530,7 +546,7 @@ def _change(
         else:
             filters, kept = {"state": usual} | _filters(client, options), []
             sample, spared = _sample(client, options["name"], filters)
-            if spared and (dry_run or not sample):  # otherwise the order logs this
+            if spared and (dry_run or not sample):  # otherwise `retry_all` or `cancel_all` logs this note
                 note(f"note: {spared_text(spared)}")
             if dry_run:
                 if len(sample) > _SAMPLE_MAX:
@@ -548,7 +564,7 @@ def _change(
 
 
 def _sample(client: "Client", name: str, filters: dict[str, Any]) -> tuple[list[TaskInfo], int]:
-    """Return the newest tasks that an order would change, and the number of tasks that its time filter spares."""
+    """Return the newest tasks that a bulk change would affect, and the number that its time filter skips."""
     period = Period(filters.get("since", 0.0), filters.get("until", 0.0), time.time())
     may_spare = (period.since or period.until) and "scheduled" in filters["state"]
     limit = None if may_spare else _SAMPLE_MAX + 1

@@ -1,4 +1,8 @@
-"""The list of `fdn task submit-many`: the arguments of one task in each line."""
+"""The parser for the input file of `fdn task submit-many`. Each line holds the arguments of one task.
+
+Users paste such files from spreadsheets and Markdown. So the parser accepts CSV quoting, and skips comments, code
+fences and empty spreadsheet rows.
+"""
 
 import json
 import re
@@ -26,16 +30,16 @@ def calls_in(file: IO[bytes], name: str, takes_text: bool, tell: Callable[[str],
     """Yield the positional arguments of each task, from the start of a file.
 
     Args:
-        file: The list.
+        file: The input file. It must be seekable.
         name: The file's name in messages.
         takes_text: Whether the first parameter is a `str`, which gets a line such as `007` as text.
-        tell: Gets the notes for the user.
+        tell: Called with each note for the user.
 
     Raises:
-        click.UsageError: A line holds no arguments that can be sent. The message has its number.
+        click.UsageError: A line cannot be parsed or encoded. The message has the line's number.
     """
     file.seek(0)
-    separators = set(_SEPARATORS)  # those that every line has
+    separators = set(_SEPARATORS)  # the separators found in every line so far, which suggest a CSV file
     has_quoted_list = False
     count = 0
     for number, written in lines_of(file, name, PAYLOAD_BYTES_MAX, tell):

@@ -1,4 +1,4 @@
-"""The subcommands of `fdn task` for many tasks of one name: pauses, stored schedules and groups."""
+"""The subcommands of `fdn task` that act on a whole task name: pausing, stored schedules and groups."""
 
 import itertools
 import json

@@ -1,12 +1,17 @@
-"""The decisions of a partition's leader. They are handed the time, and touch no loop, clock or socket.
+"""The task state machine of a partition's leader. Callers pass in the time; it uses no loop, clock or socket.
+
+Its driver is `TaskLeader`, which commits the changed rows before it sends any reply.
 
 | module | job |
 |---|---|
-| `queue` | admission, the ends of runs, retries and expiry of one name |
-| `ledger`, `rows`, `timers`, `files`, `workflow_rows` | the rows of one name, and their indexes |
-| `granting`, `keys`, `shared_limits`, `misfits` | which task starts where and when |
-| `unique`, `timetable`, `crashes` | unique keys, schedules, and the evidence against a task |
-| `child_ends`, `views` | what a parent workflow and a reader learn of a task |
+| `queue` | the entry point for one task name: admission, run outcomes, retries and expiry |
+| `ledger`, `rows`, `timers`, `files` | the stored rows of one name, their indexes, and the write buffer |
+| `workflow_rows`, `inbox`, `child_ends` | the histories, signals and child tasks of workflows |
+| `granting`, `keys`, `shared_limits`, `misfits` | which task starts on which node, and when |
+| `unique`, `spellings`, `timetable` | unique and debounced tasks, aliases of keys, and schedules |
+| `crashes`, `pauses` | tasks that kill their nodes, and nodes that were wrongly declared dead |
+| `reindexing`, `future_times` | repairs after a change of options, and after a clock error |
+| `views`, `ignored_options` | results of queries, and warnings about submissions |
 """
 
 __all__ = ()

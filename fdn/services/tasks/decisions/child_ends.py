@@ -1,4 +1,10 @@
-"""How the end of a child reaches its workflow, and how long the child stays for that workflow. Pure."""
+"""The lifecycle of a workflow's child tasks: reporting their outcome to the parent, and their retention. Pure.
+
+Parent and child may live in different partitions, so they exchange messages through the partition's outbox.
+
+A retry of the parent may submit a child again. So a child that is a workflow, or whose result was too large for the
+parent's history, outlives `keep`. Its leader sends `AskParent`, and deletes the child only after `ReleaseChild`.
+"""
 
 from typing import Final
 
@@ -17,7 +23,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def tell_parent(ledger: TaskLedger, record: TaskRecord, head: FlowRow) -> None:
-    """Send the end of a child to the workflow that waits for it, if there is one."""
+    """Send a child's outcome to its parent workflow, if it has one."""
     if head.parent is None:
         return
     what, file = f"the child {ledger.name} {record.id}", record.result_file
@@ -27,7 +33,7 @@ def tell_parent(ledger: TaskLedger, record: TaskRecord, head: FlowRow) -> None:
     elif _is_too_large(record):
         end.is_too_large = True
         end.packed = _encode(to_wire(BadRequest(f"the result of {what} exceeds {STEP_BYTES_MAX // 1024} KiB")))
-    elif record.state == "failed":  # a workflow has run its own undos
+    elif record.state == "failed":  # an unstored result leaves an effect, unless a child workflow has undone it
         facts = from_wire(msgspec.msgpack.decode(record.error)).facts if record.error and not head.build else {}
         end.is_too_large = facts.get("unstored_result_of") == record.id
     elif record.state == "succeeded":
@@ -36,9 +42,10 @@ def tell_parent(ledger: TaskLedger, record: TaskRecord, head: FlowRow) -> None:
 
 
 def spare_child(ledger: TaskLedger, task_id: str, link: ParentLink) -> bool:
-    """Let a child outlive its cancellation if another submission has merged into it, and return whether it does.
+    """Keep a child running despite its parent's cancellation if another submission has merged into it.
 
-    The workflow sees a cancelled child. So it neither waits for the other submitter's work, nor undoes that work.
+    Return whether the child is kept. The parent is notified that the child was cancelled. So the parent neither waits
+    for the other submitter's work, nor undoes that work.
     """
     record = ledger.get(task_id)
     if record is None or record.state in ENDED or not record.merges:
@@ -49,7 +56,10 @@ def spare_child(ledger: TaskLedger, task_id: str, link: ParentLink) -> bool:
 
 
 def stays_for_parent(ledger: TaskLedger, record: TaskRecord, now: float) -> bool:
-    """Keep an expiring child for another period, and ask its parent. A retry of the parent needs its history."""
+    """Extend the retention of an expiring child that a retry of its parent may need. Return whether it did.
+
+    It also sends `AskParent`, so that the parent's leader can release the child.
+    """
     head = ledger.flows.find(record.id)
     if head is None or head.parent is None or not (head.build or _is_too_large(record)):
         return False
@@ -59,13 +69,13 @@ def stays_for_parent(ledger: TaskLedger, record: TaskRecord, now: float) -> bool
 
 
 def may_be_retried(ledger: TaskLedger, link: ParentLink) -> bool:
-    """Return whether the run of a workflow that has submitted a child may still submit it again."""
+    """Return whether the parent in `link` can still be retried, and so submit the child again."""
     record = ledger.get(link.id)
     return record is not None and record.state != "succeeded" and ledger.flows.head(link.id).restarted < link.sequence
 
 
 def release_child(ledger: TaskLedger, message: messages.ReleaseChild) -> None:
-    """Let an ended child expire like any other task."""
+    """Unlink an ended child from its parent, so that it expires like any other task."""
     record, head = ledger.get(message.id), ledger.flows.head(message.id)
     is_linked = head.parent is not None and head.parent.sequence == message.sequence
     if is_linked and record is not None and record.state in ENDED and not record.holder:

@@ -1,8 +1,11 @@
-"""When the death of a node is evidence against one of its tasks. Pure.
+"""Detection of poison tasks: tasks that crash the node or worker process that runs them. Pure.
 
-A task that kills its node does so in each run, and a spot machine ends at any time. So each run after a death begins
-with a probation. A death in the probation is a strike, and a run that outlives its probation clears the strikes.
-After three strikes a task is a suspect, and no other suspect shares its probation. Only then can it fail.
+A node's death alone proves nothing, because a spot machine may end at any time. But a poison task kills its node in
+every run. So each run after a crash begins with a *probation* period. A node's death during the probation is a
+*strike*. A run that outlives its probation is *settled*, which clears the strikes.
+
+After three strikes the task is a *suspect*: its node runs no other suspect during its probation, so that a crash has
+one cause. The task fails at `tasks.crashes_max` strikes, or at that many deaths of its worker process.
 """
 
 from typing import Final
@@ -19,7 +22,7 @@ _GROWTHS_MAX: Final = 12
 
 
 def grant_of(record: TaskRecord, settings: TaskSettings) -> TaskGrant:
-    """Return the grant of a held task."""
+    """Build the grant that assigns a task to its holder, with the run's probation and isolation."""
     grant = TaskGrant(
         id=record.id,
         token=record.stamp,
@@ -37,7 +40,7 @@ def grant_of(record: TaskRecord, settings: TaskSettings) -> TaskGrant:
         is_unvalidated=record.is_unvalidated and not (record.is_checked or record.errors or record.crashes),
     )
     if record.crashes:
-        # A task that kills its node late passes each probation, until the probation has grown long enough.
+        # A task may kill its node only after the probation. So lengthen the probation until it covers the crash.
         unexplained = record.crashes - record.strikes - settings.crashes_max
         grant.probation_s = settings.probation_s * _GROWTH ** min(max(0, unexplained), _GROWTHS_MAX)
     return grant
@@ -46,7 +49,7 @@ def grant_of(record: TaskRecord, settings: TaskSettings) -> TaskGrant:
 def count_death(record: TaskRecord, settings: TaskSettings, *, is_worker: bool) -> bool:
     """Count the death of a run's node or worker process, and return whether the task must fail."""
     record.crashes += 1
-    if is_worker:  # the process ran nothing else
+    if is_worker:  # the process ran no other task, so this task is the cause
         record.worker_deaths += 1
     elif not record.is_settled:
         record.strikes += 1
@@ -54,5 +57,5 @@ def count_death(record: TaskRecord, settings: TaskSettings, *, is_worker: bool) 
 
 
 def acquit(record: TaskRecord) -> None:
-    """Forget all deaths."""
+    """Reset a task's counts of crashes, strikes and worker deaths."""
     record.crashes = record.strikes = record.worker_deaths = 0

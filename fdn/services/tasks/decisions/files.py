@@ -1,4 +1,8 @@
-"""Large arguments and results, as chunks in the partition of their task. Pure."""
+"""Storage of large arguments and results, as files of chunks in their task's partition. Pure.
+
+A file is uploaded before the submission or the result that refers to it. Until a task *claims* the file, an upload row
+records its progress and expiry. So an abandoned upload is deleted an hour after its last chunk.
+"""
 
 import math
 from typing import Final
@@ -40,7 +44,7 @@ class TaskFiles:
         self.sweep_at = 0.0
 
     def put(self, file: StoredFile, index: int, data: bytes, now: float) -> None:
-        """Store the next chunk. A repeated chunk changes nothing.
+        """Store the next chunk of an upload. A duplicate chunk changes nothing.
 
         Raises:
             BadRequest: The chunk is out of order, or has the wrong size.
@@ -59,7 +63,7 @@ class TaskFiles:
         self.sweep_at = min(self.sweep_at, now + _UNCLAIMED_S)
 
     def store(self, file_id: str, content: bytes) -> StoredFile:
-        """Store a whole file, claimed."""
+        """Store a whole file that is claimed at once, and so does not expire."""
         file = file_of(content, file_id)
         for index, data in chunks_of(content):
             self._rows.put(self._key(file, index), data)
@@ -85,7 +89,7 @@ class TaskFiles:
         return upload is not None and upload.file == file and upload.chunks == file.chunks
 
     def claim(self, file: StoredFile) -> None:
-        """Keep a complete file until `delete`."""
+        """Stop the expiry of a completely uploaded file. It stays until `delete`."""
         self._rows.put(self._uploads + file.id, None)
 
     def delete(self, file: StoredFile | None) -> None:

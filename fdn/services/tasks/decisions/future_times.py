@@ -1,6 +1,8 @@
-"""Brings back the times that a name has derived from a clock that was ahead. Pure.
+"""Correction of stored times that were computed while a leader's wall clock was ahead. Pure.
 
-Schedules, the pauses of keys and the expiry of results have an upper bound. A delay or an explicit start has none.
+Such times would stall a task name long after the clock is set right. Three kinds have a known upper bound, and are
+clamped to it: a schedule's next run, the end of a `key_rate` cooldown, and the stamp from which an ended task's
+retention counts. A task's delay or explicit start time has no such bound, and stays unchanged.
 """
 
 import math
@@ -19,7 +21,7 @@ _PAGE: Final = 32
 
 
 class FutureTimes:
-    """Looks through one name's times when a leadership begins, and after the clock was set back.
+    """Scans the stored times of one task name when a leadership begins, and after the clock was set back.
 
     Attributes:
         step_at: When `step` has work.
@@ -30,7 +32,7 @@ class FutureTimes:
         self._timetable = timetable
         self._keys = keys
         self._stepped_at = math.inf
-        self._cursor = ""  # in the timers, from the latest on; empty after the last page
+        self._cursor = ""  # position of the backward scan of the timers; empty when the scan is done
         self.step_at = math.inf
 
     def step(self, now: float) -> None:
@@ -45,13 +47,17 @@ class FutureTimes:
             self.step_at = now if has_more else math.inf
 
     def restores(self, record: TaskRecord, now: float) -> bool:
-        """Keep an expiring task whose end was taken for a future one, while the clock was behind."""
+        """Restore the stamp of an ended task that was wrongly clamped while the clock was behind.
+
+        The task would otherwise be deleted too early. Return whether its stamp was restored.
+        """
         if not max(record.stamp / 1e6 + AHEAD_S, now - self._ledger.row.policy.keep_s) < record.finished_at <= now:
             return False
         self._restamp(record, record.finished_at)
         return True
 
     def _bound_timers(self, now: float) -> bool:
+        """Clamp one page of schedules and key cooldowns, the latest first. Return whether the scan continues."""
         page = self._ledger.timers.last(now + AHEAD_S, self._cursor, _PAGE) if self._cursor else []
         is_suspect = self._ledger.row.stamp > stamp_of(now + AHEAD_S)
         for _, subject in page:
@@ -63,6 +69,7 @@ class FutureTimes:
         return bool(self._cursor)
 
     def _bound_ends(self, now: float) -> bool:
+        """Move one page of future stamps of ended tasks back to the present. Return whether there were any."""
         ledger, start = self._ledger, position_of(stamp_of(now + AHEAD_S))
         if ledger.row.stamp < stamp_of(now + AHEAD_S):
             return False

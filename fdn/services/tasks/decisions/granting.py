@@ -1,4 +1,11 @@
-"""Which waiting task goes to which node, within the limits of its name. Pure."""
+"""Assignment of one task name's waiting tasks to nodes, within its concurrency and rate limits. Pure.
+
+Each node that runs the name keeps a *pull* open at the leader: a long poll that states its slots and its declared
+options. `Granter` adds *grants* to the replies of those pulls, in priority order, each for the least loaded node.
+
+Nodes may declare different options, as during a rollout. The options of the youngest node, which is the one that
+started last, apply to the whole name.
+"""
 
 import dataclasses
 import heapq
@@ -23,19 +30,19 @@ __all__ = ("STEP_MAX", "Granter", "Puller")
 
 STEP_MAX: Final = 256  # tasks that one step moves or grants, so that the loop stays responsive
 _GRANT_BYTES_MAX: Final = 1024 * 1024
-_LONG_HISTORY: Final = 50  # entries from which a replay costs more than an uneven load
-_SORTING_S: Final = 0.25  # for which no task starts while the waiting tasks are sorted anew
-_GATHERING_S: Final = 5.0  # in which the pulls of all running nodes reach a new leader
+_LONG_HISTORY: Final = 50  # history entries from which a replay on another node costs more than an uneven load
+_SORTING_S: Final = 0.25  # time for which no task starts while the waiting tasks are reindexed
+_GATHERING_S: Final = 5.0  # time within which the pulls of all running nodes reach a new leader
 _Load = tuple[float, bool, str]
 
 
 @dataclasses.dataclass(slots=True)
 class Puller:
-    """A node that runs this name's tasks.
+    """The leader's state for one node that pulls this name's tasks.
 
     Attributes:
         pull: The node's last pull.
-        answer: Collects the answer while the pull is open; None after it was answered.
+        answer: The reply being collected while the pull is open; None once it was sent.
         opened_at: When the pull arrived.
     """
 
@@ -45,17 +52,19 @@ class Puller:
 
 
 class Granter:
-    """Knows the nodes of one name, follows the options of the youngest, and adds grants to their open pulls.
+    """Tracks the nodes of one task name, adopts the youngest node's options, and adds grants to the open pulls.
 
     Args:
         requeue: Makes a parked task an ordinary waiting task.
         leader: The id of this node.
-        may_serve: Returns whether the rules let a node id run the tasks. They may change while a pull stands.
+        may_serve: Returns whether the access rules let a node id run the tasks. They may change during a long poll.
 
     Attributes:
+        misfits: Routes parked tasks to nodes whose code may fit them.
+        keys: The limits for each value of `per`.
         pullers: The nodes that run the tasks, by node id.
-        news: The nodes whose pull needs its answer, until the driver empties this set.
-        step_at: When `step` has work although no request arrives.
+        news: The nodes whose pull is ready for its reply. The driver sends the replies, and empties this set.
+        step_at: When `step` has work even if no request arrives.
         suspended: The ids of workflows that have freed their share of `concurrency` for a wait, under this leader.
     """
 
@@ -72,7 +81,8 @@ class Granter:
         self._ledger = ledger
         self._settings = settings
         self._requeue = requeue
-        self._loads: list[_Load] = []  # a heap of the open pulls with room; its reader skips outdated entries
+        # a heap of the open pulls with free slots; `_least_loaded` drops outdated entries
+        self._loads: list[_Load] = []
         self._named: dict[str, str] = {}  # node ids by name
         self._has_youngest = False
         self._routes_first = False
@@ -93,7 +103,7 @@ class Granter:
         return [it.pull for it in self.pullers.values() if it.pull.slots]
 
     def open(self, node: str, puller: Puller, now: float) -> None:
-        """Take a node's pull in place of its former one."""
+        """Register a node's pull, which replaces its previous pull."""
         pull, row = puller.pull, self._ledger.row
         former = self.pullers.get(node)
         if not pull.slots or (former is None and not self._has_youngest):
@@ -110,7 +120,7 @@ class Granter:
             self._adopt(node, now)
 
     def on_members(self, is_alive: Callable[[str, int], bool], now: float) -> None:
-        """Forget the nodes that are gone."""
+        """Forget the nodes that have died, left or restarted."""
         for node in [node for node, generation in self._ledger.runners.items() if not is_alive(node, generation)]:
             self._ledger.note_runner(node, None)
         for node in [node for node, it in self.pullers.items() if not is_alive(node, it.pull.generation)]:
@@ -120,20 +130,23 @@ class Granter:
             self._review_options(now)
 
     def on_release(self, record: TaskRecord) -> None:
-        """Count the end of a grant."""
+        """Update the key's count and the holder's load when a grant ends."""
         self.keys.on_stop(record)
         self._offer(record.holder)
 
     def on_suspended(self, task_id: str) -> None:
-        """Note a workflow's wait. `concurrency` ids are enough to show that a start exceeds the limit."""
+        """Record a suspended workflow, for the warning about `concurrency`.
+
+        Keeping `concurrency` ids is enough to show that a start exceeds the limit.
+        """
         policy = self._ledger.row.policy
         if not policy.per and len(self.suspended) < policy.concurrency:
             self.suspended.add(task_id)
 
     def return_start(self, record: TaskRecord) -> None:
-        """Give a grant back to `rate` and `key_rate`, because the function was not called.
+        """Refund a start to `rate` and `key_rate`, because the task's function was not called.
 
-        After a later start, `rate` gets nothing back: the next start would follow that one too closely.
+        `rate` gets no refund if another task has started since: the next start would follow that task too closely.
         """
         row = self._ledger.row
         self.keys.end_rest(record.key)
@@ -145,7 +158,7 @@ class Granter:
             self._ledger.is_changed = True
 
     def revoke(self, record: TaskRecord) -> None:
-        """Tell a task's holder to stop the run. A holder without an open pull learns that from its next pull."""
+        """Notify a task's holder to stop the run. A holder without an open pull is notified on its next pull."""
         if (puller := self.pullers.get(record.holder)) and puller.answer is not None:
             puller.answer.revoked.append(record.stamp)
             self.news[record.holder] = None
@@ -167,14 +180,14 @@ class Granter:
         self.step_at = self._review_at
         if self._reindexer.step(now):
             self.step_at = now
-            if row.policy.is_ordered or now < self._sorted_at:  # an earlier task may not have its place yet
+            if row.policy.is_ordered or now < self._sorted_at:  # an earlier task may not be reindexed yet
                 return
         if self.misfits.step():
             self.step_at = now
         if not row.paused_at and (ledger.count("waiting") or self.misfits):
             if row.next_start_at > now:
                 row.next_start_at = row.policy.bounded_start(row.next_start_at, now)
-            # Parked and ready tasks take turns. A parked task may have expired while timers are due.
+            # Alternate between parked and ready tasks. Skip parked tasks while a timer is due: one may have expired.
             routes = bool(self.misfits) and ledger.timers.earliest > now
             steps = (self._route, self._grant) if self._routes_first else (self._grant, self._route)
             if [step for step in (steps if routes else (self._grant,)) if step(now)]:
@@ -187,11 +200,15 @@ class Granter:
             settle_share(ledger, self._wanted(), now)
 
     def _review_options(self, now: float) -> None:
-        """Plan to look for the youngest node. A new leader first hears all nodes, or an old one would win briefly."""
+        """Schedule a check for the youngest node.
+
+        A new leader first waits for the pulls of all nodes. Otherwise an older node's options would apply briefly.
+        """
         self._gathered_at = self._gathered_at or now + _GATHERING_S
         self._review_at = max(now, self._gathered_at)
 
     def _adopt(self, node: str, now: float) -> None:
+        """Make a node's declared options the name's policy, and reset the state that depends on changed options."""
         pull = self.pullers[node].pull
         row, old, new = self._ledger.row, self._ledger.row.policy, pull.policy
         if (pull.started_at, new) == (row.policy_at, old):
@@ -214,7 +231,10 @@ class Granter:
         self._ledger.is_changed = True
 
     def _warn_of_schedule(self, pull: PullTasks, now: float) -> None:
-        """Note what a node's other schedule loses. A younger node that runs alone removes a schedule on purpose."""
+        """Warn if adopting a node's options drops an overdue run, or stops the schedule.
+
+        No warning is due if a younger node removes the schedule and no running node declares one: that is intended.
+        """
         row, warnings = self._ledger.row, self._ledger.warnings
         if pull.policy.has_schedule:
             if 0 < row.schedule_at < now:
@@ -232,7 +252,10 @@ class Granter:
         return min(room, policy.starts_due(row.next_start_at, now)) if policy.rate_starts else room
 
     def _find_startable(self) -> bool:
-        """Block the first tasks whose keys must wait, so that they waste no start. Return whether that is done."""
+        """Block the tasks at the queue's head whose keys must wait, so that no shared credit is requested for them.
+
+        Return False if the step's limit was reached before a startable task or the end of the queue.
+        """
         for _ in range(STEP_MAX):
             first = next(filter(None, map(self._ledger.get, self._ledger.ready_ids(1))), None)
             if first is None or not self.keys.blocks(first):
@@ -240,7 +263,7 @@ class Granter:
         return False
 
     def _wanted(self) -> int:
-        """Return the number of tasks that only a shared limit holds back."""
+        """Return the number of credits to request: the tasks that only the shared limit holds back."""
         routed = bool(self.misfits) and any(self.misfits.has_work_for(it) for it in self.pulls())
         most = 0 if self._ledger.row.paused_at else min(self._ledger.count("waiting") + routed, STEP_MAX)
         room = self._free_slots(most)
@@ -269,11 +292,11 @@ class Granter:
         return free if puller.pull.room is None else min(free, puller.pull.room - len(puller.answer.grants))
 
     def _load_of(self, node: str) -> _Load:
-        """Return a node's place in the order of granting. Among equals the leader is first: it needs no message."""
+        """Return a node's sort key for granting. The leader wins a tie, because its grant needs no message."""
         return self._held_by(node) / self.pullers[node].pull.slots, node != self._leader, node
 
     def _offer(self, node: str) -> None:
-        """Enter a node's present load into the heap."""
+        """Push a node's current load onto the heap, and compact the heap if it has grown."""
         if len(self._loads) > 2 * len(self.pullers) + 16:
             self._loads = sorted({it for it in self._loads if self._is_current(it)})
         if (puller := self.pullers.get(node)) is not None and puller.answer is not None and puller.pull.slots:
@@ -283,13 +306,13 @@ class Granter:
         return self._room_of(load[-1]) > 0 and load == self._load_of(load[-1])
 
     def _least_loaded(self) -> str:
-        """Return the node that gets the next task, or an empty text."""
+        """Return the id of the node that gets the next task, or an empty string."""
         while self._loads and not self._is_current(self._loads[0]):
             heapq.heappop(self._loads)
         return self._loads[0][-1] if self._loads else ""
 
     def _route(self, now: float) -> bool:
-        """Grant parked misfits to the nodes whose code has not tried them. Return whether one must wait for its key."""
+        """Grant parked tasks to nodes that have not tried them. Return whether one was requeued to wait for its key."""
         ledger, policy, has_requeued = self._ledger, self._ledger.row.policy, False
         for node, puller in self.pullers.items():
             ids = self.misfits.take(puller.pull)
@@ -309,7 +332,7 @@ class Granter:
         return has_requeued
 
     def _grant(self, now: float) -> bool:
-        """Grant waiting tasks to the least loaded open pulls. Return whether the step has ended before its work."""
+        """Grant waiting tasks to the least loaded open pulls. Return whether work is left for another step."""
         ledger, policy = self._ledger, self._ledger.row.policy
         room, size, looked = self._allowance(now), 0, 0
         while room > 0 and looked < STEP_MAX and (node := self._least_loaded()):
@@ -333,11 +356,15 @@ class Granter:
         return looked >= STEP_MAX
 
     def _last_node(self, record: TaskRecord) -> str:
-        """Return the free node that may still have a workflow with a long history loaded, or an empty text."""
+        """Return the node that last ran a workflow with a long history, if it has a free slot; else an empty string.
+
+        That node may still have the workflow in memory, which saves a replay.
+        """
         head, node = self._ledger.flows.find(record.id), self._named.get(record.node, "")
         return node if head is not None and head.steps >= _LONG_HISTORY and self._room_of(node) > 0 else ""
 
     def _give(self, record: TaskRecord, node: str, now: float) -> None:
+        """Assign a task to a node under a new fencing token, and charge the start to the limits."""
         ledger, row, puller = self._ledger, self._ledger.row, self.pullers[node]
         assert puller.answer is not None
         ledger.take_out(record)
@@ -366,7 +393,10 @@ class Granter:
 
 
 def _has_other_key(old: QueuePolicy, new: QueuePolicy) -> bool:
-    """Return whether equal submissions get another unique key. A worker tells only its positional parameters."""
+    """Return whether the new options give equal submissions another unique key than the old options.
+
+    A client worker reports only its positional parameters, so only those are compared if one side is a client.
+    """
 
     def parts(policy: QueuePolicy) -> tuple[set[str], tuple[str, ...]]:
         every = policy.takes if old.takes and new.takes else policy.parameters

@@ -1,7 +1,10 @@
-"""Finds the options of a submission that would have no effect, before anything is stored. Pure.
+"""Detection of submission options that would have no effect, so that fdn can warn before it stores anything. Pure.
 
-An option that a submission omits, or that has its declared value, asks for nothing. So a repetition by name equals one
-through the function, also after a rollout has changed the declaration.
+Options are lost if the submission's id is already stored, if it merges into another task under `unique=` or
+`debounce=`, or if `ordered=` overrides its priority.
+
+An option that a submission omits, or that has its declared value, never counts as lost. So a duplicate that is
+submitted by name equals one submitted through the function, even after a rollout has changed the declaration.
 """
 
 from collections.abc import Collection, Iterator
@@ -36,7 +39,10 @@ def submitted_options(task: NewTask) -> dict[str, Any]:
 
 
 def ignored_by_id(known: TaskRecord | NewTask, task: NewTask, policy: QueuePolicy, now: float) -> str:
-    """Say what a submission loses to the task with its id and arguments. Return an empty text for a repetition."""
+    """Describe the options that a submission loses because `known` has the same id and arguments.
+
+    Return an empty string for a true duplicate.
+    """
     given = submitted_options(task)
     if isinstance(known, NewTask):
         first, submitted_at = submitted_options(known), now
@@ -65,15 +71,17 @@ def ignored_by_id(known: TaskRecord | NewTask, task: NewTask, policy: QueuePolic
 def ignored_of_new(
     ledger: TaskLedger, unique: UniqueKeys, tasks: Collection[NewTask], now: float
 ) -> Iterator[tuple[WarningKind, str]]:
-    """Yield the warnings of submissions with new ids."""
+    """Yield the kind and the detail of each warning about submissions whose ids are new."""
     policy = ledger.row.policy
     has_priority = any(it.priority not in (None, policy.priority) for it in tasks)
     if has_priority and policy.is_ordered:
         yield PRIORITY_IGNORED, "ordered=True ignores the priority= of a submission"
     may_be_late = ledger.count("scheduled") or any(it.after_s or it.at for it in tasks)
-    waiting: dict[object, tuple[float, int]] = {}  # the start and the priority of the task that takes a key's merges
+    # by unique key: the start and the priority of the task into which the key's submissions merge
+    waiting: dict[object, tuple[float, int]] = {}
     for given in tasks if may_be_late or has_priority else ():
-        is_debounced = given.debounce_s is not None or policy.debounce_s is not None  # such a merge moves the start
+        # a debounced merge moves the start
+        is_debounced = given.debounce_s is not None or policy.debounce_s is not None
         if not (has_priority if is_debounced else given.unique or policy.unique is not None):
             continue
         task = unique.completed(given)
@@ -88,7 +96,10 @@ def ignored_of_new(
 
 
 def _former_options(record: TaskRecord, given: dict[str, Any]) -> dict[str, Any]:
-    """Return the options of a task of version 0.3.0. Those that its record does not show count as repeated."""
+    """Reconstruct the options of a task that version 0.3.0 has stored.
+
+    Where the record does not show an option, assume that it equals the option in `given`.
+    """
     priority = record.priority if record.own_priority is None else record.own_priority
     options = given | {"at": record.start_at, "priority": priority}
     if record.state == "scheduled" and not (record.started_at or record.start_at or record.debounced_at):
@@ -101,5 +112,5 @@ def _start_of(task: NewTask, now: float) -> float:
 
 
 def _due_at(record: TaskRecord) -> float:
-    """Return the earliest start of a task that has not begun, also while it waits for its unique key."""
+    """Return the earliest start of a task that has not begun, even while it waits for its unique key."""
     return record.due_at if record.stamp >= stamp_of(NEVER) else record.stamp / 1e6

@@ -1,12 +1,15 @@
-"""The signals and updates of one name's workflows, on the leader. Pure.
+"""The stored signals and updates of one name's workflows, on the partition's leader. Pure.
+
+A signal is a one-way message to a workflow. An update is stored as a signal whose name begins with `UPDATE`, and also
+gets a reply. Both are deduplicated by id.
 
 | key | value |
 |---|---|
 | `g/NAME ID SIGNAL SEQUENCE` | the arrival time and the value of an unread signal |
-| `o/NAME ID SIGNAL SEQUENCE` | the `NewTask` that follows if the workflow ends without reading that signal |
-| `d/NAME ID SIGNAL_ID` | the arrival time of a signal, so that a repeated signal is dropped |
-| `d/NAME ID SIGNAL_ID CHECKSUM` | the arrival time again, under the checksum of the signal's name and value |
-| `a/NAME ID SIGNAL_ID` | the `FlowAnswer` to an update |
+| `o/NAME ID SIGNAL SEQUENCE` | the `NewTask` that reopens the workflow if it ends without reading that signal |
+| `d/NAME ID SIGNAL_ID` | the arrival time of a signal, so that a duplicate is dropped |
+| `d/NAME ID SIGNAL_ID CHECKSUM` | the same time, under a checksum of the name and value; detects a reused id |
+| `a/NAME ID SIGNAL_ID` | the reply to an update, as a `FlowAnswer` |
 
 A space stands for `SEPARATOR`.
 """
@@ -28,9 +31,9 @@ from fdn.values.unset_marks import without_marks
 __all__ = ("FlowInbox", "Lookalike", "StoredSignal")
 
 _ALL: Final = 2**31
-_NAMES_MAX: Final = 20  # that are shown or compared
+_NAMES_MAX: Final = 20  # signal names of one workflow that are listed, or checked for misspellings
 _SIMILARITY_MIN: Final = 0.8
-_SWEEPS: Final = 8  # in the time for which ids are kept, because each reads all ids
+_SWEEPS: Final = 8  # sweeps per retention period of the ids; few, because each sweep reads all ids
 _encode = msgspec.msgpack.Encoder().encode
 _decode_answer = msgspec.msgpack.Decoder(FlowAnswer).decode
 _decode_signal = msgspec.msgpack.Decoder(tuple[float, bytes]).decode
@@ -45,7 +48,10 @@ class StoredSignal(NamedTuple):
 
 
 class Lookalike(NamedTuple):
-    """A wait, and an unread message with a similar name, both in words such as `signal picked_up`."""
+    """A likely misspelling: a wait, and an unread message with a similar name.
+
+    `awaited` and `unread` are display names, such as `signal picked_up`.
+    """
 
     awaited: str
     unread: str
@@ -53,18 +59,18 @@ class Lookalike(NamedTuple):
 
 
 class FlowInbox:
-    """Reads and changes the messages of workflows. The caller saves each `FlowRow` that it passes."""
+    """Reads and changes the signals and updates of workflows. The caller must save each `FlowRow` that it passes."""
 
     def __init__(self, name: str, rows: PendingRows) -> None:
         self._name = name
         self._rows = rows
 
     def has_signal(self, message: DeliverSignal) -> bool:
-        """Return whether a signal is a repetition."""
+        """Return whether a signal's id is already stored, which makes the signal a duplicate."""
         return self._rows.get(self._key("d", message.id, message.signal_id)) is not None
 
     def has_other(self, message: DeliverSignal) -> bool:
-        """Return whether a signal or an update with another name or value has the id of this one."""
+        """Return whether the message's id was already used by a signal or an update with another name or value."""
         known = self._under("d", message.id, message.signal_id, limit=1) if self.has_signal(message) else []
         return bool(known) and known[0] != _checksum(message)
 
@@ -78,7 +84,7 @@ class FlowInbox:
             self._rows.put(self._key("o", message.id, message.signal, f"{head.sequence:012x}"), _encode(message.start))
 
     def post(self, task_id: str, head: FlowRow, name: str, signal: StoredSignal) -> None:
-        """Make a signal unread."""
+        """Store a signal as unread."""
         head.unread += 1
         self._rows.put(self._key("g", task_id, name, f"{signal.number:012x}"), _encode(signal[1:]))
 
@@ -96,22 +102,25 @@ class FlowInbox:
         self._rows.put(self._key("g", task_id, name, f"{number:012x}"), None)
 
     def answer(self, task_id: str, update_id: str) -> FlowAnswer | None:
-        """Return the answer to an update."""
+        """Return the stored reply to an update, or None."""
         data = self._rows.get(self._key("a", task_id, update_id))
         return None if data is None else _decode_answer(data)
 
     def put_answer(self, task_id: str, update_id: str, answer: FlowAnswer) -> None:
-        """Store the answer to an update, unless it has one."""
+        """Store the reply to an update, unless it already has one."""
         if self._rows.get(key := self._key("a", task_id, update_id)) is None:
             self._rows.put(key, _encode(answer))
 
     def counts(self, task_id: str, but: Sequence[str] = ()) -> dict[str, int]:
-        """Return the number of unread messages for the most frequent names, in words. `but` leaves some out."""
+        """Count a workflow's unread messages by display name, for the most frequent names.
+
+        `but` lists the key suffixes of messages to leave out.
+        """
         rests = sorted({*self._under("g", task_id)}.difference(but))
         return dict(collections.Counter(_in_words(it.partition(SEPARATOR)[0]) for it in rests).most_common(_NAMES_MAX))
 
     def lookalike(self, task_id: str, awaited: Sequence[str]) -> Lookalike | None:
-        """Return an unread message that seems to be meant for one of these waits."""
+        """Return an unread message whose name looks like a misspelling of one of the `awaited` names, or None."""
         for name in self._names(task_id):
             words = _in_words(name)
             for wait in () if words in awaited else awaited:
@@ -120,13 +129,20 @@ class FlowInbox:
         return None
 
     def reopening(self, task_id: str, head: FlowRow) -> list[str]:
-        """Return the unread signals that ask for a new run, the oldest first. One run that reads none is enough."""
+        """Return the key suffixes of the unread signals that were sent with `reopen`, the oldest first.
+
+        Return none if these same signals began the last run. Otherwise a workflow that never reads them would restart
+        for ever.
+        """
         asking = self._under("o", task_id) if head.unread else []
         unread = sorted((it for it in asking if self._rows.get(self._key("g", task_id, it))), key=_number_of)
         return unread if unread and (len(unread), _number_of(unread[-1])) != head.reopened else []
 
     def reopen(self, task_id: str, head: FlowRow, asking: Sequence[str]) -> NewTask:
-        """Leave only the signals of `reopening` unread, and return the run that the oldest asks for."""
+        """Drop all unread messages except `asking`, and return the submission that the oldest of `asking` carries.
+
+        `asking` is the result of `reopening`. Each dropped update fails with `Conflict`.
+        """
         for rest in sorted({*self._under("g", task_id)}.difference(asking)):
             name = rest.partition(SEPARATOR)[0]
             if name.startswith(UPDATE):
@@ -139,7 +155,10 @@ class FlowInbox:
         return msgspec.msgpack.decode(self._rows.get(self._key("o", task_id, asking[0])) or b"", type=NewTask)
 
     def sweep(self, task_id: str, head: FlowRow, now: float, keep_s: float) -> None:
-        """Delete what an emptied history needs no more, and the ids and answers that are older than `keep_s`."""
+        """Clean up after a workflow's restart.
+
+        Delete the `o/` rows of signals that were read, and the signal ids and replies that are older than `keep_s`.
+        """
         for rest in self._under("o", task_id):
             if self._rows.get(self._key("g", task_id, rest)) is None:
                 self._rows.put(self._key("o", task_id, rest), None)
@@ -163,6 +182,7 @@ class FlowInbox:
         return SEPARATOR.join((f"{kind}/{self._name}", *parts))
 
     def _under(self, kind: str, *parts: str, limit: int = _ALL) -> list[str]:
+        """Return the suffixes of the keys that begin with a kind and `parts`."""
         prefix = self._key(kind, *parts, "")
         return [key[len(prefix) :] for key in self._rows.scan(prefix, end_of(prefix), limit)]
 
@@ -188,7 +208,7 @@ def _in_words(name: str) -> str:
 
 
 def _is_similar(wait: str, unread: str) -> bool:
-    """Names with other numbers, such as `stage1` and `stage2`, are meant to differ."""
+    """Return whether two display names are similar. Names with different digits, as `stage1` and `stage2`, are not."""
     import difflib
 
     kind, _, name = wait.casefold().partition(" ")

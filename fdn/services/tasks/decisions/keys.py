@@ -1,8 +1,14 @@
-"""The limits of each value of `per`: concurrency, rate, order and fairness. Pure.
+"""Per-key limits of a task name: concurrency, rate, ordering and fairness for each value of `per`. Pure.
 
-A task whose key must wait is blocked: it leaves the queue for an index of its key, so no grant has to look at it.
-Under `key_rate`, `ordered` or `fair`, each key is a lane. Only its first task stands in the queue, and the next one
-joins the queue's end. That is round robin over the keys.
+A task's *key* is the digest of the argument or header that `per` names. A task whose key is at its limit is *blocked*:
+it moves from the name's ready queue to an index of its key. So granting never scans past it.
+
+Under `key_rate`, `ordered` or `fair`, each key has its own sub-queue, called a *lane* (unrelated to a channel's lanes).
+Only a lane's first task is in the ready queue, and its successor joins at the tail. That yields round robin over the
+keys.
+
+A task can *own* its key between runs: a suspended workflow does, and so does an `ordered` task that waits for a retry.
+An owner counts towards the key's `concurrency`. Under `key_rate`, each start puts the key into a *cooldown*.
 """
 
 import collections
@@ -21,7 +27,7 @@ _UNBLOCKED_MAX: Final = 256
 
 
 class KeyLimits:
-    """Decides which waiting tasks of one name stand in the queue.
+    """Decides which waiting tasks of one name are in the ready queue, and which are blocked behind their key.
 
     Attributes:
         missing_header: The header that `per` names, once a task has lacked it.
@@ -34,7 +40,7 @@ class KeyLimits:
         self._spellings = KeySpellings(ledger, "per", self._is_used)
 
     def key_of(self, record: TaskRecord) -> str:
-        """Return the key of the value that `per` names, or an empty text without `per`."""
+        """Return a task's key, or an empty string if the name has no `per`."""
         policy = self._ledger.row.policy
         if not policy.per:
             return ""
@@ -43,7 +49,7 @@ class KeyLimits:
         return self._spellings.key_for(*key_digests(record, self._ledger.arguments(record, (policy.per,)), policy))
 
     def follow_options(self, record: TaskRecord) -> None:
-        """Give a stored task the key, the place and the claim that the present options give it."""
+        """Recompute a stored task's key, queue position and key ownership after the name's options have changed."""
         ledger, policy, former = self._ledger, self._ledger.row.policy, record.key
         head = ledger.flows.find(record.id)
         if head is not None and (kept := head.key):
@@ -67,7 +73,7 @@ class KeyLimits:
             self._spellings.release(former)
 
     def enqueue(self, record: TaskRecord) -> None:
-        """Put a waiting record into the queue, or into its lane. The record is in no index."""
+        """Put a waiting task into the ready queue, or into its lane. The record must be in no index."""
         ledger, policy = self._ledger, self._ledger.row.policy
         if record.own_priority is not None:
             record.priority, record.own_priority = record.own_priority, None
@@ -86,7 +92,7 @@ class KeyLimits:
         self.unblock(record.key)
 
     def block_early(self, record: TaskRecord) -> None:
-        """Set a new task aside if its key is full, so that no later grant has to pass it."""
+        """Block a new task at once if its key is at its `concurrency`, so that granting need not skip it later."""
         if self._running and record.state == "waiting" and not self._ledger.row.policy.has_lanes:
             record.key = self.key_of(record)
             if self.is_full(record.key):
@@ -97,7 +103,7 @@ class KeyLimits:
         return not self._is_closed(record.key) and not self._is_kept(record)
 
     def blocks(self, record: TaskRecord) -> bool:
-        """Set a task of the queue aside if it must wait for its key, and return whether it was."""
+        """Block a task of the ready queue if it must wait for its key. Return True if it cannot be granted now."""
         ledger, policy = self._ledger, self._ledger.row.policy
         former, key = record.key, self.key_of(record)
         if policy.has_lanes:
@@ -105,7 +111,7 @@ class KeyLimits:
                 ledger.take_out(record)
                 self.enqueue(record)
         else:
-            if record.turn:  # the name has had lanes
+            if record.turn:  # left over from earlier options that had lanes
                 self._move(record, is_blocked=False)
             record.key = key
             if is_blocked := not self.admits(record):
@@ -115,7 +121,7 @@ class KeyLimits:
         return is_blocked
 
     def unblock(self, key: str) -> None:
-        """Return as many blocked tasks to the queue as their key has room for."""
+        """Move as many of a key's blocked tasks to the ready queue as its limits allow."""
         if not key:
             return
         self._spellings.release(key)
@@ -133,14 +139,14 @@ class KeyLimits:
             self._move(record, is_blocked=False)
 
     def keep(self, record: TaskRecord) -> None:
-        """Let an `ordered` task keep its key until it has ended, although its run is over."""
+        """Let an `ordered` task own its key between runs, so that no later task of the key overtakes it."""
         if self._ledger.row.policy.is_ordered:
             head = self._ledger.flows.head(record.id)
             self._ledger.flows.own(record.id, head, record.key)
             self._ledger.flows.save(record.id, head)
 
     def give_up(self, record: TaskRecord) -> None:
-        """Free the key of a task that is in no index, and gets new arguments."""
+        """Release the key of a task that is about to get new arguments. The record must be in no index."""
         flows = self._ledger.flows
         if (head := flows.find(record.id)) is not None and (kept := head.key):
             flows.own(record.id, head, "")
@@ -149,7 +155,7 @@ class KeyLimits:
         self.unblock(record.key)
 
     def on_start(self, record: TaskRecord, now: float) -> None:
-        """Count a grant."""
+        """Count a new run against its key, and start the key's cooldown or advance its lane."""
         policy = self._ledger.row.policy
         self._running[record.key] += 1
         if policy.key_gap_s:
@@ -158,18 +164,21 @@ class KeyLimits:
             self.unblock(record.key)
 
     def on_stop(self, record: TaskRecord) -> None:
-        """Count the end of a grant."""
+        """Stop counting a run against its key."""
         self._running[record.key] -= 1
         if not self._running[record.key]:
             del self._running[record.key]
 
     def end_rest(self, key: str) -> None:
-        """End the pause that `key_rate` has put after a key's last start."""
+        """End the cooldown that `key_rate` imposes after a key's last start, and unblock the key."""
         if self._rest(key, None):
             self.unblock(key)
 
     def bound_rest(self, key: str, now: float) -> bool:
-        """Shorten a key's pause that a former `key_rate` or a wrong clock has prolonged. Return whether it was."""
+        """Shorten a key's cooldown if an earlier `key_rate` or a wrong clock made it too long.
+
+        Return whether it did.
+        """
         stored, latest = self._ledger.get_row("rest", key), now + self._ledger.row.policy.key_gap_s
         return stored is not None and msgspec.msgpack.decode(stored) > latest and self._rest(key, latest)
 
@@ -178,7 +187,7 @@ class KeyLimits:
         return 0 < self._ledger.row.policy.concurrency <= self._running[key]
 
     def _rest(self, key: str, until: float | None) -> bool:
-        """Set or end a key's pause, and return whether it had one."""
+        """Set the end of a key's cooldown, or remove the cooldown for None. Return whether the key had one."""
         ledger = self._ledger
         if (stored := ledger.get_row("rest", key)) is not None:
             ledger.timers.mark(msgspec.msgpack.decode(stored), KEY_TIMER + key, False)
@@ -194,11 +203,15 @@ class KeyLimits:
         return bool(self._running[key] or has_rows or ledger.blocked(1, key) or ledger.flows.owners(key, 1))
 
     def _is_closed(self, key: str) -> bool:
+        """Return whether a key is at its `concurrency`, or in a cooldown."""
         is_paced = self._ledger.row.policy.key_gap_s > 0
         return self.is_full(key) or (is_paced and self._ledger.get_row("rest", key) is not None)
 
     def _is_kept(self, record: TaskRecord) -> bool:
-        """Whether waiting workflows, or an `ordered` task between its runs, keep the rest of a task's key."""
+        """Return whether other tasks use up the `concurrency` of a task's key by owning the key or running under it.
+
+        A task that owns the key itself is never held back.
+        """
         ledger, concurrency = self._ledger, self._ledger.row.policy.concurrency
         owners = ledger.flows.owners(record.key, concurrency + 1) if concurrency else []
         if not owners or ledger.flows.head(record.id).key == record.key:

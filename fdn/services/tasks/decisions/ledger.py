@@ -1,4 +1,11 @@
-"""The records of one task name, with their indexes and counts kept in step. Pure."""
+"""The storage layer of one task name: its task records, their secondary indexes, and the counts by state. Pure.
+
+`fdn.services.tasks.records` lists the rows. A *stamp* is a time in microseconds. A *position* is the end of an index
+key: a stamp and then a task's id, so that key order is time order. A task's *holder* is the node that it is granted to.
+
+Invariant: the indexes and counts always match the records. Index keys are computed from a record's fields, so a record
+must leave the indexes before one of those fields changes.
+"""
 
 import math
 from typing import Final
@@ -31,13 +38,14 @@ __all__ = (
     "TaskLedger",
 )
 
-# The first letter of a timer's subject. A task's id, a key or a schedule's id follows.
+# The first letter of a timer's subject gives its kind. A task's id, a `per` key or a schedule's id follows.
 EXPIRY_TIMER: Final = "e"
 KEY_TIMER: Final = "k"
 SCHEDULE_TIMER: Final = "s"
 _PRIORITY_DIGITS: Final = 3
-_MOMENT_S: Final = 2e-6  # two stamps, because seconds since 1970 are rounded
-_LEAD_S_MAX: Final = 1.0  # beyond it, the clock has been set back
+# the gap between tied times: two microseconds, because a float of seconds since 1970 is rounded
+_MOMENT_S: Final = 2e-6
+_LEAD_S_MAX: Final = 1.0  # if the last time is further ahead than this, the clock has been set back
 _encode = msgspec.msgpack.Encoder().encode
 _decode_record = msgspec.msgpack.Decoder(TaskRecord).decode
 _decode_row = msgspec.msgpack.Decoder(QueueRow).decode
@@ -49,14 +57,17 @@ class TaskLedger:
     Change a record's state, stamp, holder, blocking, turn or expiry only between `take_out` and `put_in`.
 
     Attributes:
-        row: The name's own state. Set `is_changed` after a change.
-        held: The records that have a holder, by token.
-        held_by: Those records by holder and token.
-        earliest: For `scheduled` and each final state, a time that no task's stamp precedes.
-        timers: The expiries, the ends of the keys' pauses, and the stored schedules.
-        held_up: The stored schedules that wait for their last task, by due time.
-        runners: The boot generation of each node that takes the tasks, by id. A new leader knows them before they pull.
-        warnings: The detail of each warning about this name, until the driver empties this map.
+        row: The name's policy, counters and schedule state. Set `is_changed` after a change.
+        files: The large arguments and results.
+        flows: The histories, signals and parent links of workflows.
+        held: The records that have a holder, by fencing token.
+        held_by: The same records, by holder and token.
+        earliest: For `scheduled` and each final state, a lower bound of the tasks' stamps. It saves index reads.
+        timers: The tasks' expiries, the ends of the keys' cooldowns, and the due times of stored schedules.
+        held_up: The stored schedules that are overdue because their last task has not ended, by due time.
+        runners: The boot generation of each node that runs the tasks, by node id. It is stored, so that a new leader
+            knows the nodes before they pull.
+        warnings: The detail of each pending warning about this name. The driver empties this map.
     """
 
     def __init__(self, name: str, rows: PendingRows, settings: TaskSettings) -> None:
@@ -77,7 +88,7 @@ class TaskLedger:
         self.is_changed = False
         self.warnings: dict[WarningKind, str] = {}
         self.held: dict[int, TaskRecord] = {}
-        self._open: dict[str, TaskRecord] = {}  # the records that were changed since `save`
+        self._open: dict[str, TaskRecord] = {}  # the records that have changed since the last `save`
         self.earliest: dict[TaskState, float] = dict.fromkeys(("scheduled", *ENDED), 0.0)
         self.held = {record.stamp: record for record in self.oldest("running", 2**31)}
         self.held_by: dict[str, dict[int, TaskRecord]] = {}
@@ -89,7 +100,7 @@ class TaskLedger:
         return self.row.counts.get(state, 0)
 
     def note_runner(self, node: str, generation: int | None) -> None:
-        """Store that a node takes the tasks. None says that it has stopped."""
+        """Store that a node runs this name's tasks. A `generation` of None stores that it has stopped."""
         if self.runners.get(node) == generation:
             return
         if generation is None:
@@ -99,23 +110,26 @@ class TaskLedger:
         self._rows.put(self._runner_prefix + node, None if generation is None else b"%d" % generation)
 
     def tally(self, event: str) -> None:
-        """Add one to a total."""
+        """Increment the lifetime counter of an event, such as `submitted`."""
         self.row.totals[event] = self.row.totals.get(event, 0) + 1
 
     def next_stamp(self, now: float) -> int:
         """Return a stamp above all earlier ones."""
-        row, stamp = self.row, round(now * 1e6)  # `stamp_of`, without its two calls for each change of a task
+        row, stamp = self.row, round(now * 1e6)  # inlines `stamp_of`, because this runs for each change of a task
         row.stamp = stamp if stamp > row.stamp else row.stamp + 1
         return row.stamp
 
     def moment(self, now: float) -> float:
-        """Return `now`, or a little more, so that the times of one batch of requests keep its order."""
+        """Return `now`, or a time just after the previous result, so that a batch of requests keeps its order."""
         is_tied = now - _MOMENT_S < self._moment < now + _LEAD_S_MAX
         self._moment = self._moment + _MOMENT_S if is_tied else now
         return self._moment
 
     def untied(self, start_at: float, now: float) -> float:
-        """Return a submission's `at`, moved behind the earlier submissions with the same `at`."""
+        """Return a submission's `at`, plus a few microseconds for each earlier submission with the same `at`.
+
+        So tasks with equal start times become ready in the order of their submission.
+        """
         if start_at <= now:
             return start_at
         subject = position_of(stamp_of(start_at))
@@ -124,13 +138,16 @@ class TaskLedger:
         return start_at + count * _MOMENT_S
 
     def forget_ties(self, until: float, limit: int) -> None:
-        """Delete the counts of `untied` for starts that have passed."""
+        """Delete up to `limit` tie counters of `untied` whose start time precedes `until`."""
         prefix = f"tie/{self.name}{SEPARATOR}"
         for key in self._rows.scan(prefix, prefix + position_of(stamp_of(until)), limit):
             self._rows.put(key, None)
 
     def arguments(self, task: TaskRecord | NewTask, parameters: tuple[str, ...] = ()) -> bytes:
-        """Return packed arguments that hold the values of these parameters, or of all."""
+        """Return encoded arguments that include the values of `parameters`, or of all parameters if it is empty.
+
+        The arguments' file is read only if the record's outline may lack a value.
+        """
         return (
             self.files.content(task.file)
             if task.file and needs_file(task, self.row.policy, parameters)
@@ -159,7 +176,7 @@ class TaskLedger:
                 del self.held_by[record.holder]
 
     def put_in(self, record: TaskRecord) -> None:
-        """Store a new or changed record."""
+        """Add a new or changed record to the indexes and counts, and mark it for saving."""
         self._index(record, True)
         if record.holder:
             self.held[record.stamp] = self.held_by.setdefault(record.holder, {})[record.stamp] = record
@@ -168,12 +185,12 @@ class TaskLedger:
         self.touch(record)
 
     def touch(self, record: TaskRecord) -> None:
-        """Store a change that no index depends on."""
+        """Mark a record for saving, after a change that affects no index."""
         self._open[record.id] = record
         self._rows.size += len(record.packed) + len(record.result) + len(record.error)
 
     def delete(self, record: TaskRecord, *, keeps_flow: bool = False) -> None:
-        """Delete a task with its files, and with the rows of its workflow."""
+        """Delete a task with its files. Also delete its workflow's rows, unless `keeps_flow` is set."""
         self.take_out(record)
         self._open.pop(record.id, None)
         self._rows.put(record_key(record.id, self.name), None)
@@ -183,7 +200,7 @@ class TaskLedger:
         self.files.delete(record.result_file)
 
     def save(self) -> None:
-        """Pass the changed records and the name's row to the pending rows."""
+        """Write the changed records and the name's row into the write buffer."""
         for task_id, record in self._open.items():
             self._rows.put(record_key(task_id, self.name), _encode(record))
         self._open.clear()
@@ -194,17 +211,23 @@ class TaskLedger:
     def positions(
         self, state: TaskState, limit: int, start: str = "", end: str = "~", *, is_rising: bool = False
     ) -> list[str]:
-        """Return the newest positions of a state's index. A task with a holder is in the index of `running`."""
+        """Return positions from a state's index: the newest first, or the oldest first with `is_rising`.
+
+        A task with a holder is in the index of `running`, whatever its state.
+        """
         return self._rows.positions(self._by_state[state], limit, start, end, reverse=not is_rising)
 
     def listed(self, state: TaskState, limit: int, start: str, end: str) -> list[str]:
-        """Return the positions of the tasks that have entered a state last."""
+        """Return the positions of a state's tasks by the time at which they entered it, the newest first.
+
+        The index of `scheduled` is ordered by due time, so that state uses the `entered/` rows once they are complete.
+        """
         if state != "scheduled" or not self.row.is_listed:
             return self.positions(state, limit, start, end)
         return self._rows.positions(self._entered, limit, start, end, reverse=True)
 
     def list_scheduled(self, record: TaskRecord) -> None:
-        """Add the `entered/` row of a task that an earlier version may have stored."""
+        """Add a scheduled task's `entered/` row if it is missing, as it is for a task of an earlier version."""
         position = record.listed_position
         if not self._rows.positions(self._entered, 1, position, position + "\0"):
             self._rows.mark(self._entered, position, True)
@@ -214,7 +237,7 @@ class TaskLedger:
         return self._rows.positions(self._entered, limit, after and after + "\0")
 
     def unlist_if_stale(self, position: str) -> None:
-        """Delete an `entered/` row whose task a leader of an earlier version has changed."""
+        """Delete an `entered/` row that is stale, because a leader of an earlier version has changed its task."""
         record = self.at(position)
         is_stale = record is None or record.state != "scheduled" or record.listed_position != position
         if is_stale and self._rows.positions(self._entered, 1, position, position + "\0"):
@@ -244,7 +267,7 @@ class TaskLedger:
         return [it[_PRIORITY_DIGITS + STAMP_DIGITS :] for it in self._rows.positions(self._ready, limit)]
 
     def front(self, key: str) -> TaskRecord | None:
-        """Return the task that stands in the queue for a lane, or None."""
+        """Return the task that represents a `per` key in the ready queue under round robin, or None."""
         task_id = self.get_row("front", key)
         return None if task_id is None else self.get(task_id.decode())
 
@@ -268,6 +291,7 @@ class TaskLedger:
         return f"b/{self.name}{SEPARATOR}{key}{SEPARATOR}"
 
     def _index(self, record: TaskRecord, is_set: bool) -> None:
+        """Add a record to the counts and to every index that applies, or remove it if `is_set` is false."""
         position, counts = position_of(record.stamp, record.id), self.row.counts
         counts[record.state] = counts.get(record.state, 0) + (1 if is_set else -1)
         self.is_changed = True

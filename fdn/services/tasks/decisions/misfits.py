@@ -1,4 +1,12 @@
-"""Parked tasks whose arguments or history did not fit a node's code, and the nodes that may still try them. Pure."""
+"""Routing of parked tasks to nodes whose code may fit them. Pure.
+
+During a rollout, nodes run different builds. A task's arguments, or a workflow's history, may not match the code of the
+node that gets it. After such a *mismatch* the task can be *parked* instead of failed: it stays `scheduled` without a
+due time. The leader then offers it to each running node that has not tried it.
+
+A *boot* identifies one incarnation of a node, by its name and start time. A restarted node may have new code, so it
+counts as untried.
+"""
 
 import dataclasses
 from collections.abc import Callable, Iterable, Iterator
@@ -15,13 +23,13 @@ if TYPE_CHECKING:
 __all__ = ("Misfits", "has_unfit_arguments", "is_misfit", "parking")
 
 _FACT: Final = "misfit"
-_Boot = tuple[str, float]  # a node's name and start
+_Boot = tuple[str, float]  # a node's name and start time
 _Boots = frozenset[_Boot]
 _PAGE: Final = 256
 
 
 def parking(reason: str, hint: str, *, is_misfit: bool, **facts: bool) -> bytes:
-    """Return the stored error of a parked workflow."""
+    """Return the encoded error that a parked task stores. `is_misfit` marks a task that other code may fit."""
     error = Error(f"parked: {reason}", hint=hint, **facts)
     if is_misfit:
         error.facts[_FACT] = True
@@ -29,18 +37,24 @@ def parking(reason: str, hint: str, *, is_misfit: bool, **facts: bool) -> bytes:
 
 
 def is_misfit(error: bytes) -> bool:
-    """Return whether a stored error has parked a workflow that other code may fit."""
+    """Return whether a stored error has parked its task for a mismatch, which other code may resolve."""
     return bool(error) and _FACT in from_wire(msgspec.msgpack.decode(error)).facts
 
 
 def has_unfit_arguments(error: bytes) -> bool:
-    """Return whether a stored error has parked a plain task."""
+    """Return whether a stored error has parked a plain task, whose arguments did not fit the function."""
     return bool(error) and "arguments" in from_wire(msgspec.msgpack.decode(error)).facts
 
 
 @dataclasses.dataclass(slots=True)
 class _Sweep:
-    """One pass over the parked tasks. The nodes `former` have tried those behind `after`, and `boots` the others."""
+    """One paged scan of the parked tasks on disk, in the order of their ids.
+
+    Attributes:
+        former: The boots that have tried the tasks which the scan has yet to read.
+        boots: The boots that count as having tried the tasks which the scan has read, unless those are in memory.
+        after: The last id that the scan has read.
+    """
 
     former: _Boots
     boots: _Boots
@@ -48,10 +62,12 @@ class _Sweep:
 
 
 class Misfits:
-    """Lets each running build try a misfit once, and again after a node's start. A new leader begins afresh.
+    """Offers each mismatched task once to each running build, and again to each node that starts later.
 
-    Only the misfits that a running node has yet to try are in memory. After a node's start, a sweep reads the others
-    from the rows, one page at a time. A node of version 0.2.0 gets no misfit, because it does not check its replays.
+    Only the tasks that a running node has yet to try are in memory. After a node's start, a sweep reads the other
+    parked tasks from disk, one page at a time. The attempts are not stored, so a new leader offers every task again.
+
+    A node of version 0.2.0 gets no parked task, because it does not check its replays.
 
     Args:
         pulls: Returns the last pull of each node that takes tasks.
@@ -62,7 +78,7 @@ class Misfits:
         self._pulls = pulls
         self._tried: dict[str, _Boots] = {}
         self._waiting: dict[_Boots, dict[str, None]] = {}
-        # The nodes that have tried each misfit that is not in memory. None stands for all nodes.
+        # The boots that have tried every mismatched task that is only on disk. None means that no task is left there.
         self._swept: _Boots | None = frozenset() if ledger.flows.marked("p", 1) else None
         self._sweep: _Sweep | None = None
         self._has_new_nodes = False
@@ -71,11 +87,11 @@ class Misfits:
         return bool(self._waiting)
 
     def on_nodes(self) -> None:
-        """Note that a node has begun or stopped to take tasks."""
+        """Record that a node has started or stopped taking tasks."""
         self._has_new_nodes = self._swept is not None or bool(self._waiting)
 
     def step(self) -> bool:
-        """Read the next page of a sweep, once the nodes have taken the last one. Return whether to step again."""
+        """Read the next page of a sweep, once the nodes have taken the previous page. Return whether to step again."""
         if self._has_new_nodes:
             self._review(self._pulls())
         if (sweep := self._sweep) is None or sweep.former in self._waiting:
@@ -93,7 +109,7 @@ class Misfits:
         return True
 
     def park(self, task_id: str, build: str) -> bool:
-        """Note that a task does not fit the running nodes with this build. Return whether another node may fit it."""
+        """Record that a task does not fit the running nodes with `build`. Return whether another node may fit it."""
         former, pulls = self._tried.get(task_id, frozenset()), self._pulls()
         tried = frozenset(_boot(it) for it in pulls if it.build == build or _boot(it) in former)
         self.forget(task_id)
@@ -117,19 +133,20 @@ class Misfits:
         return any(_may_try(pull, tried) for tried in self._waiting)
 
     def take(self, pull: PullTasks) -> Iterator[str]:
-        """Yield the workflows that a node may try, each of which then waits no more."""
+        """Yield the ids of the tasks that a node has not tried. Each yielded task is withdrawn from the offer."""
         for tried in [it for it in self._waiting if _may_try(pull, it)]:
             while tried in self._waiting:
                 self._stop_waiting(task_id := next(iter(self._waiting[tried])))
                 yield task_id
 
     def forget(self, task_id: str) -> None:
-        """Note that a workflow has gone on, has ended, or is in an operator's hands."""
+        """Stop tracking a task that has made progress, has ended, or was retried or cancelled."""
         if task_id in self._tried:
             self._stop_waiting(task_id)
             del self._tried[task_id]
 
     def _review(self, pulls: list[PullTasks]) -> None:
+        """After a change of nodes, evict the tasks that no running node can try, and start a sweep for new nodes."""
         self._has_new_nodes = False
         if self._sweep is not None and not any(_may_try(it, self._sweep.former) for it in pulls):
             self._swept, self._sweep = self._sweep.former & self._sweep.boots, None
@@ -141,6 +158,7 @@ class Misfits:
             self._sweep = _Sweep(self._swept, frozenset(map(_boot, pulls)))
 
     def _leave_on_disk(self, tried: _Boots) -> None:
+        """Account for a task that leaves memory: only the boots in `tried` still count as having tried all on disk."""
         self._swept = tried if self._swept is None else self._swept & tried
         if self._sweep is not None:
             self._sweep.boots &= tried

@@ -1,7 +1,11 @@
-"""A node that was taken for dead, and has only paused. Pure.
+"""Handling of task holders that were declared dead, but had only paused. Pure.
 
-A task leaves a holder that counts as dead. If that holder later reports the run, the death is refuted: it counts no
-crash, and the run's end may still count. The task may have caused the pause, so its next holders get more time.
+When the failure detector declares a node dead, the leader takes back its tasks, and remembers each run as *lapsed*. If
+the node later reports such a run, the death is *refuted*: the crash is no longer counted, and the run's outcome may
+still be accepted.
+
+The task itself may have caused the pause, and would then be reassigned in every run. So a refuted death gives the task
+a grace period, for which it stays with a later holder that is declared dead.
 """
 
 import math
@@ -12,20 +16,23 @@ from fdn.services.tasks.records import LapsedRun, TaskRecord
 
 __all__ = ("PausedHolders", "note_lapse", "refute")
 
-_LAPSED_MAX: Final = 8  # runs that one task remembers
-_PATIENCE_S_FIRST: Final = 30.0  # the most after one pause
+_LAPSED_MAX: Final = 8  # lapsed runs that one task remembers
+_PATIENCE_S_FIRST: Final = 30.0  # the longest grace period after the first refuted death
 _PATIENCE_S_MAX: Final = 3600.0
 _PATIENCE_GROWTH: Final = 4.0
 
 
 def note_lapse(record: TaskRecord, now: float, *, is_counted: bool) -> None:
-    """Remember a run whose node counts as dead. `is_counted` says whether that death counts as a crash."""
+    """Remember the run of a holder that was declared dead. `is_counted` is whether the death counts as a crash."""
     run = LapsedRun(record.holder, record.stamp, now, is_counted, is_counted and not record.is_settled)
     record.lapsed = (*record.lapsed[1 - _LAPSED_MAX :], run)
 
 
 def refute(record: TaskRecord, node: str, token: int, now: float) -> bool:
-    """Take back the death of a run's node. Return whether the task has had such a run."""
+    """Undo the crash counts of a lapsed run whose node is alive, and extend the task's grace period.
+
+    Return False if the task has no lapsed run with this node and token.
+    """
     run = next((it for it in record.lapsed if (it.node, it.token) == (node, token)), None)
     if run is None:
         return False
@@ -38,24 +45,24 @@ def refute(record: TaskRecord, node: str, token: int, now: float) -> bool:
 
 
 class PausedHolders:
-    """The grants that stay with a holder which counts as dead, until their task's patience has passed.
+    """The grace periods of tasks whose holders are declared dead. Each task stays granted until its period ends.
 
     Attributes:
-        step_at: When `overdue` has a result.
+        step_at: When the next grace period ends.
     """
 
     def __init__(self, ledger: TaskLedger) -> None:
         self._ledger = ledger
-        self._until: dict[int, float] = {}  # by token
+        self._until: dict[int, float] = {}  # the end of each grace period, by fencing token
         self.step_at = math.inf
 
     def keep(self, records: list[TaskRecord], now: float) -> None:
-        """Wait for the holders of exactly these tasks."""
+        """Track exactly these tasks. A task that is already tracked keeps its deadline."""
         self._until = {it.stamp: self._until.get(it.stamp, now + it.patience_s) for it in records}
         self.step_at = min(self._until.values(), default=math.inf)
 
     def overdue(self, now: float) -> list[TaskRecord]:
-        """Return the tasks whose holders have not come back in time, and forget them."""
+        """Return the tasks whose grace periods have ended, and stop tracking them."""
         waiting = [it for it in map(self._ledger.held.get, self._until) if it is not None]
         late = [it for it in waiting if self._until[it.stamp] <= now]
         self.keep([it for it in waiting if self._until[it.stamp] > now], now)

@@ -1,7 +1,17 @@
-"""The leader's decisions for one task name: admission, the ends of runs, retries, crashes and expiry. Pure.
+"""The state machine of one task name on its leader: admission, run outcomes, retries, crashes and expiry. Pure.
 
-A grant writes a holder and a token into the record. There is no lease: the task stays with its holder until the holder
-reports, dies, or shows by its next pull that it never saw the grant.
+A task is `scheduled` until it is due, `waiting` until it is granted to a node, `running`, and finally `succeeded`,
+`failed` or `cancelled`. A suspended workflow is `scheduled`. So is a *parked* task, which waits for other code or for
+an operator.
+
+A *grant* writes the node (the *holder*) and a fencing token into the task's record. There is no lease: the task stays
+with its holder until the holder reports, dies, or shows by its next pull that it never received the grant.
+
+A cancelled or retried task keeps its holder until the run has stopped. So the task is not granted again meanwhile, and
+the run still counts towards the limits.
+
+A *promised* task is one that its submitter has already committed to, such as a workflow's child or a schedule's run.
+Nobody could handle its refusal, so no limit refuses it.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -34,7 +44,7 @@ from fdn.warnings.work import STEP_SKIPPED, TASK_ID_REUSED
 
 __all__ = ("TaskQueue",)
 
-_CHORES_MAX: Final = 64  # timers, and deletions of one state, in one turn of a leader
+_CHORES_MAX: Final = 64  # timers fired, and ended tasks deleted per state, in one tick of a leader
 _EXPIRY_BATCH_S: Final = 0.25
 _EXPIRY_LEAD_MAX: Final = 20
 _TIES_S: Final = 0.0005
@@ -44,23 +54,23 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class TaskQueue:
-    """All tasks of one name. After each batch of calls, call `step`, and commit before any answer leaves.
+    """All tasks of one name. After each batch of calls, the driver calls `step`, and commits before it replies.
 
     Args:
-        checkpoint: Called between the releases of tasks, where the driver may commit, so that no write grows too large.
+        checkpoint: Called between changes of tasks. The driver may commit there, so that no write grows too large.
         is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
         leader: The id of this node.
-        may_serve: Returns whether the rules let a node id run the tasks.
+        may_serve: Returns whether the access rules let a node id run the tasks.
 
     Attributes:
         pullers: The nodes that run the tasks, by node id.
-        waits: The tasks that runs wait for, by node id and token.
+        waits: The tasks that each run waits for, by node id and token. Deadlock detection reads them.
         ended: The tasks that have ended since the driver last emptied this list.
-        errors_in_a_row: The number of the latest runs that have all raised.
+        errors_in_a_row: The number of consecutive runs that have raised an error.
         last_error: The wire form of the latest of those errors, as MessagePack.
         expiry_lead: The number of recent expiries, minus the number of later successes.
         expired_at: When a task last expired.
-        mixed_headers: The headers in which a merged submission has last differed from its task.
+        mixed_headers: The headers that last differed between a merged submission and its task, for a warning.
     """
 
     def __init__(
@@ -91,11 +101,11 @@ class TaskQueue:
         self._keys = self.granter.keys
         self._misfits = self.granter.misfits
         self._paused = PausedHolders(self.ledger)
-        self._reopening: dict[str, None] = {}  # the ids of the ended workflows with unread signals
+        self._reopening: dict[str, None] = {}  # the ids of ended workflows whose unread signals may start a new run
 
     @property
     def policy(self) -> QueuePolicy:
-        """The options that hold now."""
+        """The options that are in force for this name."""
         return self.ledger.row.policy
 
     @property
@@ -118,10 +128,14 @@ class TaskQueue:
     ) -> dict[str, str]:
         """Store the tasks whose ids are new: all of them, or none.
 
-        `object_to` gets each warning before a task is stored. It may raise, unless the tasks are promised.
+        Args:
+            refusal: The error with which the partition refuses new work, such as a full disk; or None.
+            may_merge: Whether a submission may merge into an unfinished task with the same unique key.
+            is_constrained: The value for `TaskRecord.is_constrained`.
+            object_to: Called with each warning before any task is stored. It may raise, unless the tasks are promised.
 
         Returns:
-            With `may_merge`, the id of the unfinished task that stands for a unique submission, by submitted id.
+            For each merged submission, the id of the task into which it has merged, by submitted id.
 
         Raises:
             Conflict: An id is known with other arguments. A promised task is stored as failed instead.
@@ -155,7 +169,11 @@ class TaskQueue:
         return {key: task_id for key, task_id in stored.items() if task_id != key}
 
     def cancel(self, task_id: str, now: float, *, may_skip: bool = True, error: Error | None = None) -> bool:
-        """Cancel a task, and return whether it was unfinished. Only an operator may skip a workflow's undos."""
+        """Cancel a task, and return whether it was unfinished.
+
+        A workflow first runs its undos. `may_skip` lets it end without them if no node can run them; only an operator's
+        cancellation should do that. `error` replaces the task's stored error.
+        """
         record = self.ledger.get(task_id)
         if record is None or record.state in ENDED:
             return False
@@ -172,7 +190,7 @@ class TaskQueue:
         return True
 
     def may_skip_undos(self, task_id: str) -> bool:
-        """Return whether a cancellation would skip a workflow's undos, because it finds no node with the code."""
+        """Return whether a cancellation would skip a workflow's undos, because no known node has the code."""
         if self.ledger.runners or (record := self.ledger.get(task_id)) is None or record.state in ENDED:
             return False
         return not record.holder and self.ledger.flows.head(task_id).is_cancelling
@@ -183,7 +201,7 @@ class TaskQueue:
         return record is not None and record.state in ("failed", "cancelled") and 0 < record.expires_at <= now
 
     def pause(self, is_paused: bool, now: float) -> bool:
-        """Stop or resume the grants, and return whether that has changed anything."""
+        """Pause or resume the granting of tasks, and return whether that has changed anything."""
         if is_paused == bool(self.ledger.row.paused_at):
             return False
         self.ledger.row.paused_at = now if is_paused else 0.0
@@ -191,7 +209,10 @@ class TaskQueue:
         return True
 
     def retry(self, task_id: str, now: float, order: messages.RewindFlow | None = None) -> bool:
-        """Make a failed, cancelled or scheduled task ready, and return whether it was one."""
+        """Make a failed, cancelled or scheduled task ready to run. Return False for any other task.
+
+        For a workflow, `order` selects how much of the history is discarded.
+        """
         record = self.ledger.get(task_id)
         if record is None or record.state not in ("failed", "cancelled", "scheduled"):
             return False
@@ -209,9 +230,12 @@ class TaskQueue:
     # -- nodes that run tasks
 
     def pull(self, node: str, pull: PullTasks, now: float) -> bool:
-        """Open a node's pull in place of its former one. Return False for a pull that is out of date."""
+        """Open a node's pull in place of its previous one, and reconcile the node's grants with the runs that it lists.
+
+        Return False for a pull that a newer pull has overtaken.
+        """
         held = list(self.ledger.held_by.get(node, {}).values())
-        # A stored generation may exceed the present one, if the node runs on an older copy of its directory.
+        # A stored generation may exceed the pull's, if the node runs on an older copy of its data directory.
         seen = [(record.generation, record.pull) for record in held if record.generation == pull.generation]
         if (former := self.pullers.get(node)) is not None:
             seen.append((former.pull.generation, former.pull.number))
@@ -221,10 +245,10 @@ class TaskQueue:
         for record in held:
             if record.generation != pull.generation:
                 self._crash(record, now, f"node {record.node} restarted")
-            elif record.pull == pull.number:  # the pull is repeated, because its answer was lost
+            elif record.pull == pull.number:  # a duplicate pull, whose reply was lost
                 if record.state == "running":
                     answer.grants.append(grant_of(record, self._settings))
-                else:  # the answer ends the pull, and the next one releases the task
+                else:  # the revocation ends this pull, and the next pull releases the task
                     answer.revoked.append(record.stamp)
             elif record.stamp not in listed:
                 self._release(record, "waiting", now)
@@ -233,7 +257,7 @@ class TaskQueue:
         return True
 
     def report(self, node: str, report: RunReport, now: float) -> bool:
-        """Take news of a run, and return whether its token was valid. A repeated report changes nothing."""
+        """Apply a node's report on a run, and return whether its token was valid. A duplicate changes nothing."""
         record = self.ledger.held.get(report.token)
         if record is None or record.holder != node:
             return bool(report.id) and self._report_late(node, report, now)
@@ -270,19 +294,23 @@ class TaskQueue:
                 now = self.ledger.moment(now)
                 self._release(record, "waiting", now, now + report.pause_s)
                 self._drop_stale_retry(record.unique, now)
-                if 0 < record.expires_at <= now and record.state not in ENDED:  # its follower competes for the slot
+                # expire it now, so that the next task of its unique key competes for the freed slot
+                if 0 < record.expires_at <= now and record.state not in ENDED:
                     self._expire_task(record.id, now)
             else:
                 self._end(record, "failed", report, now)
         return is_valid
 
     def on_members(self, is_alive: Callable[[str, int], bool], has_left: Callable[[str], bool], now: float) -> None:
-        """Free the tasks of each holder that is gone. `is_alive` takes a node id and a generation."""
+        """Release the tasks of each holder that is gone. `is_alive` takes a node id and a generation.
+
+        A holder for which `has_left` is true has stopped on purpose, so its tasks count no crash.
+        """
         awaited = []
         for record in list(self.ledger.held.values()):
             if is_alive(record.holder, record.generation):
                 continue
-            if has_left(record.holder):  # on an order, although its event loop was blocked
+            if has_left(record.holder):  # it was stopped on request, while its event loop was blocked
                 self._release(record, "waiting", now)
             elif record.patience_s and record.state == "running":
                 awaited.append(record)
@@ -323,7 +351,7 @@ class TaskQueue:
         self.wake(message.id, now)
 
     def wake(self, task_id: str, now: float) -> None:
-        """Make a waiting workflow ready. A running one looks again before it waits."""
+        """Make a suspended workflow ready. A running workflow gets a flag, so that it is requeued when it suspends."""
         record, head = self.ledger.get(task_id), self.ledger.flows.head(task_id)
         head.is_woken = True
         self.ledger.flows.save(task_id, head)
@@ -332,7 +360,11 @@ class TaskQueue:
             self._enter(record, "waiting", now)
 
     def adopt(self, message: messages.AdoptChild, now: float) -> None:
-        """Store a child with the link to its parent. A child that has failed for an earlier link runs again."""
+        """Store a workflow's child task with the link to its parent. A duplicate or older link changes nothing.
+
+        If the child exists under an earlier link, its success is reported again, and a failed or cancelled child is
+        retried.
+        """
         task_id = message.task.id
         head = self.ledger.flows.head(task_id)
         if head.parent is not None and head.parent.sequence >= message.link.sequence:
@@ -347,6 +379,10 @@ class TaskQueue:
             self.retry(task_id, now)
 
     def _unload(self, record: TaskRecord, report: RunReport, now: float) -> None:
+        """Release a workflow whose run reports `suspended`, `parked`, `restarted` or `cancelled`.
+
+        Also update its marks and key ownership, and schedule its next run.
+        """
         flows, due_at = self.ledger.flows, now
         head = flows.head(record.id)
         head.is_suspended, record.expires_at, record.error = report.outcome == "suspended", 0.0, b""
@@ -368,7 +404,7 @@ class TaskQueue:
         elif report.outcome == "restarted":
             self.ledger.files.delete(record.file)
             self._put_arguments(record, report.packed, now)
-            record.is_checked = True  # by the workflow's own function
+            record.is_checked = True  # the workflow's own function has checked the new arguments
             flows.restart(record.id, head, now)
             if self.policy.per and self._keys.key_of(record) != record.key:
                 flows.own(record.id, head, "")
@@ -378,14 +414,17 @@ class TaskQueue:
         self._release(record, "cancelled" if report.outcome == "cancelled" else "waiting", now, due_at)
 
     def _park_failed(self, record: TaskRecord, error: bytes, now: float, *, is_misfit: bool) -> None:
-        """Park a workflow that would fail without its undos."""
+        """Park a failed workflow that still owes undos, because ending it would skip them."""
         cause = from_wire(msgspec.msgpack.decode(error)).message
         hint = "remove the cause and resume; resume(undo=True) runs the undos, and cancel skips them"
         packed = parking(f"the workflow has failed before its undos: {cause}", hint, is_misfit=is_misfit)
         self._unload(record, RunReport(record.stamp, "parked", packed), now)
 
     def _parks_misfit(self, record: TaskRecord, report: RunReport, now: float) -> bool:
-        """Park a task whose arguments may fit another node's function. Return False for a task that must fail."""
+        """Park a task whose arguments do not fit its holder's function. Return False if the task must fail instead.
+
+        It fails if no other running node may fit it, and no submitter has checked the arguments against the function.
+        """
         if not self._note_misfit(record) and not record.is_checked:
             return False
         flows, cause = self.ledger.flows, from_wire(msgspec.msgpack.decode(report.packed)).message
@@ -403,7 +442,10 @@ class TaskQueue:
         return self._misfits.park(record.id, holder.pull.build if holder else "")
 
     def _begins_undoing(self, record: TaskRecord, now: float, may_skip: bool) -> bool:
-        """Have a workflow with compensations cancel itself. Return False for a task that must end at once."""
+        """Start the cancellation of a workflow that must first run its undos.
+
+        Return False if the task must end at once.
+        """
         flows = self.ledger.flows
         if (head := flows.find(record.id)) is None:
             return False
@@ -427,11 +469,16 @@ class TaskQueue:
         return True
 
     def _rewind(self, record: TaskRecord, order: messages.RewindFlow, now: float) -> None:
+        """Prepare a workflow's history for a retry. A plain task has none, and stays unchanged.
+
+        Raises:
+            NotFound: The history has no step with the requested name.
+        """
         flows, step = self.ledger.flows, order.step
         if flows.find(record.id) is None and not step:
             return
         head = flows.head(record.id)
-        if head.is_suspended and not step and not order.undo:  # the workflow only looks at its waits again
+        if head.is_suspended and not step and not order.undo:  # a plain retry only makes the workflow poll its waits
             return
         if not flows.rewind(record.id, head, step, now, is_upgraded=self._is_upgraded()):
             hint = f"`fdn task show {record.id}` lists the steps"
@@ -444,7 +491,7 @@ class TaskQueue:
         self._misfits.forget(record.id)
 
     def _reopen(self, now: float) -> None:
-        """Replace the ended workflows whose unread signals ask for a new run, once their old runs have stopped."""
+        """Start a new run of each ended workflow that has unread `reopen` signals, once its old run has stopped."""
         for task_id in [*self._reopening]:
             record = self.ledger.get(task_id)
             if record is not None and record.state in ENDED:
@@ -456,13 +503,13 @@ class TaskQueue:
             del self._reopening[task_id]
 
     def note_flow(self, note: messages.NoteFlow) -> None:
-        """Keep what a worker has noticed in a workflow's code. The note may arrive after the workflow's end."""
+        """Store a worker's warning or cleanup note about a workflow's code. It may arrive after the workflow's end."""
         if (record := self.ledger.get(note.id)) is None:
             return
         head = self.ledger.flows.head(note.id)
         if note.warning:
             head.add_warning(note.warning)
-        elif note.token >= head.poll[0]:  # no later run has moved on
+        elif note.token >= head.poll[0]:  # ignore the note of a run that a later run has superseded
             head.cleanup = note.cleanup[:_CLEANUP_CHARACTERS_MAX]
             self._warn_of_cleanup(record, head)
         self.ledger.flows.save(note.id, head)
@@ -474,6 +521,7 @@ class TaskQueue:
             head.add_warning(STEP_SKIPPED.line(detail))
 
     def _end_flow(self, record: TaskRecord, head: FlowRow) -> None:
+        """Finish a task that has a workflow row: record skipped undos, notify its parent, and release its `per` key."""
         flows, key = self.ledger.flows, head.key
         if record.state == "cancelled" and (skipped := flows.owed(record.id)):
             names = ", ".join(dict.fromkeys(skipped))
@@ -487,14 +535,17 @@ class TaskQueue:
             self._reopening[record.id] = None
         flows.save(record.id, head)
         self._misfits.forget(record.id)
-        if not record.holder:  # otherwise the parent learns of the end when the run has stopped
+        if not record.holder:  # otherwise `_release` notifies the parent when the run has stopped
             tell_parent(self.ledger, record, head)
         self._keys.unblock(key)
 
     # -- time
 
     def step(self, now: float, sharers: int = 1) -> None:
-        """Do a bounded share of what is due, and add grants to the open pulls. `sharers` names have work due."""
+        """Do a bounded amount of the work that is due, and add grants to the open pulls.
+
+        `sharers` is the number of task names with work due in this tick. They split the budget for maintenance.
+        """
         ledger = self.ledger
         self._future.step(now)
         if self._reopening:
@@ -505,13 +556,14 @@ class TaskQueue:
             self.timetable.run_declared(now)
         for record in (due := ledger.due("scheduled", now, STEP_MAX)):
             self._requeue(record, now)
-        # Equal starts lie microseconds apart. Wait once for the rest, so that priorities and turns count among all.
+        # Tasks with an equal start time are due microseconds apart. Delay granting once until the others are ready, so
+        # that priorities and round robin apply to all of them.
         self._awaits_ties = bool(due) and not self._awaits_ties and now < ledger.earliest["scheduled"] < now + _TIES_S
         if self._awaits_ties:
             ledger.earliest["scheduled"] = now + _TIES_S
         if any(it.start_at for it in due):
             ledger.forget_ties(now, STEP_MAX)
-        chores = max(1, _CHORES_MAX // sharers, len(self.ended))  # deletions keep up with the tasks that end
+        chores = max(1, _CHORES_MAX // sharers, len(self.ended))  # deletions must keep up with the tasks that end
         for state in ENDED:
             for record in ledger.due(state, now - self.policy.keep_s, chores):
                 if not self._future.restores(record, now) and not stays_for_parent(ledger, record, now):
@@ -525,7 +577,7 @@ class TaskQueue:
             self.granter.step(now)
 
     def next_step_at(self) -> float:
-        """Return when `step` has work although no request arrives."""
+        """Return when `step` has work even if no request arrives."""
         ledger, earliest = self.ledger, self.ledger.earliest
         ended_at = min(earliest["succeeded"], earliest["failed"], earliest["cancelled"])
         return min(
@@ -557,9 +609,10 @@ class TaskQueue:
         self.expiry_lead = min(self.expiry_lead + 1, _EXPIRY_LEAD_MAX)
         self.expired_at = now
 
-    # -- how
+    # -- internals
 
     def _admit(self, tasks: Iterable[NewTask], refusal: Error | None) -> None:
+        """Raise an error unless the partition and the name can accept all of these new tasks."""
         if refusal is not None:
             raise refusal
         files = [task.file for task in tasks]
@@ -574,7 +627,10 @@ class TaskQueue:
                 raise BadRequest(f"file {file.id} is incomplete or taken", hint="upload each task's file before it")
 
     def _is_repetition(self, known: TaskRecord | NewTask, task: NewTask) -> bool:
-        """Whether a submission has the arguments of the task with its id, or those that a debounce has replaced."""
+        """Return whether a submission is a duplicate of the task with its id.
+
+        It must have the task's arguments, or the first arguments that a debounce or a retry has replaced.
+        """
         if has_arguments(known, task, self.policy):
             return True
         if any(it.file and not self.ledger.files.is_complete(it.file) for it in (known, task) if type(it) is NewTask):
@@ -600,13 +656,16 @@ class TaskQueue:
         schedule: str = "",
         error: Error | None = None,
     ) -> str:
-        """Store a new task, or merge it into an unfinished one. Return the id of the task that stands for it."""
+        """Store a new task, or merge it into an unfinished one. Return the id of the resulting task.
+
+        With `error`, the task is stored as failed. `schedule` is the id of the stored schedule that submits it.
+        """
         ledger, policy, is_upgraded = self.ledger, self.policy, self._is_upgraded()
         received_at, now = now, ledger.moment(now)
         priority = policy.priority if task.priority is None else task.priority
         record = TaskRecord(task.id, "waiting", 0, priority, task.packed, task.file, task.trace, now)
         record.has_bare_keys = is_upgraded
-        record.is_constrained = is_constrained and not schedule  # a stored schedule may be older than the check
+        record.is_constrained = is_constrained and not schedule  # a stored schedule may predate the constraint check
         record.schedule = schedule
         record.start_at = task.at
         record.group_size = task.group_size
@@ -616,7 +675,8 @@ class TaskQueue:
         if policy.shapes_submissions or (task.needs_upgrade and (is_upgraded or not is_promised)):
             record.canonical = self.unique.complete(task)
             twin = self.unique.twin_of(task) if task.unique and may_merge else None
-            # A batch expires at one instant. Otherwise one task's expiry would start the next, for microseconds.
+            # Give a whole batch the same expiry. Otherwise each task's expiry would let the next start, with
+            # microseconds left.
             record.expires_at = expiry_of(msgspec.structs.replace(task, at=record.start_at), twin, received_at)
             if twin is not None:
                 self._merge(task, twin, record.expires_at)
@@ -632,7 +692,7 @@ class TaskQueue:
         record.is_unvalidated = record.is_constrained and not task.is_checked
         if task.file is not None:
             ledger.files.claim(task.file)
-        else:  # an outbox entry uploads no file
+        else:  # large arguments from an outbox arrive inline, and are moved to a file here
             self._put_arguments(record, task.packed, now)
         record.error = record.error if error is None else _encode(to_wire(error))
         self._enter(record, "waiting" if error is None else "failed", now, due_at)
@@ -651,7 +711,10 @@ class TaskQueue:
             record.packed = outline_of(packed)
 
     def _merge(self, task: NewTask, twin: TaskRecord, expires_at: float) -> None:
-        """Let a task stand for a submission. Under `debounce`, leave it without its arguments, and in no index."""
+        """Merge a submission into the unfinished task `twin`.
+
+        Under `debounce`, this leaves `twin` unindexed and without its file. The caller then stores the new arguments.
+        """
         ledger = self.ledger
         ledger.tally("merged")
         ledger.is_changed = True
@@ -673,7 +736,10 @@ class TaskQueue:
         self._keys.give_up(twin)
 
     def _drop_stale_retry(self, key: str, now: float) -> None:
-        """Cancel the task of a unique key whose retry would hold newer arguments up. The later expiry holds."""
+        """Cancel a unique key's first task if its retry would delay a task with newer arguments.
+
+        The newer task gets the later of the two expiries.
+        """
         if key and (found := self.unique.stale_retry(key)) is not None:
             stale, newer = found
             if newer.expires_at:
@@ -688,7 +754,11 @@ class TaskQueue:
         self._enter(record, "waiting", now, due_at)
 
     def _enter(self, record: TaskRecord, state: TaskState, now: float, due_at: float = 0.0) -> None:
-        """Put a record in with a new state. A held record keeps its stamp, which is the token."""
+        """Move an unindexed record into a state, index it, and do the bookkeeping for a task that ends.
+
+        `waiting` becomes `scheduled` if `due_at` is in the future, or if another task has the unique key. A held record
+        keeps its stamp, which is the fencing token.
+        """
         if record.unique and state == "waiting" and not self.unique.join(record):
             record.due_at, due_at = due_at, NEVER
         if state == "waiting" and due_at > now:
@@ -698,11 +768,13 @@ class TaskQueue:
         record.turn = 0
         if not record.holder:
             record.stamp = stamp_of(due_at) if record.state == "scheduled" else self.ledger.next_stamp(now)
-            if state in ENDED and record.stamp > (now + AHEAD_S) * 1e6:  # the stamp decides the expiry
+            # retention counts from the stamp, so it must not lie in the future
+            if state in ENDED and record.stamp > (now + AHEAD_S) * 1e6:
                 record.stamp = stamp_of(now)
         if state in ENDED and not record.finished_at:
             record.finished_at = now
-            record.lapsed = record.lapsed if state == "succeeded" else ()  # a retry takes no former run's result
+            # a retry must not accept the late result of an earlier run
+            record.lapsed = record.lapsed if state == "succeeded" else ()
             self.ledger.tally(state)
             self.ended.append(record)
             if (head := self.ledger.flows.find(record.id)) is not None:
@@ -724,7 +796,10 @@ class TaskQueue:
         return record is not None and record.holder == node and record.state == "running"
 
     def _release(self, record: TaskRecord, state: TaskState, now: float, due_at: float = 0.0) -> None:
-        """End a grant. A task that was cancelled or retried meanwhile keeps that state."""
+        """End a grant, and move the task into `state`.
+
+        A task that was cancelled or retried meanwhile keeps that state.
+        """
         self.ledger.take_out(record)
         self.granter.on_release(record)
         record.holder, record.is_begun, record.is_settled = "", False, False
@@ -759,7 +834,7 @@ class TaskQueue:
             self._release(record, state, now)
 
     def _report_late(self, node: str, report: RunReport, now: float) -> bool:
-        """Take the end of a run whose node was taken for dead. Return whether its result counts."""
+        """Apply the report of a run whose node was declared dead. Return whether its outcome is accepted."""
         ledger, record = self.ledger, self.ledger.get(report.id)
         if record is None or not refute(record, node, report.token, now):
             return False
@@ -788,7 +863,11 @@ class TaskQueue:
     def _crash(
         self, record: TaskRecord, now: float, cause: str, *, is_worker: bool = False, may_return: bool = False
     ) -> None:
-        """Count a death, unless the task is a suspect that still waited for its turn."""
+        """Handle the death of a run's node or worker process: requeue the task, or fail it after too many crashes.
+
+        The death is not counted against a suspect that was still waiting for its isolated run. `may_return` means that
+        the node was only declared dead, and may yet report the run.
+        """
         is_counted = record.strikes < SUSPECT_FROM_STRIKES or record.is_begun
         if record.state == "running" and may_return:
             note_lapse(record, now, is_counted=is_counted)

@@ -1,6 +1,10 @@
-"""Brings the stored tasks of one name in line with changed options, a few tasks in each step. Pure.
+"""Incremental reindexing of one name's stored tasks, after its per-key limits or the leader's version change. Pure.
 
-A leader of an earlier version drops the two marks in the name's row, so its successor begins again.
+A pass recomputes each unfinished task's `per` key and queue position, repairs the `entered/` index, and clamps the
+keys' cooldowns. It works in small batches, so that the leader stays responsive.
+
+Two flags in the name's `QueueRow` record that a pass is complete. A leader of an earlier version drops both flags when
+it rewrites the row, so the next leader of this version starts a new pass.
 """
 
 import itertools
@@ -18,7 +22,7 @@ _BATCH_MAX: Final = 256
 
 
 class Reindexer:
-    """Works until `QueueRow.is_lined_up` and `QueueRow.is_listed` hold."""
+    """Runs a reindexing pass until `QueueRow.is_lined_up` and `QueueRow.is_listed` are set."""
 
     def __init__(self, ledger: TaskLedger, keys: KeyLimits) -> None:
         self._ledger = ledger
@@ -26,12 +30,12 @@ class Reindexer:
         self._work: Iterator[None] | None = None
 
     def restart(self) -> None:
-        """Begin again, because the limits of the keys have changed."""
+        """Start a new pass, because the per-key limits have changed."""
         self._ledger.row.is_lined_up = False
         self._work = None
 
     def step(self, now: float) -> bool:
-        """Do a bounded share of the work, and return whether some is left."""
+        """Process one batch, and return whether work is left."""
         row = self._ledger.row
         if row.is_lined_up:
             return False
@@ -42,6 +46,7 @@ class Reindexer:
         return False
 
     def _reindex(self, now: float) -> Iterator[None]:
+        """Do one pass. Each `yield` marks one unit of work, at which `step` may suspend the pass."""
         ledger = self._ledger
         for record in list(ledger.held.values()):
             self._keys.follow_options(record)
@@ -64,7 +69,7 @@ class Reindexer:
                 yield
 
     def _each(self, state: TaskState, end: str = "~") -> Iterator[TaskRecord]:
-        """Yield the tasks of a state. Each is read at its turn, because it may have changed since the last step."""
+        """Yield the tasks of a state. Each record is read just in time, because it may change between two steps."""
         after = ""
         while positions := self._ledger.positions(state, _BATCH_MAX, after and after + "\0", end, is_rising=True):
             for after in positions:

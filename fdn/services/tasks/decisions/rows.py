@@ -1,4 +1,9 @@
-"""Collects the changes of many requests, so that one write commits them all. Pure."""
+"""A write buffer over a partition's table, so that one write commits the changes of many requests. Pure.
+
+Reads see the buffered changes. Ordinary rows use `get`, `put` and `scan`. Index rows have no value, and use `mark` and
+`positions`: an *index* is a key prefix, and a *position* is the remainder of a key. The two kinds are buffered
+separately, so do not mix both sets of methods on one key.
+"""
 
 import bisect
 import collections
@@ -20,7 +25,7 @@ class ReadableRows(Protocol):
 
 
 class PendingRows:
-    """A table under the changes that have not been written yet.
+    """A table, overlaid with the changes that have not been written yet.
 
     Attributes:
         size: The bytes put since the last `take`.
@@ -29,8 +34,8 @@ class PendingRows:
     def __init__(self, table: ReadableRows) -> None:
         self._table = table
         self._changes: dict[str, bytes | None] = {}
-        self._sorted: list[str] = []  # the keys that `_changes` had at the last scan
-        # By index: whether a key is new, or was deleted from the table.
+        self._sorted: list[str] = []  # the keys of `_changes` in sorted order, as of the last scan
+        # By index and key: True for an added key, and False for a key that is deleted from the table.
         self._marks = collections.defaultdict[str, dict[str, bool]](dict)
         self.size = 0
 
@@ -53,7 +58,10 @@ class PendingRows:
         return _merged(changed, in_steps(self._table.scan, start, end, limit + len(changed)), limit, False)
 
     def mark(self, index: str, position: str, is_set: bool) -> None:
-        """Add an absent position to an index, or remove a present one. Doing both before `take` writes nothing."""
+        """Add an absent position to an index, or remove a present one.
+
+        An addition and a removal of one position before `take` cancel out, and write nothing.
+        """
         marks = self._marks[index]
         key = index + position
         if marks.pop(key, None) is None:

@@ -1,10 +1,13 @@
-"""A rate and a concurrency that several names share, although their partitions differ. Pure.
+"""Rate and concurrency limits that several task names share (`shared=`), even across partitions. Pure.
 
-The partition of the limit's name gives out credits, and a task starts only for a credit. Both sides send totals
-through the outbox, so a repeated or late message changes nothing.
+This is credit-based flow control. The limit's name hashes to a partition, whose leader issues credits with
+`SharedLimits`. A task starts only by spending a credit. Each task name's leader requests and returns credits with
+`settle_share`. Both sides send cumulative totals through the outbox, so a duplicate or late message changes nothing.
 
-A declaration changes no limit of a name that its author may not serve. So where the names' values differ, only authors
-that may serve all names set the common limit. Any other declaration is a further limit over some of the names.
+The names may declare different values. An *author* is the node or client worker that has declared a name's options.
+Invariant: an author cannot change the limit of a name that the access rules forbid it to serve. So if the values
+differ, only authors that may serve all names set the common limit. The values of any other, *restricted* author form an
+additional limit over some of the names.
 """
 
 import math
@@ -23,15 +26,19 @@ from fdn.warnings.work import SHARED_LIMIT_DIFFERS
 __all__ = ("SharedLimits", "settle_share", "take_credits")
 
 _PREFIX: Final = "limit/"
-_CREDITS_MAX: Final = 256  # of one step
-_GATHERING_S: Final = 1.0  # in which all names of a new node pull
-_UNUSED_S: Final = 0.1  # of the rate that one name may hold as credits, which bounds a burst after an outage
+_CREDITS_MAX: Final = 256  # credits that one limit issues in one step
+_GATHERING_S: Final = 1.0  # time within which all task names of a new node send their first pull
+# a name may hold this many seconds of the rate as unused credits, which bounds the burst after an outage
+_UNUSED_S: Final = 0.1
 
 
 class _Sharer(msgspec.Struct, array_like=True, eq=False):
-    """One name of a limit.
+    """The limit's stored account for one task name.
 
     Attributes:
+        asked: The name's latest request.
+        granted: The total of the credits issued to the name.
+        turn: The limit's `turn` when the name last got a credit. The lowest is served next, which is round robin.
         foreign: The limit's names that the author of this name's options may not serve; empty while all values agree.
         next_start_at: The earliest start under this name's rate, while that rate covers only some names.
     """
@@ -48,14 +55,20 @@ class _Sharer(msgspec.Struct, array_like=True, eq=False):
 
 
 class _PartialLimit(NamedTuple):
-    """The values of one name, with the names that its rate covers, and those that its concurrency covers."""
+    """The additional limit that a restricted author has declared.
+
+    Attributes:
+        owner: The name whose options give the values.
+        paced: The names to which the rate applies.
+        counted: The names to which the concurrency applies.
+    """
 
     owner: _Sharer
     paced: list[_Sharer]
     counted: list[_Sharer]
 
     def opens_at(self, sharer: _Sharer) -> float:
-        """Return when a name may get a credit. Infinity waits for the next message of a name."""
+        """Return when this limit lets a name get a credit. Infinity means not before another request arrives."""
         policy = self.owner.asked.policy
         if sharer in self.counted and sum(it.unused + it.asked.running for it in self.counted) >= policy.concurrency:
             return math.inf
@@ -65,10 +78,12 @@ class _PartialLimit(NamedTuple):
 
 
 class _LimitRow(msgspec.Struct):
+    """The stored state of one shared limit. `turn` counts the issued credits."""
+
     sharers: dict[str, _Sharer] = {}
     next_start_at: float = 0.0
     turn: int = 0
-    changed_at: float = 0.0  # when a name last came with a younger node's options
+    changed_at: float = 0.0  # when a name last reported the options of a younger node
 
     @property
     def members(self) -> dict[str, _Sharer]:
@@ -80,9 +95,10 @@ class _LimitRow(msgspec.Struct):
         return [it.asked for it in self.members.values() if not it.foreign]
 
     def partial_limits(self) -> list[_PartialLimit]:
-        """Return the limits of narrow authors, unless a younger author with at least their rights has replaced them.
+        """Return the limits of restricted authors, unless a younger author with at least their rights exists.
 
-        Each covers the names that its author may serve. It also covers those whose narrow author has asked for no more.
+        Each limit covers the names that its author may serve. It also covers each name whose own restricted author has
+        declared an equal or stricter value.
         """
         members = self.members
         narrow = [it for it in members.values() if it.foreign and not any(_replaces(by, it) for by in members.values())]
@@ -98,7 +114,7 @@ class _LimitRow(msgspec.Struct):
 
     @property
     def is_mixed(self) -> bool:
-        """Whether the youngest node may still declare a name with other values."""
+        """Whether different nodes have declared different values, as while a new node's pulls are still arriving."""
         asks = self._asks
         values = {(it.policy.rate, it.policy.concurrency) for it in asks}
         return len(values) > 1 and len({it.policy_at for it in asks}) > 1
@@ -118,13 +134,14 @@ class _LimitRow(msgspec.Struct):
 
     @property
     def room(self) -> int:
+        """The number of further credits that the common concurrency allows."""
         if not (limits := [it.concurrency for it in self._policies if it.concurrency and not it.per]):
             return _CREDITS_MAX
         return min(limits) - sum(it.unused + it.asked.running for it in self.sharers.values())
 
 
 def _values_of(sharer: _Sharer) -> tuple[float, int]:
-    """Return the time between two starts and the concurrency that a name brings to its limit; 0 for none."""
+    """Return a name's declared gap between starts in seconds, and its shared concurrency. 0 means no limit."""
     policy = sharer.asked.policy
     return policy.gap_s, 0 if policy.per else policy.concurrency
 
@@ -138,7 +155,10 @@ def _unused_max(policy: QueuePolicy) -> float:
 
 
 def settle_share(ledger: TaskLedger, wanted: int, now: float) -> None:
-    """Return the credits that a name cannot use, and tell its limit of each change."""
+    """Give back the credits that a task name cannot use, and report any change of its state to the shared limit.
+
+    `wanted` is the number of tasks that could start if they had credits.
+    """
     row = ledger.row
     if row.share is not None and row.share.limit != row.policy.shared:
         row.share.used = row.share.granted
@@ -153,7 +173,7 @@ def settle_share(ledger: TaskLedger, wanted: int, now: float) -> None:
 
 
 def take_credits(ledger: TaskLedger, message: GiveCredits) -> None:
-    """Store the credits that a name's limit has given."""
+    """Store the credit total that the shared limit has sent to a task name."""
     if (share := ledger.row.share) is not None and share.epoch == message.epoch:
         share.granted = max(share.granted, message.granted)
         ledger.is_changed = True
@@ -176,14 +196,14 @@ def _ask(ledger: TaskLedger, share: ShareRow, running: int, wanted: int, now: fl
 
 
 class SharedLimits:
-    """The shared limits of one partition.
+    """Issues the credits of the shared limits whose names hash to one partition.
 
     Args:
-        may_serve: Returns whether the rules let a node or a worker run the tasks of a name.
+        may_serve: Returns whether the access rules let a node or a worker run the tasks of a name.
         warn: Takes the kind, the place and the detail of a warning.
 
     Attributes:
-        outbox: The messages for the names. The driver commits them with the rows.
+        outbox: The messages for the task names' leaders. The driver commits them with the rows.
         step_at: When `step` has work.
     """
 
@@ -202,7 +222,7 @@ class SharedLimits:
         self.step_at = 0.0 if self._limits else math.inf
 
     def ask(self, message: AskCredits, now: float) -> None:
-        """Take the present state of one name."""
+        """Apply one task name's report of its state and demand. An outdated report changes nothing."""
         limit = self._limits.setdefault(message.name, _LimitRow())
         gap_s = limit.policy.gap_s
         is_youngest = all(it.asked.policy_at < message.policy_at for it in limit.sharers.values() if not it.foreign)
@@ -219,30 +239,33 @@ class SharedLimits:
             limit.changed_at = now
         limit.next_start_at += limit.policy.gap_s - gap_s  # a changed rate counts from the last start
         if former.share.wasted < share.wasted == sharer.granted and sharer.turn == limit.turn:
-            limit.next_start_at -= limit.policy.gap_s  # the last credit has started nothing
+            limit.next_start_at -= limit.policy.gap_s  # refund the last credit, whose task's function was not called
         self._save(message.name)
         self._due_at[message.name] = self.step_at = 0.0
 
     def holders(self, name: str) -> list[str]:
-        """Return the names whose runs take all of a limit's concurrency; none if it has room."""
+        """Return the names whose runs use up a limit's concurrency, or none if a task could still start."""
         limit = self._limits.get(name)
         if limit is None or limit.room > 0 or any(it.unused for it in limit.sharers.values()):
             return []
         return [sharer for sharer, it in limit.sharers.items() if it.asked.running]
 
     def on_clock_set_back(self) -> None:
-        """Look at each limit in the next step."""
+        """Make the next step check every limit, because the planned times are wrong."""
         self._due_at = dict.fromkeys(self._limits, 0.0)
         self.step_at = 0.0
 
     def step(self, now: float) -> None:
-        """Give out the credits that are due."""
+        """Issue the credits that are due."""
         for name in [name for name, at in self._due_at.items() if at <= now]:
             self._due_at[name] = self._give(name, now)
         self.step_at = min(self._due_at.values(), default=math.inf)
 
     def _judge_authors(self, limit: _LimitRow) -> None:
-        """Set `foreign` by the present rules. Version 0.3.0 names no author, and keeps all rights."""
+        """Recompute `foreign` for each name from the current access rules.
+
+        Version 0.3.0 reports no author, so its declarations count as unrestricted.
+        """
         members = limit.members
         differs = len({_values_of(it) for it in members.values()}) > 1
         for name, sharer in members.items():
@@ -254,7 +277,7 @@ class SharedLimits:
                 self._warn(SHARED_LIMIT_DIFFERS, f"task {name}", f"{detail}, which {author} may not serve")
 
     def _give(self, name: str, now: float) -> float:
-        """Give credits to the names in turn, and return when to go on."""
+        """Issue a limit's credits to its task names in round robin, and return when the next credit may be due."""
         limit = self._limits[name]
         if 0 <= now - limit.changed_at < _GATHERING_S and limit.is_mixed:
             return limit.changed_at + _GATHERING_S
@@ -277,7 +300,7 @@ class SharedLimits:
                     break
                 limit.next_start_at = policy.next_start_at(limit.next_start_at, now)
             else:
-                limit.next_start_at = now  # a rate that a joining name brings counts from this start
+                limit.next_start_at = now  # if a name adds a rate later, that rate counts from this start
             sharer = min(asking, key=lambda it: it.turn)
             sharer.turn = limit.turn = limit.turn + 1
             sharer.granted += 1

@@ -1,7 +1,11 @@
-"""Gives all spellings of one value the key of the spelling that is in use. Pure.
+"""Aliases that give all encodings of one value the same `per` or `unique` key. Pure.
 
-A stored key is the digest of a value as it was spelt, which leaders of every version compute alike. Only while a key
-with an unusual spelling is in use do two rows link it with the digest of the canonical spelling.
+One value can have several encodings, such as a set in any order; see `fdn.services.tasks.equality`. A stored key is the
+digest of the value as it was encoded, because leaders of every version compute that digest alike.
+
+While a key with a non-canonical encoding is in use, two rows link it to the digest of the canonical form, one in each
+direction. Another encoding of the value then finds the key in use through that link. The rows are deleted when the key
+is no longer used.
 """
 
 from collections.abc import Callable
@@ -12,7 +16,7 @@ __all__ = ("KeySpellings",)
 
 
 class KeySpellings:
-    """The links of one kind of key.
+    """The aliases of one task name's `per` keys, or of its `unique` keys.
 
     Args:
         kind: `per` or `unique`.
@@ -27,7 +31,11 @@ class KeySpellings:
         self._has_links = bool(ledger.row_ids(self._canonical, "", 1))
 
     def key_for(self, own: str, canonical: str) -> str:
-        """Return the key for a value with these two digests. The caller then uses the key, or releases it."""
+        """Return the key to use for a value: that of an equal value in use, or else `own`.
+
+        `own` is the digest of the value as it was encoded, and `canonical` is the digest of its canonical form. This
+        may store an alias, so the caller must use the key or call `release`.
+        """
         linked = (self._has_links and self._ledger.get_row(self._spelt, canonical)) or b""
         if own == canonical and not linked:
             return own
@@ -39,7 +47,7 @@ class KeySpellings:
         return key
 
     def release(self, key: str) -> None:
-        """Delete the link of a key that is out of use."""
+        """Delete a key's alias rows, unless the key is still in use."""
         canonical = self._has_links and self._ledger.get_row(self._canonical, key)
         if canonical and not self._is_used(key):
             self._ledger.put_row(self._canonical, key, None)

@@ -1,4 +1,4 @@
-"""An index of subjects by time, in the rows of one task name. Pure."""
+"""A persistent timer queue: a time-ordered index in the rows of one task name. Pure."""
 
 import math
 
@@ -9,10 +9,12 @@ __all__ = ("TimeIndex",)
 
 
 class TimeIndex:
-    """Subjects, ordered by their stamps.
+    """A set of entries ordered by time. Each entry is a time and a *subject*, a string that says what is due.
+
+    An entry is a row without a value. Its key is the prefix, the time as hex microseconds, and the subject.
 
     Attributes:
-        earliest: A time that no entry precedes.
+        earliest: A lower bound of the entries' times, so that the owner can skip `due` without a read.
     """
 
     def __init__(self, rows: PendingRows, prefix: str) -> None:

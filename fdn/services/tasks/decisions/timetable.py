@@ -1,6 +1,11 @@
-"""The schedules of one name: the declared one, and those that are stored as data. Pure.
+"""The periodic scheduler of one task name: it submits tasks by `cron` or `every`. Pure.
 
-A schedule's runs never overlap. While its last task has begun and not ended, the schedule is held up.
+A name has at most one *declared* schedule, from `@app.task`, and any number of *stored* schedules, from
+`tasks.schedule`.
+
+The runs of one schedule never overlap: while its last task has begun and not ended, the schedule is *held up*. Missed
+runs are coalesced into one task. A task of the schedule that still waits for its first run also covers the runs that
+fall due meanwhile.
 """
 
 import math
@@ -24,9 +29,11 @@ _LAST: Final = "last"
 
 
 class StoredSchedule(msgspec.Struct):
-    """A schedule that a program has added.
+    """The stored state of a schedule that `tasks.schedule` has added.
 
     Attributes:
+        given: The schedule as it was submitted.
+        due_at: When the next run is due.
         last_id: The id of the schedule's last task.
         is_held_up: Whether the schedule is due, and waits for the end of that task.
     """
@@ -43,10 +50,10 @@ def timing_of(schedule: NewSchedule) -> QueuePolicy:
 
 
 class Timetable:
-    """Submits the tasks of one name's schedules.
+    """Submits the tasks of one name's schedules when they are due.
 
     Args:
-        submit: Stores a task at a time, with the id of its stored schedule.
+        submit: Stores a task. It takes the task, the current time, and the stored schedule's id or an empty string.
     """
 
     def __init__(self, ledger: TaskLedger, settings: TaskSettings, submit: Callable[[NewTask, float, str], None]):
@@ -62,7 +69,7 @@ class Timetable:
         return row.schedule_at if row.schedule_at and not self._is_busy(row.scheduled_id, row.schedule_at) else math.inf
 
     def run_declared(self, now: float) -> None:
-        """Add one task for all runs that are due. A task of the schedule that still waits stands for them."""
+        """Submit one task for all due runs of the declared schedule, unless its previous task is unfinished."""
         ledger, row = self._ledger, self._ledger.row
         if self._is_busy(row.scheduled_id, row.schedule_at) or self._is_expiring(row.scheduled_id, now):
             return
@@ -74,7 +81,7 @@ class Timetable:
         ledger.is_changed = True
 
     def bound_declared(self, now: float) -> None:
-        """Plan the declared schedule anew if a clock that was ahead has put its next run off."""
+        """Reschedule the declared schedule if a clock that was ahead has put its next run too far in the future."""
         row = self._ledger.row
         if row.schedule_at and (due_at := bounded_due(row.policy, row.schedule_at, now)) != row.schedule_at:
             row.schedule_at = due_at
@@ -83,7 +90,7 @@ class Timetable:
     # -- stored schedules
 
     def bound(self, schedule_id: str, now: float) -> bool:
-        """Plan a schedule anew if a clock that was ahead has put its next run off. Return whether it had."""
+        """Reschedule a stored schedule if a clock that was ahead has postponed its next run. Return whether it did."""
         if (schedule := self.get(schedule_id)) is None:
             return False
         if (due_at := bounded_due(timing_of(schedule.given), schedule.due_at, now)) == schedule.due_at:
@@ -130,7 +137,7 @@ class Timetable:
         return schedule is not None
 
     def run(self, schedule_id: str, now: float) -> None:
-        """Serve a stored schedule that is due."""
+        """Submit the task of a stored schedule that is due, or mark the schedule as held up."""
         if (schedule := self.get(schedule_id)) is None:
             return
         self._index(schedule, False)
@@ -146,21 +153,21 @@ class Timetable:
         self._index(schedule, True)
 
     def on_end(self, record: TaskRecord, now: float) -> None:
-        """Let the schedule go on that waits for a task."""
+        """Resume the stored schedule that an ended task has held up, if there is one."""
         if self._ledger.get_row(_LAST, record.schedule) == record.id.encode():
             self._ledger.put_row(_LAST, record.schedule, None)
         if (schedule := self.get(record.schedule)) is not None and schedule.is_held_up:
             self._index(schedule, False)
             schedule.is_held_up = False
-            if schedule.due_at > now + AHEAD_S:  # it was due, whatever the clock said then
+            if schedule.due_at > now + AHEAD_S:  # it was already due, even if the clock was ahead then
                 schedule.due_at = now
             self._index(schedule, True)
 
     def _task_for(self, given: NewSchedule, timing: QueuePolicy, due_at: float, now: float) -> NewTask:
-        """Return the task for all runs from `due_at` up to `now`. It expires with the latest of them.
+        """Return one task for all runs from `due_at` up to `now`. Its expiry counts from the latest of those runs.
 
-        Its id names the first run, or the latest if the first has expired. A task that is too late is stored all the
-        same, so that lists and counts show its expiry.
+        Its id contains the time of the first run, or of the latest if the first has expired. A task that has already
+        expired is still stored, so that lists and counts show its expiry.
         """
         policy = self._ledger.row.policy
         task = NewTask(packed=given.packed, is_checked=given.is_checked, headers=given.headers)
@@ -173,6 +180,7 @@ class Timetable:
         return task
 
     def _index(self, schedule: StoredSchedule, is_set: bool) -> None:
+        """Store a schedule with its timer or overdue entry, or delete both if `is_set` is false."""
         ledger, schedule_id = self._ledger, schedule.given.id
         ledger.put_row(_ROWS, schedule_id, msgspec.msgpack.encode(schedule) if is_set else None)
         if schedule.is_held_up:
@@ -183,13 +191,19 @@ class Timetable:
         ledger.is_changed = True
 
     def _is_busy(self, last_id: str, due_at: float) -> bool:
-        """Whether a task holds its schedule up. One that was ready at `due_at`, and has never begun, stands for it."""
+        """Return whether a schedule's last task holds the schedule up.
+
+        A task that was ready at `due_at`, and has never begun, does not: it covers the run that is due.
+        """
         if (last := self._ledger.get(last_id)) is None or (last.state in ENDED and not last.holder):
             return False
         return last.state != "waiting" or last.started_at > 0 or last.stamp > stamp_of(due_at)
 
     def _is_expiring(self, last_id: str, now: float) -> bool:
-        """Whether a task's expiry is overdue, as after an outage. Such a task can stand for no later run."""
+        """Return whether a waiting task's expiry is overdue, as after an outage.
+
+        Such a task cannot cover a later run.
+        """
         return (
             (last := self._ledger.get(last_id)) is not None and last.state == "waiting" and 0 < last.expires_at <= now
         )

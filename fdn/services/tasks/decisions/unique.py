@@ -1,4 +1,12 @@
-"""Unique and debounced tasks. The unfinished tasks with one key form a line, and only its first task may run. Pure."""
+"""Deduplication of submissions by unique key (`unique=`), and debouncing (`debounce=`). Pure.
+
+A submission normally *merges* into the unfinished task with the same key, and no new task is stored. Under `debounce`,
+that task takes the new arguments and a later start.
+
+Some tasks cannot merge: a schedule's run, a workflow's child, a retried task, or a debounced submission whose
+predecessor is running. So each key has a stored FIFO queue of its unfinished tasks. Invariant: only the first task of
+that queue may run, so two tasks with one key never run at once.
+"""
 
 from typing import Final
 
@@ -12,35 +20,36 @@ from fdn.services.tasks.requests import ENDED, NewTask
 
 __all__ = ("DIGEST_CHARACTERS", "UniqueKeys", "debounced_until", "expiry_of")
 
-_POSTPONED_MAX: Final = 10  # times the debounce, so that steady submissions cannot keep a task from running
+# the longest postponement, in multiples of the debounce, so that steady submissions cannot starve a task
+_POSTPONED_MAX: Final = 10
 DIGEST_CHARACTERS: Final = 32
 _decode = msgspec.msgpack.Decoder(list[str]).decode
 
 
 def debounced_until(task: NewTask, submitted_at: float, now: float) -> float:
-    """Return the start of a task whose first submission was at `submitted_at`, and whose latest is `task`."""
+    """Return the start time of a task that was first submitted at `submitted_at`, and last by `task`."""
     pause_s = task.debounce_s or 0.0
     return max(now + task.after_s, task.at, min(now + pause_s, submitted_at + _POSTPONED_MAX * pause_s))
 
 
 def expiry_of(task: NewTask, twin: TaskRecord | None, now: float) -> float:
-    """Return when a submission expires, or 0 for never. In a merge, the later expiry holds."""
+    """Return when a submission expires, or 0 for never. If it merges into `twin`, the later expiry applies."""
     own = task.expires_at or (task.expires_s and debounced_until(task, now, now) + task.expires_s)
     return own if twin is None else own and twin.expires_at and max(own, twin.expires_at)
 
 
 class UniqueKeys:
-    """The lines of one name's keys."""
+    """The stored queue of unfinished tasks for each unique key of one task name."""
 
     def __init__(self, ledger: TaskLedger) -> None:
         self._ledger = ledger
         self._spellings = KeySpellings(ledger, "unique", lambda key: bool(self._line(key)))
 
     def complete(self, task: NewTask) -> str:
-        """Give a submission the declared options that it lacks, and turn `unique` into a key or nothing.
+        """Apply the declared options that a submission lacks, and resolve `task.unique` to a key if one applies.
 
         Returns:
-            The key in its canonical spelling, if that differs.
+            The key's canonical form if that differs from the key, and otherwise an empty string.
         """
         policy, given = self._ledger.row.policy, task.unique
         complete_times(task, policy)
@@ -48,7 +57,8 @@ class UniqueKeys:
             return ""
         declared = policy.unique or ()
         readings = [(policy, () if given is True else declared)]
-        if isinstance(given, str) and given:  # a key of the submitter's own, or one that its function or stub derived
+        # either a literal key, or one that the submitter's function or stub has derived from the arguments
+        if isinstance(given, str) and given:
             stub = msgspec.structs.replace(policy, defaults=(), unique_headers=())
             readings = [*readings, (policy, ()), (stub, ())] if len(given) == DIGEST_CHARACTERS else []
         for known, parameters in readings:
@@ -66,21 +76,24 @@ class UniqueKeys:
         return ""
 
     def completed(self, task: NewTask) -> NewTask:
-        """Return a copy of a submission after `complete`, without taking its key into use."""
+        """Return a copy of a submission after `complete`, without leaving an alias for its key."""
         task = msgspec.structs.replace(task)
         self.complete(task)
         self._spellings.release(str(task.unique))
         return task
 
     def respell(self, record: TaskRecord) -> None:
-        """Give an ended task that returns the key under which its equals stand now."""
+        """Give an ended task that is retried the key under which equal tasks are queued now."""
         if record.unique and not record.holder:
             canonical = record.canonical or record.unique
             record.unique = self._spellings.key_for(record.unique, canonical)
             record.canonical = canonical if canonical != record.unique else ""
 
     def twin_of(self, task: NewTask) -> TaskRecord | None:
-        """Return the task that stands for a submission. Under `debounce`, it must be able to take new arguments."""
+        """Return the unfinished task into which a submission merges, or None.
+
+        Under `debounce`, that task must be able to take new arguments.
+        """
         line = self._line(str(task.unique))
         last = self._ledger.get(line[-1]) if line else None
         if last is None or last.state in ENDED or self._ledger.flows.head(last.id).is_cancelling:
@@ -89,7 +102,7 @@ class UniqueKeys:
         return None if task.debounce_s is not None and is_fixed else last
 
     def stale_retry(self, key: str) -> tuple[TaskRecord, TaskRecord] | None:
-        """Return a key's first task and a later one, if the first waits for a retry and the later is newer."""
+        """Return a key's first task and its last task with newer arguments, if the first waits for a retry."""
         line = self._line(key)
         first = self._ledger.get(line[0]) if line[1:] else None
         if first is None or not first.errors or not self._is_replaceable(first):
@@ -99,11 +112,11 @@ class UniqueKeys:
         return (first, newer[-1]) if newer else None
 
     def first(self, key: str) -> str:
-        """Return the id of the task that has a key's turn, or an empty text."""
+        """Return the id of the first task in a key's queue, or an empty string."""
         return next(iter(self._line(key)), "")
 
     def join(self, record: TaskRecord) -> bool:
-        """Put a task into its line, unless it is there. Return whether it is the first."""
+        """Append a task to its key's queue, unless it is there. Return whether it is the first."""
         line = self._line(record.unique)
         if record.id not in line:
             line.append(record.id)
@@ -111,14 +124,14 @@ class UniqueKeys:
         return line[0] == record.id
 
     def leave(self, record: TaskRecord) -> TaskRecord | None:
-        """Take an ended task out of its line. Return the task that becomes the first by that."""
+        """Remove an ended task from its key's queue. Return the task that becomes the first as a result, or None."""
         line = self._line(record.unique)
         self._save(record.unique, [it for it in line if it != record.id])
         self._spellings.release(record.unique)
         return self._ledger.get(line[1]) if line[1:] and line[0] == record.id else None
 
     def _is_replaceable(self, record: TaskRecord) -> bool:
-        """Whether no run, history or parent depends on a task's arguments."""
+        """Return whether a task's arguments can be replaced: no run, history or parent may depend on them."""
         flows = self._ledger.flows
         head = flows.head(record.id)
         return not (

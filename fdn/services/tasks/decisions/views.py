@@ -1,4 +1,7 @@
-"""The leader's views of its tasks: infos, ends, pages and counts. Pure."""
+"""Read-only queries on a leader's tasks: they turn stored rows into the descriptions, lists and counts for users.
+
+The module is pure.
+"""
 
 import heapq
 import itertools
@@ -48,9 +51,9 @@ __all__ = (
     "step_infos",
 )
 
-_TIES_S_MAX: Final = 1.0  # by which `TaskLedger.untied` moves half a million equal starts
+_TIES_S_MAX: Final = 1.0  # the offset that `TaskLedger.untied` reaches with half a million equal start times
 
-_DETAILS_BYTES_MAX: Final = 2 * 1024 * 1024  # of the arguments and results of one history
+_DETAILS_BYTES_MAX: Final = 2 * 1024 * 1024  # budget for the arguments and results that one history shows
 
 
 def info_of(ledger: TaskLedger, record: TaskRecord, *, is_full: bool) -> TaskInfo:
@@ -117,7 +120,7 @@ def step_infos(name: str, task_id: str, head: FlowRow, steps: Iterable[StepRow])
 
 
 def end_of_task(record: TaskRecord) -> TaskEnd:
-    """Describe the end of a finished task."""
+    """Return the outcome of an ended task, for callers that wait for its result."""
     error = _plain(record.error) if record.state == "failed" or record.expires_at or record.unique else None
     return TaskEnd(record.id, record.state, record.result, record.result_file, error)
 
@@ -133,7 +136,11 @@ def error_text(packed: bytes) -> str:
 
 
 def scan_tasks(ledgers: Iterable[TaskLedger], query: ListTasks, now: float) -> list[tuple[str, TaskInfo | None]]:
-    """Return the newest `query.limit` cursors before `query.before`, each with its task if the filters accept it."""
+    """Scan the newest `query.limit` index entries before the cursor `query.before`, across task names and states.
+
+    Return each entry's cursor with its task, or with None if the filters reject the task. So the work of one page is
+    bounded, and the caller can still continue from the last cursor.
+    """
     period = Period(query.since, query.until, now)
     before, _, before_name = query.before.partition(SEPARATOR)
     states = set(query.states or STATES)
@@ -247,12 +254,15 @@ def _plain(packed: bytes) -> Any:
 
 
 def _waits_since(record: TaskRecord, now: float) -> float:
-    """Stamps never fall, so they stay in the future after a clock was ahead."""
+    """Return when a waiting task became ready.
+
+    Stamps never decrease, so they stay in the future after a clock was ahead. The submission's times then apply.
+    """
     return record.stamp / 1e6 if record.stamp <= stamp_of(now + 1) else max(record.submitted_at, record.start_at)
 
 
 def _due_at(record: TaskRecord) -> float:
-    """Return when a scheduled task becomes ready, without the microseconds that keep equal starts in order."""
+    """Return when a scheduled task becomes ready, without the microseconds that keep equal start times in order."""
     if record.state != "scheduled" or record.stamp >= stamp_of(NEVER):
         return 0.0
     due_at = record.stamp / 1e6

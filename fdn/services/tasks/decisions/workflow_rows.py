@@ -1,17 +1,27 @@
-"""The histories of one name's workflows, and the links of child tasks to their parents, on the leader. Pure.
+"""The stored state of one name's workflows, on the partition's leader: histories, waits and parent links. Pure.
+
+A workflow is replayed from its *history*, which has one entry for each step, undo (compensation), sleep, signal, child
+and race. Its *head* is a `FlowRow` with the state of the whole workflow. A *mark* is a one-letter index of the
+workflows in some condition.
 
 | key | value |
 |---|---|
-| `w/NAME ID` | a `FlowRow` |
-| `s/NAME ID KEY` | a `StepRow` |
-| `k/NAME KEY ID` | none; a workflow that keeps its `per` key while it waits |
-| `p/NAME ID`, `l/NAME ID` | none; a parked workflow, and a workflow near the limit of its history |
-| `x/NAME ID`, `t/NAME ID` | none; a workflow that has skipped undos, and one that waits under a timer of `asyncio` |
-| `m/NAME ID` | none; a workflow that waits beside an unread message with a similar name |
+| `w/NAME ID` | the head, a `FlowRow` |
+| `s/NAME ID KEY` | a history entry, a `StepRow` |
+| `k/NAME KEY ID` | none; a task that owns its `per` key between runs |
+| `p/NAME ID` | none; marks a parked task, which waits for other code or for an operator |
+| `l/NAME ID` | none; marks a workflow near the size limit of its history |
+| `x/NAME ID` | none; marks a workflow that was cancelled without its undos |
+| `t/NAME ID` | none; marks a workflow that is suspended under a timer of `asyncio` |
+| `m/NAME ID` | none; marks a suspended workflow with an unread message that seems misspelt |
 
-A space stands for `SEPARATOR`. `inbox` has the rows of signals.
-A plain task has none of these rows, except the `w/` row of a child.
-The rows belong to the store of tasks, because every node may lead it, also a node that runs no workflow.
+A space stands for `SEPARATOR`. `fdn.services.tasks.decisions.inbox` has the rows of signals. A plain task has a head
+only if it is a child, is parked, or owns its key.
+
+Each step has a *stable key*, its idempotency key for outside services. It stays equal over attempts, and is renewed
+when an undone or succeeded step must take effect again.
+
+This module belongs to tasks, because any node may lead the partition, even a node that runs no workflow.
 """
 
 import math
@@ -42,11 +52,11 @@ __all__ = ("FlowHistories",)
 _ALL: Final = 2**31
 _PAGE_ROWS_MAX: Final = 500
 _PAGE_BYTES_MAX: Final = 256 * 1024
-_ORIGINS_MAX: Final = 100  # each write of a step also writes them
+_ORIGINS_MAX: Final = 100  # bounded, because they are in the head, which each step rewrites
 _AWAITED_MAX: Final = 5
 _RETRYING_FROM_ATTEMPTS: Final = 5
 _RETRYING_MAX: Final = 1000
-_YOUNG_MAX: Final = 1024  # histories
+_YOUNG_MAX: Final = 1024  # histories in the cache of keys
 _YOUNG_STEPS_MAX: Final = 16
 _WARNING_SHARE: Final = 0.8
 _encode = msgspec.msgpack.Encoder().encode
@@ -55,38 +65,41 @@ _decode_step = msgspec.msgpack.Decoder(StepRow).decode
 
 
 class FlowHistories:
-    """Reads and changes the rows beside the records of one name.
+    """Reads and changes the heads, histories and marks of one name's workflows.
 
     Attributes:
         inbox: The signals and updates.
-        unheard: The id and the unread messages of each workflow that has ended since the driver last emptied this list.
-        outbox: The messages for other names. The driver commits them with the rows.
+        unheard: The id and the counts of unread messages of each workflow that has ended with some. The driver logs
+            them, and empties this list.
+        outbox: The messages for the leaders of other names. The driver commits them with the rows.
         changed: The workflows that have changed since the driver last emptied this set.
     """
 
     def __init__(self, name: str, rows: PendingRows, settings: TaskSettings) -> None:
         self._name, self._rows, self._settings = name, rows, settings
-        self._is_used = bool(self._under("w", limit=1))  # spares plain tasks every read
-        self._marks = {it for it in "plxtm" if self.marked(it, 1)}  # those that any workflow may have
+        self._is_used = bool(self._under("w", limit=1))  # while false, plain tasks need no reads here
+        self._marks = {it for it in "plxtm" if self.marked(it, 1)}  # the marks that some workflow may have
         self.inbox = FlowInbox(name, rows)
         self.unheard: list[tuple[str, dict[str, int]]] = []
         self.outbox: list[messages.ToTaskLeader] = []
         self.changed: dict[str, None] = {}
-        self._retrying: dict[tuple[str, str], None] = {}  # by id and key; the next failed attempt tells a new leader
-        # A superset of the keys of each short history that has begun here. It spares each new step a read of the disk.
+        # Steps that keep failing, by id and key. Not stored: a new leader learns of each at its next failed attempt.
+        self._retrying: dict[tuple[str, str], None] = {}
+        # A cache with a superset of the keys of each short history begun under this leader. It saves a disk read per
+        # new step.
         self._young: dict[str, list[str]] = {}
 
     def find(self, task_id: str) -> FlowRow | None:
-        """Return a task's row, or None for a plain task."""
+        """Return a task's head, or None if it has none."""
         data = self._rows.get(self._key("w", task_id)) if self._is_used else None
         return None if data is None else _decode_head(data)
 
     def head(self, task_id: str) -> FlowRow:
-        """Return a task's row, or a new one."""
+        """Return a task's head, or a new empty head."""
         return self.find(task_id) or FlowRow()
 
     def save(self, task_id: str, head: FlowRow) -> None:
-        """Store a task's row."""
+        """Store a task's head."""
         self._is_used = True
         self.changed[task_id] = None
         self._rows.put(self._key("w", task_id), _encode(head))
@@ -100,7 +113,7 @@ class FlowHistories:
         return self._rows.get(self._key("p", task_id)) is not None
 
     def owed(self, task_id: str) -> list[str]:
-        """Return the names of a workflow's steps whose undo has not succeeded."""
+        """Return the names of the steps that a workflow has yet to undo."""
         head = self.find(task_id)
         return [it.name for it in owed_undos(self._steps(task_id))] if head is not None and head.has_undo else []
 
@@ -116,11 +129,11 @@ class FlowHistories:
             self._rows.put(key, b"" if is_set else None)
 
     def owners(self, key: str, limit: int) -> list[str]:
-        """Return the ids of the workflows that keep a `per` key."""
+        """Return the ids of the tasks that own a `per` key between their runs."""
         return self._under("k", key, limit=limit) if self._is_used else []
 
     def own(self, task_id: str, head: FlowRow, key: str) -> None:
-        """Let a workflow keep a `per` key. An empty key releases it."""
+        """Make a task the owner of a `per` key, in place of its previous key. An empty key only releases that one."""
         if head.key and head.key != key:
             self._rows.put(self._key("k", head.key, task_id), None)
         if key and head.key != key:
@@ -137,7 +150,10 @@ class FlowHistories:
     def record(
         self, task_id: str, message: messages.RecordSteps, now: float, is_constrained: bool = True
     ) -> list[StepRow]:
-        """Store a run's steps, and return them as stored, followed by the awaited steps that can go on."""
+        """Store the history entries that a run has sent, submit its children, and poll the entries that it awaits.
+
+        Return the sent entries as stored, without their payloads, followed by the awaited entries that can continue.
+        """
         head, stored = self.head(task_id), []
         head.has_undo |= message.has_undo
         head.cleanup = ""
@@ -175,7 +191,7 @@ class FlowHistories:
             self.inbox.put_answer(task_id, update_id, answer)
         awaited = list(filter(None, (self._step(task_id, key) for key in message.awaited)))
         if message.poll and head.poll[0] == message.token and message.poll <= head.poll[1]:
-            # A repeated request ends no wait, because the run may have gone on with the first answer.
+            # A duplicate request completes no further wait, because the run may have continued with the first reply.
             stored += _bounded(sorted((it for it in awaited if not it.is_open), key=lambda it: it.sequence))
         elif message.awaited:
             ready = self._poll(task_id, head, awaited, now)
@@ -191,7 +207,7 @@ class FlowHistories:
         return stored
 
     def record_late(self, task_id: str, message: messages.RecordSteps, now: float) -> bool:
-        """Store the steps with an undo that have finished in a cancelled run. Return whether one was new."""
+        """Store the steps with an undo that have succeeded in a cancelled run. Return whether one was new."""
         done = (it for it in message.steps if it.has_undo and it.attempts and it.state == "succeeded")
         late = [it for it in done if (known := self._step(task_id, it.key)) is None or known.state == "waiting"]
         if late:
@@ -215,11 +231,11 @@ class FlowHistories:
         self.save(task_id, head)
 
     def answer(self, message: messages.AwaitAnswer, state: TaskState) -> FlowAnswer:
-        """Return the answer of a workflow in a state to an update or a query.
+        """Return the reply to an update or a query, which may still be pending. `state` is the workflow's task state.
 
         Raises:
-            Conflict: The workflow has ended without an answer to the update.
-            NotFound: The workflow waits or has ended, and does not expose the name.
+            Conflict: The workflow has ended without a reply to the update.
+            NotFound: The workflow is suspended or has ended, and does not expose the name.
         """
         what = f"workflow {self._name} {message.id}"
         if message.update_id:
@@ -236,7 +252,7 @@ class FlowHistories:
         return found
 
     def end_child(self, message: messages.EndChild, now: float) -> bool:
-        """Store the end of a child, and return whether its parent waited for it."""
+        """Store a child's outcome in its parent's history, and return whether the parent was waiting for it."""
         link = message.link
         known = self._step(link.id, link.key)
         if known is None or known.state != "waiting" or known.sequence != link.sequence:
@@ -267,18 +283,27 @@ class FlowHistories:
         self._young.pop(task_id, None)
         head.is_suspended = head.is_cancelling = False
         head.undoing_from = 0
-        head.began_at = 0.0  # a retry gets the whole time limit
+        head.began_at = 0.0  # a retry gets the whole time limit again
         if self._retrying:
             self._retrying = {it: None for it in self._retrying if it[0] != task_id}
         for mark in "pltm":
             self.mark(mark, task_id, False)
 
     def rewind(self, task_id: str, head: FlowRow, name: str, now: float, *, is_upgraded: bool) -> bool:
-        """Forget the steps that a retry must repeat. Return False, and change nothing, if no step has that name.
+        """Remove the history entries that a retry must run again, and renew the stable keys of undone steps.
+
+        It removes the entries that failed the workflow, the failed undos, and all entries from the named or the first
+        undone step on. A step whose undo is still owed stays; if it is the named step, it moves to a `FORMER` key.
+
+        A parked workflow keeps its undone steps, unless a step is named. It also keeps the entries that failed it,
+        unless changed code has inserted them and no undo has run.
 
         Args:
-            name: The step that an operator wants to repeat, or empty.
+            name: The step that an operator wants to run again, or empty.
             is_upgraded: Whether no node has version 0.2.0, which can only renew all stable keys at once.
+
+        Returns:
+            False if no step has that name. Nothing is changed then.
         """
         steps = self._steps(task_id)
         named = [it for it in steps if it.name == name and not it.key.startswith(FORMER)][:1]
@@ -321,7 +346,7 @@ class FlowHistories:
         return True
 
     def restart(self, task_id: str, head: FlowRow, now: float) -> None:
-        """Empty a history. Unread signals and the `per` key stay."""
+        """Empty a workflow's history, as `flow.restart` requests. Unread signals and the `per` key stay."""
         for step in self._steps(task_id):
             self._remove(task_id, head, step)
         self.inbox.sweep(task_id, head, now, self._settings.signal_ids_keep_s)
@@ -335,7 +360,10 @@ class FlowHistories:
         return self._rows.get(self._key("x", task_id)) is not None
 
     def reopen(self, task_id: str, now: float) -> NewTask | None:
-        """If unread signals of an ended workflow ask for a new run, forget all but the signals, and return that run."""
+        """Reset an ended workflow that has unread `reopen` signals, and return the submission for its new run.
+
+        Only those signals, the signal ids and the head's counters stay. Return None if there is no such signal.
+        """
         if not (asking := self._reopening(task_id, head := self.head(task_id))):
             return None
         start = self.inbox.reopen(task_id, head, asking)
@@ -353,12 +381,13 @@ class FlowHistories:
             self._rows.put(self._key("w", task_id), None)
             self.mark("x", task_id, False)
 
-    # -- how
+    # -- internals
 
     def _key(self, kind: str, *parts: str) -> str:
         return SEPARATOR.join((f"{kind}/{self._name}", *parts))
 
     def _under(self, kind: str, *parts: str, limit: int = _ALL, after: str = "") -> list[str]:
+        """Return the suffixes of the keys that begin with a kind and `parts`."""
         prefix = self._key(kind, *parts, "")
         return [key[len(prefix) :] for key in self._rows.scan(prefix + (after and after + "\0"), end_of(prefix), limit)]
 
@@ -371,6 +400,10 @@ class FlowHistories:
         return sorted(filter(None, steps), key=lambda it: it.sequence)
 
     def _put(self, task_id: str, head: FlowRow, step: StepRow, now: float, known: StepRow | None) -> None:
+        """Write a history entry under the next sequence number, and update the head.
+
+        `known` is the entry it replaces.
+        """
         keys = self._young.pop(task_id, None if head.steps else [])
         if keys is not None and len(keys) < _YOUNG_STEPS_MAX:
             if len(self._young) >= _YOUNG_MAX:
@@ -398,7 +431,10 @@ class FlowHistories:
             self.outbox.append(messages.CancelChild(step.name, step.child_id, step.sequence))
 
     def _drop_losers(self, task_id: str, head: FlowRow, race: str) -> None:
-        """Remove the waits inside a decided race, which also cancels their children."""
+        """Remove the entries that still wait inside a decided race, and cancel their children.
+
+        The entry of a child with an undo stays, because the child may still succeed.
+        """
         prefix = self._key("s", task_id, f"{race}/")
         for key in self._rows.scan(prefix, end_of(prefix), _ALL):
             step = _decode_step(self._rows.get(key) or b"")
@@ -411,24 +447,28 @@ class FlowHistories:
         return [] if self.has_skipped_undos(task_id) else self.inbox.reopening(task_id, head)
 
     def _poll(self, task_id: str, head: FlowRow, steps: list[StepRow], now: float) -> list[StepRow]:
-        """Return the awaited steps that have ended, or else end the one whose event came first."""
+        """Return the awaited entries that have ended. If none has, complete the one whose timer or signal came first.
+
+        Return nothing if the workflow must keep waiting. Also set the head's wake-up time.
+        """
         head.wake_at = min((it.due_at for it in steps if it.due_at), default=0.0)
         if ended := [it for it in steps if it.state != "waiting"]:
             ended = _bounded(sorted(ended, key=lambda it: it.sequence))
-            for child in (it for it in ended if it.is_open):  # a replay goes on where this run goes on
+            # a new sequence number makes a replay receive the child's outcome at the same point as this run
+            for child in (it for it in ended if it.is_open):
                 child.is_read = True
                 self._put(task_id, head, child, child.finished_at, child)
             return ended
         events = [(it.due_at, place) for place, it in enumerate(steps) if 0 < it.due_at <= now + 1e-6]
         signals = ((self.inbox.first(task_id, it.name), place) for place, it in enumerate(steps) if it.kind == "signal")
-        # The numbers tell the order, because a batch or a retry gives signals one time.
+        # Order signals by sequence number, because a batch or a retry gives several signals the same arrival time.
         signal, reader = min(((it, place) for it, place in signals if it), default=(None, 0))
         if signal is not None and events and min(events) <= (signal.arrived_at, reader):
             signal = None
         if signal is None and not events:
             return []
         known = steps[min(events)[1] if signal is None else reader]
-        if known.kind in ("step", "undo"):  # the pause before a retry is over
+        if known.kind in ("step", "undo"):  # the backoff before the step's retry is over
             return [known]
         step = msgspec.structs.replace(known, state="succeeded")
         if signal is not None:
@@ -442,18 +482,23 @@ class FlowHistories:
 
 
 def _in_words(step: StepRow) -> str:
+    """Describe an awaited entry for users, such as `signal picked_up`."""
     kind, name = step.title
     return kind if kind == "sleep" else f"retry of {name}" if kind in ("step", "undo") else f"{kind} {name}"
 
 
 def _keep_origins(head: FlowRow, steps: list[StepRow], removed: list[StepRow], renewed: set[str]) -> set[str]:
-    """Let removed steps keep their stable keys under other entry keys. Return the keys of the origins that end.
+    """Save the origins of removed steps in the head, so that the steps keep their stable keys after a retry.
 
-    An entry's key counts equal calls and races, which may come in another order after a retry.
+    An origin is the text from which a stable key is derived. It contains the entry's key, which numbers equal calls and
+    races in their order. That order may differ after a retry, so the origin is saved with the step's identity.
+
+    Return the entry keys of the origins that are dropped because their steps are in `renewed`.
     """
     calls = [it for it in steps if it.kind == "step" and not it.key.startswith((BEFORE, FORMER))]
     gone = {it.key for it in removed} - renewed
-    in_place = {it.identity for it in calls if it.key not in gone}  # the equal calls of these keep their order
+    # calls equal to these keep their order, and so need no origin
+    in_place = {it.identity for it in calls if it.key not in gone}
     origins = head.origins | {head.origin_of(it): it.identity for it in calls if it.identity not in in_place}
     ended = origins.keys() & {head.origin_of(it) for it in steps if it.key in renewed}
     head.origins = dict([it for it in origins.items() if it[0] not in ended][-_ORIGINS_MAX:])
@@ -470,7 +515,7 @@ def _renew(head: FlowRow, renewed: set[str], keys: Iterable[str], *, is_upgraded
 
 
 def _bounded(steps: Iterable[StepRow]) -> list[StepRow]:
-    """Return the first steps, as many as fit one message."""
+    """Return as many of the first entries as fit into one message."""
     found, size = [], 0
     for step in steps:
         found.append(step)

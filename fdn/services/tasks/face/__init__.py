@@ -1,3 +1,3 @@
-"""The public face of tasks: `@app.task`, `submit`, and the handles of a task, a group and a name."""
+"""The public API of tasks: `@app.task`, `submit`, and the handles of a task, a group and a task name."""
 
 __all__ = ()

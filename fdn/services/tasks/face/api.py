@@ -1,5 +1,5 @@
 # mypy: disable-error-code="overload-cannot-match"
-"""`submit` and `tasks`, on nodes and clients."""
+"""The public methods `submit` and `tasks` of nodes and clients."""
 
 import builtins
 import contextlib
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 __all__ = ("TaskRun", "Tasks", "stand_ins", "store_task", "submit")
 
-stand_ins: "list[EagerPort]" = []  # the open blocks of `eager_tasks`; the last one takes all submissions
+stand_ins: "list[EagerPort]" = []  # the ports of the open `eager_tasks` blocks; the last one takes all submissions
 
 _log = logging.getLogger("fdn.services.tasks.api")
 _R = TypeVar("_R")
@@ -159,7 +159,7 @@ async def submit(port: Port, task: str, /, *args: Any, **options: Any) -> TaskRu
 async def submit(  # type: ignore[misc]  # mypy matches no implementation with a variadic overload
     port: Port, task: Callable[..., Any] | str, /, *args: Any, **options: Any
 ) -> TaskRun[Any]:
-    """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet.
+    """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet.
 
     Args:
         task: A function with `@app.task`, or a task's name.
@@ -181,7 +181,7 @@ async def submit(  # type: ignore[misc]  # mypy matches no implementation with a
 
 
 async def store_task(port: Port, task: Callable[..., Any] | str, name: str, new: NewTask, has_id: bool) -> TaskRun[Any]:
-    """Store an encoded submission, and return its handle."""
+    """Store an encoded submission, and return its handle. `has_id` is whether the caller has chosen the id."""
     if stand_ins:
         return stand_ins[-1].store(task, new)
     run: TaskRun[Any] = TaskRun(port, task, await TaskSender.of(port).submit(name, new, has_generated_id=not has_id))
@@ -241,8 +241,8 @@ class Tasks(NameControls):
             kwargs: The keyword arguments.
             id: Makes the submission idempotent.
             **options: `after`, `at` and `priority` are those of `node.submit`. `unique` is a key, or True for the
-                arguments: an unfinished task with that key stands for the submission. With `debounce`, a task that
-                has not begun takes the new arguments and waits again, and a running task is followed by a new one.
+                arguments: the submission merges into an unfinished task with that key. With `debounce`, a task that has
+                not begun takes the new arguments and waits again, and a running task is followed by a new one.
                 `expires` is a duration from the first due time, or a `datetime`; no run begins later.
         """
         name, definition = definition_of(task)
@@ -351,7 +351,8 @@ class Tasks(NameControls):
     async def cancel_all(self, name: Callable[..., Any] | str = "", **filters: Unpack[_TaskFilters]) -> int:
         """Cancel the unfinished tasks that the filters of `list` select, and return their number.
 
-        `since` and `until` must match both times of a scheduled task. The number of spared tasks is logged.
+        A scheduled task is skipped unless `since` and `until` match both its due time and the time at which it became
+        scheduled. The number of skipped tasks is logged.
         """
         # A task moves through the states in this order, so none escapes between two pages.
         states = _states_of(filters.get("state") or ("scheduled", "waiting", "running"))
@@ -360,7 +361,7 @@ class Tasks(NameControls):
     async def retry_all(self, name: Callable[..., Any] | str = "", **filters: Unpack[_TaskFilters]) -> int:
         """Retry the tasks that the filters of `list` select, by default the failed ones, and return their number.
 
-        The tasks become ready in the order of their submission. `since` and `until` spare tasks as in `cancel_all`.
+        The tasks become ready in the order of their submission. `since` and `until` skip tasks as in `cancel_all`.
         """
         return await self._steer_all(RetryTasks, name, [filters])
 
@@ -389,7 +390,10 @@ class Tasks(NameControls):
         return count
 
     async def _warn_if_unknown(self, name: Callable[..., Any] | str) -> None:
-        """Log a name that may be misspelt. It is no error, because the name's first node may start later."""
+        """Log a warning for a task name that the cluster does not know, and that may be misspelt.
+
+        It is no error, because the name's first node may start later.
+        """
         if not isinstance(name, str) or name in ("", self._checked):
             return
         self._checked = name

@@ -1,8 +1,11 @@
-"""The types with which mypy checks a stored call against its function, which may also take supplied parameters.
+"""Typing helpers with which mypy checks the arguments of `submit` and `delay` against a task's function.
 
-`ParamSpec` can neither add options nor drop a last parameter. So `KeywordCall` accepts calls with keywords unchecked,
-and must not match any other call. An argument solves `Keyword` and `Option` as `object`. Without an argument they stay
-unsolved, because the unions in the protocols are ambiguous, and then no function fits.
+A task's function may have *supplied* parameters, such as `TaskContext`, which fdn injects and the submitter omits. And
+`submit` takes options of its own as keywords. `ParamSpec` can neither add those options nor drop a last parameter.
+
+So an overload with `KeywordCall` accepts such calls with keywords unchecked. It must match no other call, or it would
+hide real errors. A passed keyword solves the type variable `Keyword` or `Option` as `object`. Without one the variable
+stays unsolved, because the unions in the protocols are ambiguous, and then no function matches.
 """
 
 from collections.abc import Callable, Iterable
@@ -16,12 +19,12 @@ if TYPE_CHECKING:
     from fdn.sync.node import Node as BlockingNode
 
     class Supplied(TaskContext, Context, Flow, Node, BlockingNode):  # type: ignore[misc]
-        """Fits each parameter that fdn supplies."""
+        """A subtype of every type that fdn supplies, so that it matches each supplied parameter."""
 
 else:
 
     class Supplied:
-        """Fits each parameter that fdn supplies."""
+        """The run-time placeholder for the type that matches each supplied parameter."""
 
 
 __all__ = ("Keyword", "KeywordCall", "Option", "Supplied", "TakesSupplied")
@@ -61,5 +64,5 @@ TakesSupplied: TypeAlias = (
     | Callable[Concatenate[Any, Any, Any, Any, Any, Any, Supplied, ...], _R]
     | Callable[Concatenate[Any, Any, Any, Any, Any, Any, Any, Supplied, ...], _R]
 )
-# A function in a call with a keyword argument, if the call has an option or the function has a supplied parameter.
+# Matches the function of a call that passes a keyword, if the call has an option or the function a supplied parameter.
 KeywordCall: TypeAlias = _WithOption[_K_co, _O_co, Callable[..., _R]] | _WithKeyword[_K_co, TakesSupplied[_R]]

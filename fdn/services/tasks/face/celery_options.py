@@ -1,4 +1,4 @@
-"""fdn's form of each option of Celery that fdn lacks, for the hints of errors."""
+"""Migration hints for the options of Celery that fdn lacks. The error for an unknown option shows its hint."""
 
 from typing import Final
 

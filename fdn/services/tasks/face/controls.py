@@ -1,4 +1,4 @@
-"""The verbs of `node.tasks` that act on a whole name: pauses, and schedules as data."""
+"""The methods of `node.tasks` that act on a whole task name: pausing, resuming and stored schedules."""
 
 import builtins
 import contextlib
@@ -44,7 +44,7 @@ class NameControls(Handle):
     async def pause(self, name: Callable[..., Any] | str) -> bool:
         """Start no task of a name until `resume`. Running tasks finish, and submissions are stored.
 
-        For a task of Django, this order and `resume`, `cancel_all`, `retry_all` and `forget` reach all its queues.
+        For a Django task, `pause`, `resume`, `cancel_all`, `retry_all` and `forget` apply to all its queues.
 
         Returns:
             False if the name was paused already.
@@ -125,7 +125,7 @@ class NameControls(Handle):
         return found
 
     async def _queues(self, task: Callable[..., Any] | str) -> builtins.list[str]:
-        """Return the names that an order for a task must reach: its own, or those of its queues."""
+        """Return the task names to which an operation on a task applies: its own, or all queues of a Django task."""
         name, definition = definition_of(task)
         own: builtins.list[TaskCounts] = []
         try:
@@ -134,13 +134,16 @@ class NameControls(Handle):
                 if not any(it.takes is not None and it.queue_of != name for it in own):
                     known = await self._sender.ask(CountTasks())
                     return [it.name for it in known if name in (it.name, it.queue_of)] or [name]
-        except (Denied, *UNANSWERED) as error:  # the name's own partition may still answer
+        except (Denied, *UNANSWERED) as error:  # the name's own partition may still be available
             if any(it.queue_of for it in own):
                 _log.warning("the order for %s misses its other queues, which cannot be listed: %s", name, error)
         return [name]
 
     async def _warn_if_unfit(self, name: str, positional: int, keywords: builtins.list[str]) -> None:
-        """Log what a schedule's first run would show much later. It is no error, because a fitting node may follow."""
+        """Warn now if no node runs a schedule's task, or if the arguments do not fit its function.
+
+        The first run would show that much later. It is no error, because a fitting node may still start.
+        """
         for row in await self._sender.ask(CountTasks(name)):
             if not row.nodes:
                 names: builtins.list[str] = []

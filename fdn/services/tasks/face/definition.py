@@ -1,4 +1,8 @@
-"""A task as `@app.task` declares it: the function with its checked options."""
+"""`TaskDefinition`: a function that `@app.task` has declared, with its validated options.
+
+This module parses and checks every option, and computes the backoff between retries. The options that the partition's
+leader enforces become a `QueuePolicy`. The other options apply on the node that runs the task.
+"""
 
 import contextlib
 import dataclasses
@@ -63,8 +67,8 @@ class TaskDefinition:
     """A declared task. `App.task` describes the options.
 
     Attributes:
-        limits: The leader's options, without those that depend on the signature.
-        pool: The workers, and the timeout of a run.
+        limits: The options that the leader enforces, without those that depend on the signature. `policy` adds those.
+        pool: The threads or worker processes, and the timeout of a run.
         soft_timeout_s: The time after which the function gets `fdn.SoftTimeout`; 0 for none.
         app: The name of the declaring app.
         limit_s: The time limit of a whole workflow; 0 for none.
@@ -94,15 +98,16 @@ class TaskDefinition:
 
     @property
     def origin(self) -> str:
-        """Where the function is defined. Two nodes with different origins mean different tasks by one name."""
+        """The function's qualified name. Nodes with different origins use one task name for different functions."""
         module, place = self.function.__module__ or "", self.function.__qualname__
         if module == "__main__":
             module = PurePath(getattr(sys.modules[module], "__file__", None) or module).stem
         origin = f"{module}.{place}"
-        return f"{origin} of the app {self.app!r}" if "<locals>" in place else origin  # a factory makes many
+        # a factory function may define one task for each app
+        return f"{origin} of the app {self.app!r}" if "<locals>" in place else origin
 
     def __getstate__(self) -> dict[str, Any]:
-        # A closure travels to a worker process with its attributes, and a decoder cannot be pickled.
+        # A closure is pickled for a worker process with its attributes, and the signature's decoders cannot be pickled.
         return {key: value for key, value in vars(self).items() if key != "signature"}
 
     def marked(self) -> "TaskDefinition":
@@ -153,7 +158,7 @@ class TaskDefinition:
         return RetryRule(errors < self.retries, self.retry_on, self.no_retry)
 
     def pause_s(self, errors: int) -> float:
-        """Return the pause after a run that has raised, given the number of earlier errors."""
+        """Return the exponential backoff after a run that has raised, given the number of earlier errors."""
         return Backoff(self.backoff_s, self.backoff_max_s).pause_s(errors + 1)
 
 
@@ -315,7 +320,7 @@ def read_timing(cron: str, timezone: str, every: Duration | None, owner: str = "
 
 
 def read_span(key: str, value: Duration, least_s: float) -> float:
-    """Return the seconds of a submission's option.
+    """Parse the duration option `key` of a submission, and return its seconds.
 
     Raises:
         BadRequest: The value is no duration, or is below `least_s`.
@@ -327,7 +332,7 @@ def read_span(key: str, value: Duration, least_s: float) -> float:
 
 
 def note_if_date(key: str, seconds: float) -> None:
-    """Log a duration whose digits are those of a date, such as 20261227."""
+    """Log a warning for a duration whose digits look like a date, such as 20261227."""
     if _DATE.fullmatch(digits := f"{seconds:.0f}"):
         _note(f"{key}={digits} is not a date, but {seconds / 86_400:.0f} days in seconds; write a unit, as in 30d")
 
@@ -349,7 +354,7 @@ def definition_of(task: Callable[..., Any] | str) -> tuple[str, TaskDefinition |
 
 
 def is_limited_task(function: Callable[..., Any]) -> bool:
-    """Return whether a function is a task with a limit that only a submission obeys."""
+    """Return whether a function is a task with a limit that a direct call would bypass."""
     if not isinstance(definition := getattr(function, _ATTRIBUTE, None), TaskDefinition):
         return False
     limits = definition.limits
@@ -387,7 +392,7 @@ def _seconds(key: str, value: Duration, least_s: float) -> float:
 
 @functools.lru_cache(_NOTES_MAX)
 def _note(text: str) -> None:
-    """Tell once how a value with two readings is read. Programs with such a value run, so it is no error."""
+    """Log once how an ambiguous value is interpreted. It is no error, because programs with such a value work."""
     _log.warning("note: %s", text)
 
 

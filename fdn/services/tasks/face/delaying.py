@@ -1,11 +1,11 @@
-"""Submits a task for `delay` and `apply_async`, with Celery's meaning of each option.
+"""The Celery-compatible API: `delay`, `apply_async` and `AsyncResult`, with Celery's meaning of each option.
 
-The call checks and encodes its arguments at once, and blocks until the task is stored. Only the loop of the process's
-own node cannot block, because that loop does the storing. There, the submission goes on in the background:
+A call checks and encodes its arguments at once, and blocks until the task is stored. But it cannot block on the event
+loop of the process's own node, because that loop does the storing. There, the submission continues in the background:
 
-- The calling task or step succeeds only after its submissions are stored, and fails with a refused one.
+- A calling task or step succeeds only after its submissions are stored, and fails if one is refused.
 - Any other caller gets a warning, unless it awaits the handle. Its reply or acknowledgement may precede the commit.
-- A stopping node waits for them, and each failure is logged.
+- A stopping node waits for the background submissions, and each failure is logged.
 """
 
 import asyncio
@@ -70,13 +70,14 @@ class AsyncResult(Generic[_R]):
 
     def __init__(self, id: str | int | uuid.UUID) -> None:
         self.id: str = valid_task_id(id)
-        self._task: Callable[..., Any] | str = ""  # the function or the name; empty until the cluster has told it
+        # the function or the name; empty until the name was looked up in the cluster
+        self._task: Callable[..., Any] | str = ""
         node = current_node()
         self._node_id = "" if node is None else node.node_id  # a process may run nodes of several clusters
         self._eager_run: TaskRun[_R] | None = None
         self._storing: asyncio.Task[None] | None = None
         self._is_awaited = False
-        self._is_stored = False  # by this handle's own submission
+        self._is_stored = False  # whether this handle's own submission has stored the task
 
     def __repr__(self) -> str:
         return f"<AsyncResult {self.id}>"
@@ -172,6 +173,7 @@ class AsyncResult(Generic[_R]):
         return self.state == "FAILURE"
 
     def _run(self) -> TaskRun[_R]:
+        """Return the `TaskRun` for a blocking call, after waiting for a background submission to be stored."""
         if self._eager_run is not None:
             return self._eager_run
         if stand_ins and not self._is_stored:
@@ -187,6 +189,7 @@ class AsyncResult(Generic[_R]):
         return run_at_once(lambda: self._run_at(port))
 
     async def _run_at(self, port: Port) -> TaskRun[_R]:
+        """Return the `TaskRun` on a port. If the handle has only an id, first look up the task's name."""
         if not self._task:
             name = (await TaskSender.of(port).ask(GetTask(self.id))).name
             known = (app := declaring_apps.get(name)) and app.tasks.get(name)
@@ -219,7 +222,8 @@ def apply_async(
     chosen, expires_s = _submit_options(options, port.wall())
     warn = port.warnings.warn_or_refuse
     new = new_task(name, definition, valid_arguments(args), kwargs, port.wall, True, warn, **chosen)
-    new.expires_s = expires_s or new.expires_s  # `expires_at` overrides it, but only the duration shows a repetition
+    # `expires_at` takes precedence, but differs in each call; only the duration lets the leader recognise a duplicate
+    new.expires_s = expires_s or new.expires_s
     handle = AsyncResult[Any](new.id)
     handle._task = function
     if node is None:
@@ -245,10 +249,10 @@ def _definition(function: Callable[..., Any], name: str) -> TaskDefinition | Non
 
 
 def _submit_options(options: ApplyOptions, now: float) -> tuple[dict[str, Any], float]:
-    """Translate Celery's options. There, `countdown` overrides `eta`, and `expires` counts from the call.
+    """Translate Celery's options. In Celery, `countdown` overrides `eta`, and `expires` counts from the call.
 
     Returns:
-        The options of `submit`, and the seconds of an `expires` that has become a time, or 0.
+        The options of `submit`, and the original seconds of an `expires` that was converted to a time, or 0.
     """
     expires_s = 0.0
     after = options.get("countdown") or None
@@ -277,6 +281,7 @@ def _in_utc(moment: Any) -> Any:
 
 
 def _store_in_background(node: "Node", handle: AsyncResult[Any], name: str, new: NewTask) -> None:
+    """Start a submission on the node's own loop, and attach it to the calling task or step if there is one."""
     if len(node._runner.submissions) >= (limit := node.settings.section("tasks").unfinished_max):
         hint = "use `await node.tasks.submit_many(...)`, or raise tasks.unfinished_max"
         raise Overloaded(f"{limit} submissions from the node's loop are not stored yet", hint=hint)
@@ -302,6 +307,7 @@ async def _wait_for(storing: asyncio.Task[None]) -> None:
 
 
 def _node_of_loop(node_id: str = "") -> "Node | None":
+    """Return the current node if the caller runs on that node's event loop, and otherwise None."""
     node = current_node(node_id)
     return node if node is not None and node._loop is asyncio._get_running_loop() else None
 

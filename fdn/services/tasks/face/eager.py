@@ -1,6 +1,6 @@
-"""Runs submitted tasks at once, in the submitter's process: `fdn.testing.eager_tasks`.
+"""The implementation of `fdn.testing.eager_tasks`: it runs submitted tasks at once, in the submitter's process.
 
-Arguments and results pass the real encoding, and the app's hooks and `retries` apply. Delays, pauses, limits and
+Arguments and results go through the real encoding, and the app's hooks and `retries` apply. Delays, backoff, limits and
 timeouts do not. A task runs on the submitter's thread where it can, so it sees the test's database transaction.
 """
 
@@ -97,7 +97,7 @@ class _EagerRun(TaskRun[Any]):
 
 
 class EagerPort(Port):
-    """Takes all submissions of the process in the cluster's place, and refuses every other request."""
+    """A `Port` that replaces the cluster: it takes all submissions of the process, and refuses every other request."""
 
     def __init__(self, propagates: bool, warnings: WarningLog | None = None) -> None:
         super().__init__(warnings)
@@ -118,7 +118,7 @@ class EagerPort(Port):
         return math.inf
 
     def find(self, function: Callable[..., Any] | str, task_id: str) -> TaskRun[Any]:
-        """Return the handle of the last submission with an id. An empty `function` stands for all names."""
+        """Return the handle of the last submission with an id. An empty `function` matches all names."""
         name = function and definition_of(function)[0]
         for task in reversed(self.tasks):
             if task.id == task_id and name in ("", task.name):
@@ -128,7 +128,7 @@ class EagerPort(Port):
         raise NotFound(f"no task has the id {task_id!r}", hint="eager_tasks knows only the submissions of its block")
 
     def store(self, function: Callable[..., Any] | str, new: NewTask) -> TaskRun[Any]:
-        """List a submission, and run it. A known id runs again, because one block may span many tests."""
+        """Record a submission, and run it. A known id runs again, because one block may span many tests."""
         run = _EagerRun(self, function, new.id)
         args, kwargs = PLAIN.decode(new.packed)
         task = EagerTask(
@@ -187,7 +187,7 @@ class EagerPort(Port):
                 packed = next_arguments(definition, error, packed) or packed
 
     def _supply(self, kind: type, context: TaskContext, new: NewTask) -> object:
-        """Return the value of a supplied parameter. The stand-in for a node has only `submit`."""
+        """Return the value of a supplied parameter. A node parameter gets a stub that has only `submit`."""
         if kind is TaskContext:
             return context
         if kind is Context:
@@ -206,7 +206,10 @@ class EagerPort(Port):
 
 
 def _off_loop(work: Callable[[], None]) -> None:
-    """Call `work` in a context of its own. A thread with a running loop can run neither Django's ORM nor a loop."""
+    """Call `work` in a fresh context, on another thread if this thread runs an event loop.
+
+    A thread with a running loop can use neither Django's ORM nor a second loop.
+    """
     context = contextvars.Context()  # as on a node, only the trace and the headers follow a task
     context.run(scope_var.set, scope_var.get())
     if asyncio._get_running_loop() is None:

@@ -1,4 +1,7 @@
-"""The handle of several tasks of one name."""
+"""`TaskGroup`: the handle for the progress, results, cancellation and retry of several tasks of one name.
+
+A *named* group consists of the tasks with the ids `GROUP/0`, `GROUP/1` and so on. Any list of ids is a group too.
+"""
 
 import collections
 import itertools
@@ -83,7 +86,10 @@ class TaskGroup(Handle, Generic[_R]):
         return [await self._run_of(it)._result_of(ends[it], ends_at) for it in ids]
 
     async def cancel(self) -> int:
-        """Cancel the unfinished tasks, and return their number. A task with another submitter's merge goes on."""
+        """Cancel the unfinished tasks, and return their number.
+
+        A task keeps running if a submission from outside the group has merged into it.
+        """
         whole = await self._read()
         # A list of ids names a task once for each of the group's own submissions.
         own = collections.Counter(list(whole.states) if isinstance(self._members, str) else self._members)
@@ -99,14 +105,14 @@ class TaskGroup(Handle, Generic[_R]):
         return await self._steer(RetryTasks, [key for key, it in (await self._read()).states.items() if it == "failed"])
 
     async def _numbered(self) -> list[str]:
-        """Return the ids of a named group, each at the place of its number."""
+        """Return the ids of a named group in the order of their numbers, or raise `NotFound` if one is missing."""
         whole = await self._read()
         if len(states := whole.states) < whole.size:
             raise NotFound(self._gap(states), hint=_GAP_HINT)
         return list(states)
 
     def _gap(self, states: dict[str, str]) -> str:
-        """Name the first member that is not stored."""
+        """Return a message that names the first member that is not stored."""
         ids = (f"{self._members}/{it}" for it in itertools.count()) if isinstance(self._members, str) else self._members
         return f"the group lacks task {self.name} {next(it for it in ids if it not in states)}"
 
@@ -144,7 +150,7 @@ class TaskGroup(Handle, Generic[_R]):
 
 
 def size_of(page: GroupPage) -> int:
-    """Return the least number of members of the named group with this page."""
+    """Return a lower bound of a named group's size, from one of its pages."""
     return max([page.size, *(int(it.rpartition("/")[2]) + 1 for it in page.states)])
 
 

@@ -1,4 +1,7 @@
-"""A function's parameters as words, so that a program without the function can check the form of a call. Pure."""
+"""A function's parameter list as strings, so that a program without the function can check a call. Pure.
+
+Such an *outline* has the parameters' names and kinds, but no types. It travels in `TaskCounts.takes`.
+"""
 
 import inspect
 from collections.abc import Collection, Sequence
@@ -7,7 +10,7 @@ __all__ = ("fits_parameters", "outline_parameters")
 
 
 def outline_parameters(signature: inspect.Signature) -> tuple[str, ...]:
-    """Return words such as `user`, `size=`, `*args`, `**kwargs`, and the `*` before keyword-only parameters."""
+    """Return strings such as `user`, `size=` (with a default), `*args`, `**kwargs`, and a bare `*`."""
     words: list[str] = []
     for it in signature.parameters.values():
         if it.kind is it.KEYWORD_ONLY and not any(word.startswith("*") for word in words):
@@ -18,7 +21,7 @@ def outline_parameters(signature: inspect.Signature) -> tuple[str, ...]:
 
 
 def fits_parameters(words: Sequence[str], positional: int, keywords: Collection[str]) -> bool:
-    """Return whether a function with this outline takes a number of positional arguments, and these keywords."""
+    """Return whether a function with the outline `words` accepts `positional` arguments and these keywords."""
     places = next((place for place, it in enumerate(words) if it.startswith("*")), len(words))
     takes_any_number = any(it.count("*") == 1 and it != "*" for it in words)
     takes_any_keyword = any(it.startswith("**") for it in words)

@@ -1,4 +1,7 @@
-"""Which errors repeat a task or a step, and the new arguments that `fdn.RetryAfter` gives to the next run."""
+"""Which errors retry a task or a step, and how `fdn.RetryAfter` replaces the arguments of the next run.
+
+The backoff between two runs comes from `TaskDefinition.pause_s`.
+"""
 
 import inspect
 from collections.abc import Mapping
@@ -27,15 +30,19 @@ _VARIADIC: Final[dict[object, Any]] = {
 
 
 class RetryRule(NamedTuple):
-    """Decides whether another run follows an error. It travels to worker processes, so it holds only classes."""
+    """Decides whether an error is retried.
+
+    It is pickled for worker processes, so it holds no function or definition.
+    """
 
     has_retries: bool = False
     retry_on: tuple[type[BaseException], ...] = (BaseException,)
     no_retry: tuple[type[BaseException], ...] = ()
 
     def repeats(self, kind: type[BaseException]) -> bool:
-        """Return whether a run that raises this class is repeated."""
-        if issubclass(kind, RetryAfter):  # a request is no error, so a base such as `Exception` does not exclude it
+        """Return whether a run that raises this exception class is retried."""
+        # an explicit retry request, which a base class such as `Exception` in `no_retry` does not exclude
+        if issubclass(kind, RetryAfter):
             is_chosen = not any(issubclass(it, RetryAfter) and issubclass(kind, it) for it in self.no_retry)
         else:
             is_chosen = issubclass(kind, self.retry_on) and not issubclass(kind, self.no_retry)
@@ -43,7 +50,7 @@ class RetryRule(NamedTuple):
 
 
 def replaced_values(signature: "TaskSignature", error: BaseException) -> dict[str, Any]:
-    """Return the encoded arguments that an error gives to the next run, by parameter.
+    """Return the encoded arguments that a `RetryAfter` sets for the next run, by parameter; none for other errors.
 
     Raises:
         BadRequest: An argument cannot be stored, or does not fit the function.
@@ -64,7 +71,7 @@ def replaced_values(signature: "TaskSignature", error: BaseException) -> dict[st
 
 
 def stored_values(signature: "TaskSignature", packed: bytes) -> dict[str, Any]:
-    """Read a map of `replaced_values`. A parameter that changed code has removed gets no value."""
+    """Decode a stored result of `replaced_values`. Skip the parameters that the function no longer has."""
     kinds = {key: _VARIADIC.get(it.kind) for key, it in signature.stored.parameters.items()}
     known = ((key, raw) for key, raw in _decode_values(packed).items() if key in kinds)
     return {key: msgspec.msgpack.decode(raw, type=kinds[key]) if kinds[key] else raw for key, raw in known}

@@ -1,8 +1,10 @@
-"""Sends a face's requests for tasks: it repeats them over a failover, and batches those of concurrent callers.
+"""The submitter's side of task requests: retries across failovers, batching, and waits for results.
 
-While a name's submitters ask for their results at once, the wait leaves together with the submission. The results then
-follow without a further round trip. Such an early wait may overtake its submission, so it covers only generated ids,
-for which no older task can answer. It counts only if it reports a success; any other end is read again.
+On an asyncio port, the submissions of concurrent callers share one request, and so do their waits.
+
+*Early waits* save a round trip. If all submitters of a name's previous batch awaited their results at once, the next
+batch is sent together with a wait for its results. Such a wait may overtake its submission. So it covers only generated
+ids, which no older task can have. It is trusted only if it reports a success; any other outcome is read again.
 """
 
 import asyncio
@@ -54,27 +56,31 @@ _A = TypeVar("_A")
 _REPEAT_S_MIN: Final = 1.0
 _PAUSE_S: Final = 0.2
 _LOSSES_MAX: Final = 3
-_OLD_NODE_S: Final = 60.0  # for which requests go without a field, after a node of an earlier release has refused it
-_NEWER_FIELDS: Final = {"order": "", "accepts": None}  # each with the value that is not sent
+_OLD_NODE_S: Final = 60.0  # time for which requests omit a field, after a node of an earlier release has refused it
+# the fields that older nodes refuse, each with the default value that keeps it off the wire
+_NEWER_FIELDS: Final = {"order": "", "accepts": None}
 _POLLS_UNPACED: Final = 256
 _IDS_UNPACED: Final = 64
 _IDS_PER_END: Final = 4
 _PACE_S: Final = 0.02
-_EARLY_S: Final = 0.5  # of an early wait's first poll, which a node keeps open even if no caller wants the result
+# length of an early wait's first poll; short, because a node keeps it open even if no caller wants the result
+_EARLY_S: Final = 0.5
 _BATCH_BYTES_MAX: Final = 512 * 1024
 _NEED_UPGRADE: Final = (EnqueueTasks, PauseTasks, PutSchedule, ListGroup)  # version 0.2.0 lacks these requests
 _Waiters = dict[str, list["asyncio.Future[TaskEnd]"]]
-_Submission = tuple[NewTask, "asyncio.Future[str]", bool]  # with the stored id, and whether the id is generated
+# a task, the future of its stored id, and whether its id is generated
+_Submission = tuple[NewTask, "asyncio.Future[str]", bool]
 
 
 class TaskSender:
-    """The sender of one port. On an asyncio face, concurrent calls share a request."""
+    """Sends the task requests of one port. On an asyncio port, concurrent calls share a request."""
 
     def __init__(self, port: Port) -> None:
         self._port = port
         self._submissions: dict[str, list[_Submission]] = {}
-        self._just_stored: dict[tuple[str, str], asyncio.Future[TaskEnd] | None] = {}  # early waits, by name and id
-        self._awaited_name = ""  # the last name whose submitters have all asked for their results at once
+        # the early wait of each task in the batch just sent, or None without one; by name and id
+        self._just_stored: dict[tuple[str, str], asyncio.Future[TaskEnd] | None] = {}
+        self._awaited_name = ""  # the last name whose submitters have all awaited their results at once
         self._waits: dict[str, _Waiters] = {}
         self._omitted_until = dict.fromkeys(_NEWER_FIELDS, -math.inf)
         self._background = TaskSet("fdn-tasks-send")
@@ -85,9 +91,10 @@ class TaskSender:
         return port.kept(cls, cls)
 
     async def ask(self, request: Request[_A], timeout_s: float | None = None) -> _A:
-        """Send a request. Repeat it if a client's node is lost, or gives up before the face's timeout.
+        """Send a request. Retry it if a client's node is lost, or if the node gives up before the port's timeout.
 
         Unlike `Port.ask`, it gives each of three further nodes the whole timeout, so a submission outlasts a restart.
+        An idempotent request gets its request id here, so that all attempts share it.
         """
         now = self._port.steady()
         if isinstance(request, TaskOrder):
@@ -111,7 +118,7 @@ class TaskSender:
         )
 
     async def _negotiate(self, request: Request[_A], accepts: list[str], timeout_s: float | None) -> _A:
-        """Send a request, and amend it while an older node refuses a field, or the leader objects."""
+        """Send a request, and resend it without a field that an older node refuses, or with a warning accepted."""
         while True:
             try:
                 return await self._port.ask_once(request, timeout_s)
@@ -129,13 +136,13 @@ class TaskSender:
                 raise
 
     async def submit(self, name: str, task: NewTask, *, has_generated_id: bool = False) -> str:
-        """Store one task, and return the id of the task that stands for it."""
+        """Store one task, and return its id, or the id of the task into which it has merged."""
         if self._port.blocks or len(task.packed) > INLINE_BYTES_MAX:
             return (await self.submit_all(name, [task]))[0]
         stored: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         is_first = name not in self._submissions
         self._submissions.setdefault(name, []).append((task, stored, has_generated_id))
-        if is_first:  # only now, because an eager task factory runs the task at once
+        if is_first:  # only after the append, because an eager task factory starts the coroutine at once
             self._background.spawn(self._send_submissions(name))
         return await stored
 
@@ -157,9 +164,10 @@ class TaskSender:
         return joined(file, [await self.ask(ReadTaskChunk(name, file, index)) for index in range(file.chunks)])
 
     async def wait(self, name: str, task_id: str, timeout_s: float | None) -> TaskEnd | None:
-        """Return the end of a task, or None after `timeout_s`."""
+        """Wait for a task's outcome. Return None after `timeout_s`."""
         ends_at = math.inf if timeout_s is None else self._port.steady() + timeout_s
-        if self._port.blocks or (timeout_s is not None and timeout_s < 1):  # a short wait still gets one answer
+        # a short wait skips the batching, so that it still gets one reply
+        if self._port.blocks or (timeout_s is not None and timeout_s < 1):
             return next(iter(await self.poll(name, [task_id], ends_at)), None)
         early = self._just_stored.pop((name, task_id), None)
         if early is not None and not (early.done() and early.exception()):
@@ -174,12 +182,15 @@ class TaskSender:
         return await (ended if timeout_s is None else _within(ended, ends_at - self._port.steady()))
 
     async def poll(self, name: str, ids: list[str], ends_at: float, *, once: bool = False) -> list[TaskEnd]:
-        """Return the first ends among `ids`. Return none at `ends_at`, or with `once` after one long poll."""
+        """Long-poll until a task in `ids` has ended, and return the outcomes.
+
+        Return an empty list at `ends_at`, or with `once` after one long poll.
+        """
         poll = functools.partial(AwaitTasks, name, ids)
         return await self._port.watch(poll, lambda ends: ends or once, timeout_s=ends_at - self._port.steady())
 
     async def _send_submissions(self, name: str) -> None:
-        """Send one request at a time, so that the submissions of its round trip form the next batch."""
+        """Send a name's queued submissions, one request at a time. Those that arrive meanwhile form the next batch."""
         waiting = self._submissions[name]
         try:
             while waiting:
@@ -204,22 +215,26 @@ class TaskSender:
             await self._send_batch(name, batch)
         finally:
             if ids and not loop.is_closed():
-                loop.call_soon(self._drop_unused_waits, name, ids)  # the submitters run first
+                # deferred, so that the submitters can claim their waits first
+                loop.call_soon(self._drop_unused_waits, name, ids)
 
     def _drop_unused_waits(self, name: str, ids: list[str]) -> None:
+        """Cancel the early waits that no submitter has claimed, and decide whether the next batch gets any."""
         unused = [self._just_stored.pop((name, task_id)) for task_id in ids if (name, task_id) in self._just_stored]
         self._awaited_name = "" if unused else name
         for early in filter(None, unused):
             early.cancel()  # which also keeps the error of a failed poll out of the log
 
     async def _send_batch(self, name: str, batch: list[_Submission]) -> None:
+        """Submit a batch, and resolve the future of each submission."""
         failure: Exception | None = None
         ids = [""] * len(batch)
         try:
             ids = await self.ask(_submission(name, [task for task, _, _ in batch]))
         except Exception as error:
             failure = error
-        if len(batch) > 1 and isinstance(failure, Conflict | BadRequest | Overloaded):  # find the refused tasks
+        # bisect the batch, so that only the refused tasks fail
+        if len(batch) > 1 and isinstance(failure, Conflict | BadRequest | Overloaded):
             await self._send_batch(name, batch[: len(batch) // 2])
             await self._send_batch(name, batch[len(batch) // 2 :])
             return
@@ -227,6 +242,7 @@ class TaskSender:
             _settle(stored, failure or task_id)
 
     async def _send_waits(self, name: str) -> None:
+        """Start the polls for a name's queued waits, one for each page of ids."""
         if (excess := len(self._background) - _POLLS_UNPACED) > 0:  # a node limits one caller's open requests
             await asyncio.sleep(excess * _PACE_S)
         waiting = list(self._waits.pop(name).items())
@@ -252,13 +268,13 @@ class TaskSender:
         failure: Exception = Error("the wait for a task's result was interrupted")
         try:
             if is_early:
-                with contextlib.suppress(Error):  # the further polls outlast an outage, or meet the error again
+                with contextlib.suppress(Error):  # the polls below retry through an outage, or raise the error again
                     request = AwaitTasks(name, list(waiters), _EARLY_S)
                     _settle_ends(waiters, await self._port.ask_once(request, _EARLY_S + self._port.timeout_s))
             while ids := [task_id for task_id, each in waiters.items() if not all(map(asyncio.Future.done, each))]:
                 ends = await self.poll(name, ids, math.inf, once=True)
                 _settle_ends(waiters, ends)
-                # Each poll makes the leader read all its tasks, so pause after one that has brought few ends.
+                # Each poll makes the leader read all polled tasks, so sleep after a poll that returned few outcomes.
                 if len(waiters) > _IDS_UNPACED + _IDS_PER_END * len(ends):
                     await asyncio.sleep(_PACE_S)
         except Exception as error:
@@ -296,7 +312,7 @@ def _settle(future: "asyncio.Future[Any]", outcome: object) -> None:
 
 
 def _batches(tasks: Sequence[NewTask]) -> Iterator[tuple[int, int]]:
-    """Yield the bounds of runs of tasks that fit one request."""
+    """Split tasks into batches that fit one request, and yield the start and end index of each."""
     start = size = 0
     for place, task in enumerate(tasks):
         if place - start == PAGE_MAX or size > _BATCH_BYTES_MAX:

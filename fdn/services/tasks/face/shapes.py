@@ -1,4 +1,8 @@
-"""Describes a task's parameters for the leader, which compares their values; see `equality`."""
+"""Derivation of a `ValueShape` from the type annotations of a task's parameters.
+
+The partition's leader lacks the function. The shape gives it the rules by which to compare arguments: which arrays are
+sets, which scalars are converted, and which fields have defaults. See `fdn.services.tasks.equality`.
+"""
 
 import contextlib
 import inspect
@@ -15,7 +19,7 @@ from fdn.values.unset_marks import without_marks
 
 __all__ = ("shape_of",)
 
-_DEPTH_MAX: Final = 6  # ends a recursive type
+_DEPTH_MAX: Final = 6  # stops the descent into a recursive type
 _DEFAULT_BYTES_MAX: Final = 1024
 _EMPTY: Final = (list, dict, set, frozenset, tuple)  # the factories that always give an equal default
 _SCALARS: Final = {
@@ -39,6 +43,7 @@ def _info(kind: Any) -> types.Type:
 
 
 def _record(fields: Mapping[str, tuple[types.Type, Any]], depth: int) -> ValueShape:
+    """Return the shape of a value with named fields, from each field's type and default."""
     shape = ValueShape()
     for key, (kind, default) in fields.items():
         if inner := _shape(kind, depth + 1):
@@ -51,7 +56,7 @@ def _record(fields: Mapping[str, tuple[types.Type, Any]], depth: int) -> ValueSh
 
 
 def _shape(kind: types.Type, depth: int) -> ValueShape | None:
-    """Return None for a type whose values are compared as they are."""
+    """Return the shape of a type, or None if its values are compared as they are."""
     shape = ValueShape(scalar=_SCALARS.get(type(kind), ""))
     match kind:
         case _ if depth > _DEPTH_MAX:

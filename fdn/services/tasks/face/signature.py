@@ -1,4 +1,7 @@
-"""How a task's function takes its arguments, and what it returns."""
+"""The signature of a task's function: binding, decoding and validation of its arguments and its result.
+
+Submitters use it to check a call, and workers to decode the stored arguments. Workflow steps and updates use it too.
+"""
 
 import functools
 import hashlib
@@ -33,16 +36,16 @@ _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYW
 
 
 class TaskSignature:
-    """The parameters of a task's function, split into the stored ones and those that fdn supplies.
+    """The parameters of a task's function, split into the stored ones and those that fdn supplies (injects).
 
     Args:
-        noun: What errors call the function: `task`, `step` or `update`.
+        noun: The word for the function in errors: `task`, `step` or `update`.
 
     Attributes:
         stored: The signature that a submitter sees.
         supplied: The annotation of each parameter that fdn supplies, by name.
-        texts: The parameters that take only text.
-        is_judged: Whether new input meets further checks than stored arguments do.
+        texts: The parameters that take only a `str`.
+        is_judged: Whether a parameter has validators that run only on new input, not on stored arguments.
 
     Raises:
         ConfigError: An annotation cannot be read, or names a type that cannot be stored.
@@ -87,7 +90,10 @@ class TaskSignature:
         return msgspec.msgpack.encode(shape_of({it.name: (self._hints.get(it.name, Any), it.default) for it in single}))
 
     def digest(self) -> str:
-        """Return a text that is equal only for signatures that take the same arguments."""
+        """Return a digest that is equal only for signatures that take the same arguments.
+
+        It is random if a parameter has an opaque type, so that each node counts as a different build.
+        """
         kinds = [msgspec.inspect.type_info(getattr(it, "type", Any)) for it in self._decoders.values()]
         text = repr((str(self.stored), kinds))
         is_opaque = "CustomType" in text  # such as a pydantic model, whose fields may differ
@@ -98,9 +104,11 @@ class TaskSignature:
         )
 
     def read(self, packed: bytes, *, checks: bool = False, warn: Warn | None = None) -> dict[str, Any]:
-        """Return stored arguments by parameter, each with its annotated type. `checks` is that of `decoder_of`.
+        """Decode stored arguments, and return them by parameter, each with its annotated type.
 
-        With `warn`, the arguments are new input: their validators run too, and `warn` gets the findings.
+        Args:
+            checks: Whether pydantic's constraints outside a model apply too.
+            warn: If given, the arguments are new input: their validators run too, and `warn` gets the findings.
 
         Raises:
             BadRequest: The arguments do not fit.
@@ -163,7 +171,10 @@ class TaskSignature:
             raise BadRequest(f"the result of {self._title} does not fit: {error}", hint=hint) from None
 
     def report_changes(self, warn: Warn, key: str, value: Any, *, is_reply: bool = False) -> None:
-        """Report the parts of an argument, or of the result under the key `return`, that do not arrive equal."""
+        """Warn about the parts of a value that encoding and decoding would change.
+
+        `key` is the parameter's name, or `return` for the result.
+        """
         if key not in self._descriptions:
             self._descriptions[key] = describe(self._decoders.get(key, self._result).type)
         kind = self._descriptions[key]
@@ -174,7 +185,7 @@ class TaskSignature:
         report_changes(warn, place, value, kind, is_reply=is_reply)
 
     def sample_result(self, warn: Warn, result: Any) -> None:
-        """Report the changes to one of a task's first results."""
+        """Warn if encoding would change a result. Only a task's first results are checked."""
         if not self._samples.settled and self._samples.takes(self._title, result):
             self.report_changes(warn, "return", result, is_reply=True)
 
@@ -191,7 +202,7 @@ class TaskSignature:
 
 
 def _with_default(kind: Any, default: Any) -> Any:
-    """Let `name: str = None` take the None that its default shows."""
+    """Make a plain type optional if its default is None, so that `name: str = None` accepts None."""
     is_plain = (typing.get_origin(kind) or kind) in (str, bytes, int, float, bool, list, tuple, set, dict)
     return kind | None if default is None and is_plain else kind
 
@@ -210,6 +221,7 @@ def _flow_class() -> type | None:
 
 
 def _supplied_kind(hint: Any) -> type | None:
+    """Return the class that fdn supplies for an annotation, or None for a stored parameter."""
     flow = _flow_class() or Context
     is_optional = type(None) in typing.get_args(hint)
     for kind in typing.get_args(hint) if is_optional else (hint,):

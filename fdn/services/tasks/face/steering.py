@@ -1,4 +1,4 @@
-"""Cancels or retries all tasks that a list selects, for the handle and for the dashboard."""
+"""Bulk cancellation and retry of the tasks that a list query selects, for `node.tasks` and the dashboard."""
 
 import collections
 import math
@@ -19,10 +19,13 @@ async def steer_all(
     now: float,
     pages_max: float = math.inf,
 ) -> tuple[int, int]:
-    """Return the number of changed tasks, and the number of listed tasks that the time filter has spared.
+    """Cancel or retry each task that `query` lists.
 
-    `query.before` stays set if `pages_max` has ended the search.
-    A retry first reads all pages, because the tasks must become ready in the order of their submission.
+    A cancellation proceeds page by page. A retry first reads all pages, because the tasks must become ready in the
+    order of their submission. `query.before` stays set if `pages_max` has cut the search short.
+
+    Returns:
+        The number of changed tasks, and the number of listed tasks that were skipped by `Period.spares`.
     """
     found = collections.defaultdict[str, list[tuple[float, int, str]]](list)
     period = Period(query.since, query.until, now)

@@ -1,4 +1,4 @@
-"""Turns a call with its options into a `NewTask`, on the submitter's side."""
+"""Validation and encoding of a submission, on the submitter's side: a call with its options becomes a `NewTask`."""
 
 import datetime
 import logging
@@ -29,13 +29,14 @@ __all__ = ("StartTime", "new_task", "new_task_id", "read_call", "valid_arguments
 
 StartTime: TypeAlias = datetime.datetime | datetime.date | float | str
 _OPTIONS: Final = ("id", "after", "at", "priority")
-_SHAPES: Final = frozenset(("unique", "debounce", "expires"))  # options only where they cannot be arguments
+# options of `submit` only if the function has no such parameter
+_SHAPES: Final = frozenset(("unique", "debounce", "expires"))
 _PLAIN: Final = SCALARS | {dict, list, tuple}
 _ID_CHARACTERS_MAX: Final = 250
 _EPOCH_MIN: Final = 1e9
-_PAST_S: Final = 60.0  # a start that is less late is taken for "now"
+_PAST_S: Final = 60.0  # a start time less far in the past causes no warning
 _NOTED_MAX: Final = 1000
-_noted: set[str] = set()  # the names whose start in the past this process has logged
+_noted: set[str] = set()  # the task names for which this process has warned of a start time in the past
 _log = logging.getLogger("fdn.services.tasks.submission")
 
 
@@ -46,7 +47,9 @@ def read_call(
     wall: Callable[[], float],
     warn: Warn = warn_in_process,
 ) -> tuple[str, NewTask]:
-    """Return the name and the submission for the arguments of `submit`. It takes its own options out of `options`.
+    """Return the task's name and the submission for the arguments of `submit`.
+
+    `options` mixes the options of `submit` with the function's keyword arguments. The former are removed from it.
 
     Raises:
         BadRequest: An option is invalid or ambiguous, or the arguments do not fit the function.
@@ -91,8 +94,8 @@ def new_task(
 ) -> NewTask:
     """Check and encode one submission. Its `packed` may be too large for a request.
 
-    `checks` is that of `decoder_of`, and `warn` gets the arguments that do not arrive equal. Both are positional, so
-    that no option of a user can reach them.
+    `checks` enables the validation of new input, such as pydantic's constraints outside a model. `warn` gets a warning
+    for each argument that encoding would change. Both are positional-only, so that no option of a user can set them.
 
     Raises:
         BadRequest: An option is invalid, or the arguments do not fit the definition.
@@ -137,10 +140,10 @@ def new_task_id() -> str:
 
 
 def valid_arguments(args: Sequence[Any]) -> Sequence[Any]:
-    """Return `args` if it is a tuple or a list. A text would be taken apart.
+    """Return `args` if it is a tuple or a list. A string would be split into its characters.
 
     Raises:
-        BadRequest: It is neither.
+        BadRequest: `args` is neither a tuple nor a list.
     """
     if not isinstance(args, tuple | list):
         raise BadRequest(f"{args!r:.80} is not a tuple of arguments", hint="pass (item,) for one argument")
@@ -163,14 +166,17 @@ def valid_task_id(task_id: object, characters_max: int = _ID_CHARACTERS_MAX) -> 
 def _check(
     task: NewTask, signature: TaskSignature, args: Sequence[Any], kwargs: Mapping[str, Any], warn: Warn | None
 ) -> None:
-    """Read the arguments as a worker will. Without `warn`, they are older than the checks of new input."""
+    """Decode the arguments as a worker will, and set `task.is_checked` if they fit.
+
+    Without `warn`, the validation of new input is skipped, because the arguments predate it.
+    """
     try:
         arrived = signature.read(task.packed, checks=warn is not None, warn=warn)
     except BadRequest as error:
         if len(task.packed) <= INLINE_BYTES_MAX or "warning" in error.facts:
             raise
         signature.bind(args, kwargs)
-        return  # a large argument of another type fails in the run
+        return  # a large argument of the wrong type fails later, in the run
     task.is_checked = True
     sent = [*args, *map(kwargs.get, [*arrived][len(args) :])] if kwargs else [*args]
     if warn is not None and may_differ(sent, [*arrived.values()], task.packed):
@@ -184,7 +190,10 @@ def _may_have_key(definition: TaskDefinition | None) -> bool:
 
 
 def _drop_marks(task: NewTask, name: str, warn: Warn) -> None:
-    """The leader compares arguments of this size by their bytes, which must equal those of an older release."""
+    """Remove the marks of unset model fields from very large arguments, and warn if there were any.
+
+    The leader compares arguments of this size by their bytes, which must equal those that an older release sends.
+    """
     if (unmarked := without_marks(task.packed)) != task.packed:
         detail = "above 1 MiB, a submission that may have a key sets every field of its models, so split the work"
         warn(MODEL_CHANGES, f"the arguments of task {name}", detail)
@@ -206,7 +215,10 @@ def _shape(
 
 
 def _complete(task: NewTask, definition: TaskDefinition) -> None:
-    """Apply the function's options, because no node may have declared the name yet. A stub knows no declared key."""
+    """Apply the function's declared times and unique key, because the leader may not know the options yet.
+
+    A stub does not know the declared key, so it leaves the key of a debounced submission to the leader.
+    """
     policy = definition.policy()
     complete_times(task, policy)
     is_keyed = policy.unique is not None or (task.debounce_s is not None and bool(definition.app or policy.queue_of))

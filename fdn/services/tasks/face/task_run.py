@@ -1,4 +1,4 @@
-"""The handle of one task or workflow."""
+"""`TaskRun`: the public handle of one stored task or workflow, for its result, state, signals and updates."""
 
 import contextlib
 import copy
@@ -48,7 +48,7 @@ __all__ = ("TaskRun",)
 
 _R = TypeVar("_R")
 _T = TypeVar("_T")
-_ANSWER_S_MAX: Final = 20.0  # of one request
+_ANSWER_S_MAX: Final = 20.0  # the longest wait of one long poll for an update or a query
 
 
 class TaskRun(Handle, Generic[_R]):
@@ -97,6 +97,7 @@ class TaskRun(Handle, Generic[_R]):
         return await self._result_of(end, ends_at)
 
     async def _result_of(self, end: TaskEnd, ends_at: float) -> _R:
+        """Return the decoded result of an ended task, or raise its error. Follow a task that has replaced it."""
         facts = {} if end.error is None else from_wire(end.error).facts
         if end.state == "failed" or "expired" in facts:
             raise from_wire(end.error)
@@ -275,6 +276,7 @@ class TaskRun(Handle, Generic[_R]):
     async def _answer(
         self, request: QueryWorkflow | UpdateWorkflow, what: str, returns: Any, timeout: Duration | None, hint: str
     ) -> Any:
+        """Long-poll for a workflow's reply to an update or a query, and decode it as `returns`."""
         from fdn.messages.payloads import MISFITS, decoder_of
 
         timeout_s = self._port.timeout_s if timeout is None else to_seconds("timeout", timeout, required=True)
@@ -288,7 +290,7 @@ class TaskRun(Handle, Generic[_R]):
             text = f"workflow {self.name} {self.id} has not answered {what} within {timeout_s:g} s"
             raise DeadlineExceeded(text, hint=hint)
         if answer.is_of_other_update and isinstance(request, UpdateWorkflow) and not request.accepts:
-            # Version 0.3.0 raises no objection.
+            # A leader of version 0.3.0 does not reject a reused id, so warn here.
             self._port.warnings.warn(SIGNAL_ID_REUSED, *reused_id(self.name, UPDATE + request.update))
         if answer.state == "failed":
             raise from_wire(_plain(answer.packed))
@@ -298,9 +300,10 @@ class TaskRun(Handle, Generic[_R]):
             raise BadRequest(f"the answer to {what} does not fit returns=: {error}") from None
 
     async def _steer(self, kind: type[CancelTasks | RetryTasks]) -> bool:
+        """Cancel or retry the task, and return whether it has changed. Raise `NotFound` for an unknown task."""
         if await self._sender.ask(kind(self.name, [self.id])):
             return True
-        with contextlib.suppress(Denied):  # steering needs no permission to read
+        with contextlib.suppress(Denied):  # a caller that may cancel or retry need not have the permission to read
             await self.info()
         return False
 

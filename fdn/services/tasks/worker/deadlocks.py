@@ -1,7 +1,10 @@
-"""Finds runs that wait for tasks which their own limits keep from starting.
+"""Distributed deadlock detection for runs that wait for tasks which their own limits keep from starting.
 
-A node tells the leader of each name what its runs wait for. It then follows those waits from leader to leader, as in
-the edge chasing of Chandy, Misra and Haas (1983). If no path reaches work that can go on, the run is deadlocked.
+A node reports to the leader of each task name what its runs wait for. It then follows the wait-for graph from leader to
+leader, as in the edge chasing of Chandy, Misra and Haas (1983). If no path reaches work that can make progress, the run
+is deadlocked. A deadlock is only reported as a problem, not resolved.
+
+`WaitWatch` runs on the worker node, and `trace_waits` on each leader.
 """
 
 import asyncio
@@ -24,15 +27,15 @@ __all__ = ("WaitWatch", "trace_waits")
 
 _LOOK_S: Final = 5.0
 _ASK_S: Final = 10.0
-_CHASES_MAX: Final = 4  # of one look
-_EDGES_MAX: Final = 20_000  # of one chase
-_HOLDERS: Final = ""  # in place of an id: all runs of the name
-_SHARERS: Final = "\0"  # in place of an id: all runs under the shared limit of that name
+_CHASES_MAX: Final = 4  # runs whose waits one check follows
+_EDGES_MAX: Final = 20_000  # vertices that one search visits before it gives up
+_HOLDERS: Final = ""  # a pseudo task id: all runs of the name
+_SHARERS: Final = "\0"  # a pseudo task id: all runs under the shared limit of that name
 _decode = msgspec.msgpack.Decoder(list[AwaitedTask] | None).decode
 
 
 def trace_waits(message: TraceWaits, queue: "TaskQueue | None", limits: "SharedLimits") -> list[AwaitedTask] | None:
-    """Return what some tasks of one name wait for, or None if one of them can go on."""
+    """Return everything that the message's tasks wait for, or None if one of them can make progress."""
     found: set[AwaitedTask] = set()
     for task_id in message.ids:
         if task_id == _SHARERS:
@@ -46,6 +49,7 @@ def trace_waits(message: TraceWaits, queue: "TaskQueue | None", limits: "SharedL
 
 
 def _edges(queue: "TaskQueue", task_id: str) -> list[AwaitedTask]:
+    """Return a task's edges in the wait-for graph. A task without edges counts as able to make progress."""
     ledger, policy, name = queue.ledger, queue.policy, queue.ledger.name
     if task_id == _HOLDERS:
         return [(name, it.id) for it in ledger.held.values()]
@@ -65,9 +69,10 @@ def _edges(queue: "TaskQueue", task_id: str) -> list[AwaitedTask]:
 
 
 class WaitWatch:
-    """Watches the runs of one name on one node, while some of them wait for tasks.
+    """Detects deadlocks among the runs of one name on one node, while some of them wait for tasks.
 
     Args:
+        ask: Sends a message to the leader of its name, with a timeout in seconds.
         waits: Returns the id and the awaited tasks of each run that waits, by token.
 
     Attributes:
@@ -85,16 +90,16 @@ class WaitWatch:
         self._ask = ask
         self._waits = waits
         self._chased: set[int] = set()
-        self._suspect = 0  # the token of the run that the last look has found deadlocked
+        self._suspect = 0  # the token of the run that the last check has found deadlocked
         self.deadlocked: tuple[str, AwaitedTask] | None = None
 
     async def watch(self) -> None:
-        """Look at the waits regularly, and return when there are none."""
+        """Report and check the waits at intervals, and return when there are none."""
         is_noted = False
         while True:
             await asyncio.sleep(_LOOK_S)
             waits = self._waits()
-            with contextlib.suppress(Error):  # no leader answers, or its version is 0.2.0
+            with contextlib.suppress(Error):  # no leader replies, or its version is 0.2.0
                 if waits or is_noted:
                     is_noted = True
                     await self._ask(NoteWaits(self.name, {token: it[1] for token, it in waits.items()}), _ASK_S)
@@ -104,7 +109,10 @@ class WaitWatch:
                 return
 
     async def _look(self, waits: Mapping[int, tuple[str, list[AwaitedTask]]]) -> None:
-        """Chase the suspect, and some runs in turn. The leaders' answers are no snapshot, so two looks must agree."""
+        """Search from the suspected run, and from a few other runs in rotation.
+
+        The leaders' replies are not a consistent snapshot, so two consecutive checks must agree on a deadlock.
+        """
         if self._chased >= waits.keys():
             self._chased.clear()
         tokens = [self._suspect] * (self._suspect in waits) + [it for it in waits if it not in self._chased]
@@ -120,7 +128,7 @@ class WaitWatch:
         self.deadlocked = None
 
     async def _is_closed(self, start: Iterable[AwaitedTask]) -> bool:
-        """Return whether no path from these tasks reaches work that can go on."""
+        """Return whether no path from these tasks reaches work that can make progress."""
         seen, edges = set(start), set(start)
         while edges and len(seen) < _EDGES_MAX:
             by_name = collections.defaultdict(list)

@@ -1,4 +1,7 @@
-"""The place, the slots and the timeout of a task's or a step's function."""
+"""Helpers for running a task's or a step's function: its slots, its timeouts, and its progress callback.
+
+A *slot* is the permit for one run at a time on this node.
+"""
 
 import asyncio
 import contextlib
@@ -17,7 +20,10 @@ __all__ = ("function_of", "limits_of", "reporter", "slots_of")
 
 
 def slots_of(definition: TaskDefinition, settings: TaskSettings) -> tuple[int, str]:
-    """Return the number of a task's runs at once, and the setting that gives it. A chosen number has no setting."""
+    """Return the number of a task's concurrent runs on one node, and the name of the setting that gives it.
+
+    The name is empty if the task declares its own number.
+    """
     if chosen := definition.pool.processes or definition.pool.threads or definition.slots:
         return chosen, ""
     if is_async_handler(definition.function):
@@ -26,7 +32,7 @@ def slots_of(definition: TaskDefinition, settings: TaskSettings) -> tuple[int, s
 
 
 def function_of(definition: TaskDefinition) -> Callable[..., Any]:
-    """Return the function that a run calls."""
+    """Return the function that a run calls: the task's own, wrapped if it has a `soft_timeout`."""
     if not definition.soft_timeout_s:
         return definition.function
     from fdn.services.tasks.worker.soft_timeout import with_soft_timeout
@@ -35,7 +41,7 @@ def function_of(definition: TaskDefinition) -> Callable[..., Any]:
 
 
 def limits_of(kind: str, definition: TaskDefinition, holding: Holding, flag: Callable[[], None]) -> RunLimits:
-    """Return the limits of one run. `flag` tells the function of its timeout."""
+    """Return the timeout and the slots of one run. `flag` is called at the timeout, to notify the function."""
     if definition.pool.timeout is None:
         return RunLimits(holding=holding)
 
@@ -48,7 +54,7 @@ def limits_of(kind: str, definition: TaskDefinition, holding: Holding, flag: Cal
 
 
 def reporter(definition: TaskDefinition, report: Callable[..., None]) -> Callable[..., object]:
-    """Return a function that runs `report` on the loop, wherever the task's function calls it."""
+    """Return a callback that runs `report` on the event loop, from whichever thread or worker process calls it."""
     if definition.pool.processes:
         from fdn.workers.pool import Callback
 

@@ -1,4 +1,4 @@
-"""What the runners of one node share, and the state of one run."""
+"""The state of task runs on a worker node: what all its runners share, and what each run holds."""
 
 import asyncio
 import dataclasses
@@ -37,16 +37,16 @@ def _loop_time() -> float:
 
 @dataclasses.dataclass(eq=False)
 class RunnerHost:
-    """The shared state of one node's runners.
+    """The dependencies and the shared state of all `TaskRunner`s on one node.
 
     Attributes:
-        ask: Sends a message to the leader of its name, with a timeout in seconds, and returns the encoded answer.
+        ask: Sends a message to the leader of its name, with a timeout in seconds, and returns the encoded reply.
         supplied: The values that functions get by annotation.
-        quarantine: Admits one task at a time that is suspected of crashes, so that a crash names its cause.
-        clock: Returns monotonic seconds that include a sleep of the machine.
+        quarantine: Admits one task at a time that is suspected of crashes, so that a crash has only one possible cause.
+        clock: Returns monotonic seconds that include a suspension of the machine.
         is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
         takes_retry_arguments: Returns whether every node reads the new arguments of a retry, as version 0.5.0 does.
-        worker: The client that has declared a runner's options, as the rules name it; or empty.
+        worker: The client worker that has declared a runner's options, as the access rules name it; or empty.
     """
 
     node: str
@@ -76,7 +76,15 @@ class RunnerHost:
 
 @dataclasses.dataclass(slots=True, eq=False)
 class HeldRun:
-    """A grant, from its arrival until the leader has acknowledged its last report. It was valid at `valid_at`."""
+    """One run on this node, from the arrival of its grant until the leader has acknowledged its last report.
+
+    Attributes:
+        grant: The leader's assignment of the task to this node, with the fencing token.
+        holding: The slots that the run occupies.
+        valid_at: The latest time on `RunnerHost.clock` at which the grant is known to have been valid.
+        is_ending: Whether the run has ended, or is being stopped.
+        probation: After a crash, the asyncio task that reports that this run has outlived its probation.
+    """
 
     grant: TaskGrant
     holding: Holding
@@ -89,6 +97,7 @@ class HeldRun:
     probation: "asyncio.Task[None] | None" = None
 
     def flag(self) -> None:
+        """Set `TaskContext.is_cancelled`, which a function on a thread can poll."""
         if self.context is not None:
             self.context.is_cancelled = True
 

@@ -1,4 +1,16 @@
-"""Pulls the tasks of one name to this node, runs them, and reports their ends to the leader."""
+"""`TaskRunner`: it pulls the tasks of one name to this node, runs them, and reports their outcomes to the leader.
+
+The runner keeps one *pull* open at the leader of the name's partition: a long poll that states its slots and lists its
+runs. The reply carries *grants*, each a task with a fencing token, and the tokens of runs that must stop.
+
+Invariant: a run stays in `_held`, and so in every pull, until the leader has acknowledged its last report. The leader
+takes back each grant that a pull does not list, and would run that task again.
+
+A run needs a slot of its name. Under `tasks.concurrency` it also needs a slot of the node, which all names share. A run
+that waits for another task may *lend* its slot, so that further tasks can start.
+
+Workflows and client workers subclass the runner.
+"""
 
 import asyncio
 import collections
@@ -56,13 +68,14 @@ __all__ = ("HeldRun", "RunInterrupted", "RunnerHost", "TaskRunner")
 _log = logging.getLogger("fdn.services.tasks.runner")
 _ASK_S: Final = 10.0
 _BACKOFF: Final = Backoff(0.05, 0.5)
-_QUIET_FAILURES: Final = 4  # in a row, before the next one is a problem
+# consecutive failed requests that are tolerated before the next one is reported as a problem
+_QUIET_FAILURES: Final = 4
 _DENIED_PAUSE_S: Final = 5.0
 _PROGRESS_S: Final = 0.25
-_RESERVED_S: Final = 0.25  # for which a slot of the node waits for the grant of the name whose turn it is
+_RESERVED_S: Final = 0.25  # time for which a slot of the node stays reserved for this name's next grant
 _JITTER: Final = 0.1
-_STALE_S: Final = 1.0  # the age of a grant from which the node asks again; no node is taken for dead sooner
-_AWAITED_MAX: Final = 16  # of one run, that the search for deadlocks follows
+_STALE_S: Final = 1.0  # the age from which a grant is confirmed before its run begins; no node is declared dead sooner
+_AWAITED_MAX: Final = 16  # awaited tasks of one run that deadlock detection follows
 _REPORT_BYTES_MAX: Final = 512 * 1024
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
@@ -94,15 +107,15 @@ class TaskRunner:
         self._loop = asyncio.get_running_loop()
         size, self._setting = slots_of(definition, host.settings)
         self._slots = Slots(size, lent_max=host.settings.lent_max if self._setting else 0, on_lend=self._offer_more)
-        self._node_slots = None if definition.is_workflow else host.slots  # a workflow's steps take them
+        self._node_slots = None if definition.is_workflow else host.slots  # a workflow takes none; its steps do
         self._takes_more = True
         self._number = number_at(host.started_at)
-        self._offered = 0  # the slots of the open pull
-        self._stands = False  # whether the open pull has no end
-        self._blocked: set[int] = set()  # the tokens of the ended runs whose threads go on
+        self._offered = 0  # the slots that the open pull has offered
+        self._stands = False  # whether the open pull is an idle long poll, which has no regular timeout
+        self._blocked: set[int] = set()  # the tokens of the ended runs whose threads are still running
         self._turn: asyncio.Task[None] | None = None  # waits for a slot of the node
         self._recovering: asyncio.Task[None] | None = None  # waits until worker processes start again
-        self._is_reserved = False  # whether `_turn` has that slot
+        self._is_reserved = False  # whether `_turn` has reserved that slot
         self._held: dict[int, HeldRun] = {}
         self._is_empty = asyncio.Event()
         self._is_empty.set()
@@ -122,12 +135,12 @@ class TaskRunner:
 
     @property
     def held(self) -> int:
-        """The number of runs that go on, or whose report is on its way."""
+        """The number of runs that are in progress, or whose report is not yet acknowledged."""
         return len(self._held)
 
     @property
     def full_setting(self) -> str:
-        """The setting that gives this runner's slots, while most of them are taken; otherwise empty."""
+        """The name of the setting that gives this runner's slots, while most of them are taken; otherwise empty."""
         return self._setting if self._takes_more and self.held >= 0.75 * (self._slots.size + self._slots.lent) else ""
 
     def set_default_slots(self, slots: int, threads: int) -> None:
@@ -139,7 +152,7 @@ class TaskRunner:
                 self._renew_pull()
 
     def start(self) -> None:
-        """Pull tasks, with the present number of slots."""
+        """Start pulling tasks. If a pull is open, replace it, so that the leader learns the current slots."""
         if self._pulling is not None:
             self._pulling.cancel()
         self._pulling = self._background.spawn(self._pull_all())
@@ -168,7 +181,8 @@ class TaskRunner:
         self._held.clear()  # a blocked thread ends with the process
         with contextlib.suppress(Error, TimeoutError):
             async with asyncio.timeout(timeout_s / 2):
-                await self._flush_reports()  # the pull returns each task whose result it overtakes
+                # first, because the pull below would requeue each task whose result has not arrived
+                await self._flush_reports()
                 await self._host.ask(self._next_pull(), timeout_s / 2)
 
     async def close(self) -> None:
@@ -183,7 +197,7 @@ class TaskRunner:
                 await asyncio.wait(tasks, timeout=0.5)
         await self._place.close()
 
-    # -- talking to the leader
+    # -- requests to the leader
 
     def _next_pull(self) -> messages.PullTasks:
         self._number += 1
@@ -192,10 +206,11 @@ class TaskRunner:
         ending = [token for token, run in held if run.is_ending]
         identity = host.node_name, host.generation(), host.started_at
         self._offered = self._capacity()
-        slots = max(1, self._offered) if self._takes_more else 0  # to the leader, a node with 0 slots drains
+        # 0 slots would signal to the leader that this node drains
+        slots = max(1, self._offered) if self._takes_more else 0
         room = self._room()
         is_idle = not self._held and not self._blocked and self.refusal is None
-        # The capacity of worker processes changes without notice, so their pulls end regularly.
+        # The capacity of worker processes changes without notice, so their pulls must time out regularly.
         self._stands = is_idle and bool(slots) and room != 0 and self._place.pool is None
         return messages.PullTasks(
             self._name,
@@ -213,18 +228,22 @@ class TaskRunner:
         )
 
     def _capacity(self) -> int:
-        """Return the number of tasks that this node can hold. A blocked thread without a grant still has its slot."""
+        """Return the number of tasks that this node can hold.
+
+        A blocked thread without a grant still occupies a slot.
+        """
         size = self._slots.size if self._place.pool is None else self._place.pool.capacity
         return size + self._slots.lent - sum(it not in self._held for it in self._blocked)
 
     def _room(self) -> int | None:
+        """Return the number of further tasks that can begin now, or None if only the name's slots limit them."""
         if self._offered <= 0 or (self._turn is not None and not self._is_reserved):
             return 0
-        # A full node still asks for one task: only a grant tells it that this name needs a turn.
+        # A full node still requests one task: only a grant shows that this name must queue for a slot of the node.
         return None if self._node_slots is None else max(1, self._node_slots.free + self._is_reserved)
 
     def _offer_more(self) -> None:
-        """Renew a pull that is used up, if this node has more slots now."""
+        """Renew a pull whose offered slots are all taken, if this node has more slots now."""
         if self.held >= self._offered < self._capacity():
             self._renew_pull()
 
@@ -260,11 +279,11 @@ class TaskRunner:
                     self._begin(grant, min(asked_at + answer.waited_s, self._host.clock()))
             if answer.grants and pull.room == 0:  # a leader of version 0.2.0 does not read `room`
                 await asyncio.sleep(_BACKOFF.max_s)
-        with contextlib.suppress(Error):  # tell the leader that this node takes no more
+        with contextlib.suppress(Error):  # notify the leader that this node takes no more tasks
             await self._host.ask(self._next_pull(), _ASK_S)
 
     def _pause_s(self, error: Error, failures: int) -> float:
-        """Note a failure, and return the pause after it. `failures` counts the earlier ones."""
+        """Record a failed request, and return the backoff after it. `failures` counts the earlier failures."""
         is_refusal = isinstance(error, Denied | BadRequest | ConfigError)
         if is_refusal and self.refusal is None:
             _log.warning("this node cannot run task %s: %s", self._name, error, extra={"task": self._name})
@@ -272,7 +291,7 @@ class TaskRunner:
         return _DENIED_PAUSE_S if is_refusal else _BACKOFF.pause_s(failures + 1)
 
     async def _insist(self, message: messages.ToTaskLeader, *final: type[Error]) -> Any:
-        """Repeat a message until the leader answers, or raises one of the `final` errors."""
+        """Retry a message until the leader replies, or raises one of the `final` errors."""
         failures = itertools.count()
         ask = functools.partial(self._host.ask, message, _ASK_S)
         answer = await repeat(
@@ -286,13 +305,13 @@ class TaskRunner:
         self._reports.append(report)
 
     async def _flush_reports(self) -> None:
-        """Send the waiting reports at once. After an outage, their request may be in a long pause."""
+        """Send the queued reports at once. After an outage, their request may be in a long backoff."""
         if self._reporting is not None and self._reporting.cancel():
             self._reporting = self._background.spawn(self._send_reports())
             await asyncio.wait([self._reporting])
 
     async def _send_reports(self) -> None:
-        """Send one request at a time, so that the reports of its round trip form the next batch."""
+        """Send the queued reports, one request at a time. Those that arrive meanwhile form the next batch."""
         while self._reports:
             size = count = 0
             while count < len(self._reports) and size < _REPORT_BYTES_MAX:
@@ -314,6 +333,7 @@ class TaskRunner:
     # -- one run
 
     def _begin(self, grant: TaskGrant, valid_at: float) -> None:
+        """Start the run of a grant, or give the task back if no slot is free."""
         run = self._held[grant.token] = HeldRun(grant, Holding(self._loop, self._watch_waits), valid_at)
         self._is_empty.clear()
         if not self._take_slots(run.holding):
@@ -334,7 +354,7 @@ class TaskRunner:
             if self._is_reserved and self._turn is not None:
                 self._turn.cancel()
                 self._turn, self._is_reserved = None, False
-                shared.taken -= 1  # the slot passes to the run, not to a waiter
+                shared.taken -= 1  # the slot passes straight to the run, not to another waiting name
             elif not shared.free:
                 self._turn = self._turn or self._background.spawn(self._await_turn(shared))
                 return False
@@ -343,12 +363,12 @@ class TaskRunner:
         return True
 
     async def _await_turn(self, shared: Slots) -> None:
-        """Queue with the other names for a slot of the node, and keep it for the next grant."""
+        """Queue with the other names for a slot of the node, and reserve it briefly for the next grant."""
         await shared.take()
         self._is_reserved = True
         self._renew_pull()
         await asyncio.sleep(_RESERVED_S if self._takes_more else 0)
-        self._turn, self._is_reserved = None, False  # another node has taken the task
+        self._turn, self._is_reserved = None, False  # no grant has come, so another node has taken the task
         shared.give_back()
 
     def _on_ended(self, run: HeldRun, task: "asyncio.Task[RunReport]") -> None:
@@ -372,7 +392,7 @@ class TaskRunner:
             self._report_blocked(report, thread)
 
     def _report_blocked(self, report: RunReport, thread: "asyncio.Future[Any]") -> None:
-        """Report a run whose thread goes on. Under `concurrency=`, the grant stays until the thread ends."""
+        """Report a run whose thread is still running. Under `concurrency=`, keep the grant until the thread ends."""
         last: RunReport | None = None
         if not self._policy.concurrency:
             self._report(report)
@@ -413,29 +433,38 @@ class TaskRunner:
         return {grant.token: (grant.id, awaited[:_AWAITED_MAX]) for grant, awaited in waiting if awaited}
 
     async def _is_revoked(self, report: RunReport) -> bool:
+        """Send one report outside the batches, and return whether the leader has revoked the run's grant."""
         return bool(await self._insist(messages.ReportRuns(self._name, [report])))
 
     async def _run_alone(self, run: HeldRun) -> RunReport:
-        """Run a suspect. No other suspect begins during its probation, unless it waits for a task."""
+        """Run a task that is suspected of crashing nodes, in quarantine.
+
+        No other suspect begins on this node during the run's probation, unless the run waits for a task.
+        """
         self._on_progress(run, 0, None, "waits for its turn, because its nodes have died")
         async with run.holding.lend():
-            await asyncio.sleep(self._host.settings.probation_s)  # a task that came with it may kill the node first
+            # another task of the same pull may be the one that kills the node
+            await asyncio.sleep(self._host.settings.probation_s)
             await run.holding.take(self._host.quarantine)
         run.progress = None
         if await self._is_revoked(RunReport(run.grant.token, "begun")):
             return RunReport(run.grant.token, "stopped")
         report = await self._run(run)
-        if run.holding.blocked is None:  # before the next suspect can crash the node
+        if run.holding.blocked is None:  # report now, before the next suspect can crash the node
             await self._is_revoked(report)
         return report
 
     async def _settle(self, run: HeldRun) -> None:
+        """Wait for the end of a run's probation, report that the run has survived it, and free the quarantine."""
         await asyncio.sleep(run.grant.probation_s or self._host.settings.probation_s)
         await self._is_revoked(RunReport(run.grant.token, "progress", is_settled=True))
         run.holding.give_back(self._host.quarantine)
 
     async def _confirm(self, run: HeldRun) -> None:
-        """Ask whether an old grant still holds. This node may have been frozen, and taken for dead."""
+        """Confirm with the leader that an old grant is still valid.
+
+        This node may have been frozen and declared dead.
+        """
         limit_s = _STALE_S
         while (now := self._host.clock()) - run.valid_at > limit_s:
             if await self._is_revoked(RunReport(run.grant.token, "progress")):
@@ -444,6 +473,7 @@ class TaskRunner:
             limit_s *= 2  # so that a slow cluster still begins its tasks
 
     async def _run(self, run: HeldRun) -> RunReport:
+        """Decode a task's arguments, call its function, and return the report of the outcome."""
         grant, began = run.grant, self._loop.time()
         is_called = is_misfit = has_returned = False
         scope = Scope(grant.trace[:16] or new_trace(), new_span(), headers=grant.headers, parent_id=grant.trace[16:])
@@ -540,7 +570,10 @@ class TaskRunner:
         return host.supplied[kind]
 
     def _raised(self, grant: TaskGrant, error: BaseException, packed: bytes) -> RunReport:
-        """Report the function's error. A task whose new arguments cannot be stored must not repeat the old ones."""
+        """Return the report for an error that the function has raised, with the new arguments of a `RetryAfter`.
+
+        If those arguments cannot be stored, the task fails: it must not be retried with the old ones.
+        """
         try:
             if (arguments := self._next_arguments(error, packed)) and not self._host.takes_retry_arguments():
                 raise too_old_for_arguments()
@@ -554,17 +587,19 @@ class TaskRunner:
         return next_arguments(self._definition, error, packed)
 
     def _failure(self, grant: TaskGrant, error: BaseException, *, may_retry: bool) -> RunReport:
+        """Log an error, and return its report: `crashed`, `retry` with a backoff, or `failed`."""
         definition, fields = self._definition, {"task": self._name, "task_id": grant.id}
         if isinstance(error, WorkerDied) and definition.pool.processes:
             _log.error("task %s %s crashed: %s", self._name, grant.id, error.message, extra=fields)
             return RunReport(grant.token, "crashed", error.message.encode(errors="replace"))
-        drop_own_frames(error, even_all=may_retry)  # a worker's traceback is in a note
+        drop_own_frames(error, even_all=may_retry)  # a worker process's traceback is in the exception's notes
         body = to_wire(error, node=self._host.node)
         if may_retry and "traceback" not in body:  # the wire form of an `fdn.Error` has none
             tail = traceback_text(error).encode(errors="replace")[-TRACEBACK_BYTES_MAX:]
             body["traceback"] = tail.decode(errors="ignore")
         packed = _encode(body)
-        is_unsendable = isinstance(error, BadRequest) and error.facts.get("bad_result")  # the function has succeeded
+        # the function has succeeded, so a retry would repeat its effect
+        is_unsendable = isinstance(error, BadRequest) and error.facts.get("bad_result")
         if may_retry and not is_unsendable and definition.retry_rule(grant.errors).repeats(type(error)):
             pause_s = definition.pause_s(grant.errors) * (1 + _JITTER * self._host.rng.random())
             pause_s = error.pause_s if isinstance(error, RetryAfter) else pause_s

@@ -1,4 +1,8 @@
-"""`soft_timeout=`: raises `fdn.SoftTimeout` inside a running function, on the loop, a thread or a worker process."""
+"""The option `soft_timeout=`: it raises `fdn.SoftTimeout` inside a task's running function.
+
+The mechanism depends on where the function runs: a cancellation for a coroutine, `SIGALRM` on the main thread of a
+worker process, and an asynchronous exception on any other thread.
+"""
 
 import asyncio
 import contextlib
@@ -17,7 +21,10 @@ __all__ = ("with_soft_timeout",)
 
 
 def with_soft_timeout(function: Callable[..., Any], seconds: float) -> Callable[..., Any]:
-    """Return a form of a function that gets `SoftTimeout` after `seconds`. It can travel to a worker process."""
+    """Wrap a function so that it gets `SoftTimeout` after `seconds`.
+
+    The wrapper can be pickled for a worker process.
+    """
     return functools.partial(_call_async if is_async_handler(function) else _call, function, seconds)
 
 
@@ -26,7 +33,7 @@ async def _call_async(function: Callable[..., Any], seconds: float, /, *args: An
 
 
 def _call(function: Callable[..., Any], seconds: float, /, *args: Any, **kwargs: Any) -> Any:
-    is_main = threading.current_thread() is threading.main_thread()  # of a worker process
+    is_main = threading.current_thread() is threading.main_thread()  # true in a worker process
     with _alarm(seconds) if is_main else _interruption(seconds):
         result = function(*args, **kwargs)
     return _call_async(lambda: result, seconds) if inspect.iscoroutine(result) else result
@@ -34,7 +41,10 @@ def _call(function: Callable[..., Any], seconds: float, /, *args: Any, **kwargs:
 
 @types.coroutine
 def _drive(coroutine: Coroutine[Any, Any, Any], seconds: float) -> Generator[Any, Any, Any]:
-    """Run a coroutine. A cancellation wakes it after `seconds`, and arrives there as `SoftTimeout`."""
+    """Run a coroutine.
+
+    After `seconds`, cancel its task, and throw `SoftTimeout` into it in place of the cancellation.
+    """
     task = asyncio.current_task()
     assert task is not None
     is_due = False
@@ -62,7 +72,7 @@ def _drive(coroutine: Coroutine[Any, Any, Any], seconds: float) -> Generator[Any
 
 @contextlib.contextmanager
 def _alarm(seconds: float) -> Iterator[None]:
-    """A signal also ends a blocking system call."""
+    """Raise `SoftTimeout` on the main thread after `seconds`, by a signal, which also ends a blocking system call."""
 
     def on_alarm(*_: object) -> None:
         raise SoftTimeout
@@ -78,7 +88,7 @@ def _alarm(seconds: float) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _interruption(seconds: float) -> Iterator[None]:
-    """The error arrives at the thread's next Python instruction."""
+    """Raise `SoftTimeout` on this thread after `seconds`. It arrives at the thread's next Python instruction."""
     import ctypes
 
     thread, lock, is_running = threading.get_ident(), threading.Lock(), True
