@@ -25,14 +25,15 @@ class ProblemReader(Handle):
         self._port = port
 
     async def ls(self, *, timeout: Duration | None = None) -> ProblemList:
-        """Return what is wrong now, the worst first. The result is false while all is well."""
+        """Return the current problems, the worst first. The result is falsy while the cluster is healthy."""
         wait_s = min(_WAIT_MAX_S, 0.8 * self._port.node_timeout_s(to_seconds("timeout", timeout)))
         return await self._port.ask(ListProblems(wait_s), timeout)
 
     async def watch(self, *, interval: Duration = 1.0) -> AsyncIterator[ProblemList]:
         """Yield the list now, and again whenever a problem begins, ends, or changes its level, cause or alert.
 
-        New figures alone yield nothing. A slow reader gets the latest list, and misses the lists in between.
+        A change of a problem's figures alone yields nothing. A slow reader gets the latest list, and misses the lists
+        in between.
 
         Raises:
             Unreachable: The node has stopped, or five requests in a row have failed.

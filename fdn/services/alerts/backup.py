@@ -15,14 +15,18 @@ __all__ = ("AlertsBackup",)
 
 
 class AlertsBackup(RowsBackup):
-    """A record of the kind `rules` has the row `rules`, `patterns` or `rules_file` for each setting of that name."""
+    """Backs up the alerts' metadata records, plus one record of the kind `rules`.
+
+    That record has one entry for each rule, pattern and rules file. The entry's key is the name of the setting:
+    `rules`, `patterns` or `rules_file`.
+    """
 
     async def copy(self) -> AsyncIterator[BackupRecord]:
         if rules := await self._rules():
             yield BackupRecord(self.part, self.part, "rules", [(key, it.encode()) for key, it in rules], len(rules))
 
     def is_data(self, record: BackupRecord) -> bool:
-        return False  # an empty cluster has rules and alerts too
+        return False  # even an empty cluster has rules and alerts
 
     async def restore(self, record: BackupRecord) -> None:
         if record.kind != "rules":
@@ -34,6 +38,7 @@ class AlertsBackup(RowsBackup):
                 self.run.notes.append(f"no node has this in alerts.{key}; add it to the settings: {text}")
 
     async def answer(self, verb: str, payload: object) -> list[tuple[str, str]]:
+        """Return this node's rules as (setting name, text) pairs. An unreadable rules file becomes a comment."""
         settings = self.kernel.settings.section(self.part)
         rules = [(key, text) for key in ("rules", "patterns") for text in getattr(settings, key)]
         if settings.rules_file:
@@ -44,5 +49,5 @@ class AlertsBackup(RowsBackup):
         return rules
 
     async def _rules(self) -> list[tuple[str, str]]:
-        """Return the rules of all members that answer."""
+        """Return the distinct rules of all members that reply."""
         return sorted({(key, text) for rules in await self.ask_all("rules") for key, text in rules})

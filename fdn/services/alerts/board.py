@@ -1,7 +1,10 @@
-"""The cluster's list of problems, as this node makes it from its view and from the members' vitals.
+"""The collector that builds the cluster's list of problems from the membership view and the members' vitals.
 
-The members hold all evidence, so any node makes the same list, also while the notifier is away. A request starts a
-round of questions if the last round is old; nothing runs without a reader.
+The members keep all the evidence, so every node builds the same list, even while the notifier is down. Collection is on
+demand: a request for the list starts a round of requests to the members if the last round is old. Nothing runs without
+a reader.
+
+A *witness* is one of a few members that also report what they have recorded about other members.
 """
 
 import asyncio
@@ -38,25 +41,25 @@ __all__ = ("ProblemBoard",)
 _TIMEOUT_S: Final = 2.0
 _INTERVAL_S: Final = 1.0
 _MEMBERS_PER_S: Final = 100
-_STALE_S: Final = 3.0  # beyond the interval, after which a reader waits for the next round
-_FORGET_S: Final = 15.0  # beyond the interval, after which evidence no longer speaks for the present
-_HELD_S: Final = 6.0  # for which a member's last answer stands in for one that is late
+_STALE_S: Final = 3.0  # a reader waits for a new round if the last one is older than the interval plus this
+_FORGET_S: Final = 15.0  # evidence older than the interval plus this is discarded
+_HELD_S: Final = 6.0  # how long a member's last reply is reused while its next reply is late
 _WITNESSES: Final = 5
-_JUST_LOST_S: Final = 45.0  # for which calls that were sent to a dead member still fail
-_ELECTION_S: Final = 1.5  # for which a missing leader is no problem yet
+_JUST_LOST_S: Final = 45.0  # how long failed calls are still attributed to a member that has died or halted
+_ELECTION_S: Final = 1.5  # how long a missing leader is tolerated before it is a problem
 _SHORTFALLS: Final = ("stream_copies", "partition_copies")
-_RESTART_S: Final = 30.0  # for which a member that has left in order is not missed, and a new one may be slow
-_REPLACED_S: Final = 600.0  # for which the death of a visitor or of a replaced worker stays in the list
+_RESTART_S: Final = 30.0  # grace period for a member that has left gracefully, or has just joined and may be slow
+_REPLACED_S: Final = 600.0  # how long the death of a visitor or of a replaced worker stays in the list
 _PROBLEMS_MAX: Final = 500
 
 
 class ProblemBoard:
-    """Makes the list for readers and for the notifier, on the control plane's loop.
+    """Builds the list of problems for readers and for the notifier. It runs on the control plane's loop.
 
     Attributes:
-        vitals: The answers of the last round, by member name.
-        missing: The members without an answer in the last round, each with the reason.
-        news: The changes of the healer's actions that the last round has reported.
+        vitals: The replies of the last round, by member name.
+        missing: The members that did not reply in the last round, each with the reason.
+        news: The state changes of healing actions that the last round reported, oldest first.
     """
 
     def __init__(
@@ -68,7 +71,7 @@ class ProblemBoard:
         self._compute = compute
         self._now = part.kernel.host.loop.time
         self._standing = AlertStanding()
-        self._services: dict[str, tuple[str, ...]] = {}  # in a cluster where no node evaluates alerts
+        self._services: dict[str, tuple[str, ...]] = {}  # last hosts by service; used when no node evaluates alerts
         self._rounds: dict[str, asyncio.Task[None]] = {}
         self._ended_at = {"vitals": -math.inf, "alerts": -math.inf}
         self._reported: list[Problem] = []
@@ -79,24 +82,25 @@ class ProblemBoard:
         self._collected_at = 0.0
         self._is_first = True
         self._heard: dict[str, tuple[float, Vitals]] = {}
-        self._dead_workers: set[str] = set()  # by id; other members tell a node that has started after their death
+        self._dead_workers: set[str] = set()  # by node id; witnesses report the deaths from before this node's start
         self._dead_visitors: set[str] = set()
-        self._forgotten: set[str] = set()  # the names of the harmless deaths that have left the list
+        self._forgotten: set[str] = set()  # names of the members whose harmless death is no longer listed
         self.vitals: dict[str, Vitals] = {}
         self.missing: dict[str, str] = {}
         self.news: list[Problem] = []
 
     async def ls(self, wait_s: float, *, evaluates: bool, by_spell: bool = False) -> ProblemList:
-        """Return the list. If the evidence is old, wait up to `wait_s` for new evidence.
+        """Return the list of problems. If the evidence is old, wait up to `wait_s` for new evidence.
 
         Args:
             evaluates: Whether to start the evaluation of alerts in a cluster without a notifier.
-            by_spell: Whether to date each problem by its present spell, and not by its open alert.
+            by_spell: Whether `since` is the start of a problem's current episode, even if its open alert is older.
         """
         ends_at = self._now() + wait_s
         await self._refresh(ends_at, evaluates=evaluates)
         found, is_open = self._list()
-        if is_open and ends_at - self._now() > _ELECTION_S + _INTERVAL_S:  # a second look dates what the first found
+        # a second round dates the problems that the first round found
+        if is_open and ends_at - self._now() > _ELECTION_S + _INTERVAL_S:
             await asyncio.sleep(_ELECTION_S)
             await self._refresh(ends_at, evaluates=evaluates, again=True)
             found, _ = self._list()
@@ -107,7 +111,7 @@ class ProblemBoard:
         return ProblemList(found[:_PROBLEMS_MAX], len(found[_PROBLEMS_MAX:]), missing, self._collected_at)
 
     async def close(self) -> None:
-        """End the rounds under way."""
+        """Cancel the rounds in flight."""
         await cancel_all(*self._rounds.values())
 
     def instances(self) -> dict[str, list[Any]]:
@@ -117,11 +121,11 @@ class ProblemBoard:
         return self._instances[1]
 
     def recalled_services(self) -> dict[str, tuple[str, ...]]:
-        """Return the last host of each service that this node's journal knows."""
+        """Return the last known host of each service, according to this node's journal."""
         return {it.subject: (it.actor,) for it in self._kernel.journal.recent(("service",), 0.0)}
 
     async def read_vitals(self, services: Sequence[str]) -> None:
-        """Ask the living members for their vitals, and judge the answers."""
+        """Request the vitals of all alive members, and derive problems from the replies."""
         kernel, members = self._kernel, outages.members_by_name(self._kernel.control.last_view)
         living = sorted(it.node for it in members.values() if it.status == "alive")
         query = ReadVitals(tuple(sorted({*services, *self.instances()})), tuple(living[:_WITNESSES]))
@@ -156,7 +160,8 @@ class ProblemBoard:
         self.news = sorted((it for it in found if it.kind == NEWS), key=lambda it: it.since)
         self._reported = [it for it in found if it.kind != NEWS]
         silent = {name: why.detail for name, why in asked.missing.items() if why.reason == "silent"}
-        self._silent = {name: silent[name] for name in silent if name in self.missing}  # a first answer needs imports
+        # Silence counts only from the second missed round, because a member's first reply waits for imports.
+        self._silent = {name: silent[name] for name in silent if name in self.missing}
         absent = {
             name: "dead" if it.status == "dead" else "silent" for name, it in members.items() if it.status != "left"
         }
@@ -166,7 +171,13 @@ class ProblemBoard:
         self._collected_at, self._ended_at["vitals"] = kernel.wall(), self._now()
 
     def judge(self, services: Mapping[str, Sequence[str]], alerting: Mapping[str, str], gone_s: float) -> list[Problem]:
-        """Return the problems of the present view and of the last vitals. See `outages.gone_services`."""
+        """Return the problems that the current view and the last vitals show.
+
+        Args:
+            services: The last hosts of each service that has ever worked.
+            alerting: For each service with an open `service_gone` alert, that alert's reason.
+            gone_s: How long a node, or a service, must be gone before its alert fires.
+        """
         kernel, view, now = self._kernel, self._kernel.control.last_view, self._kernel.wall()
         members, instances, consensus = outages.members_by_name(view), self.instances(), kernel.consensus.awake
         ages_s = kernel.control.gone_s()
@@ -195,7 +206,7 @@ class ProblemBoard:
         if not any(it.kind == "node_gone" and it.subject not in replaced for it in found):
             stops = {f"node_gone:{it.subject}" for it in moves if it.event == "left"}
             found = [it for it in found if it.kind not in _SHORTFALLS or stops.isdisjoint(it.causes)]
-        # After a pause without readers, a problem with a known id may be a new one.
+        # After a gap without readers, a problem with a known id may be a new occurrence, so its start is reset.
         known = self._since if self._now() - self._judged_at < 2 * self._settings.interval_s + _STALE_S else {}
         died = {f"node_gone:{name}": now - ages_s[it.node] for name, it in members.items() if it.node in ages_s}
         self._since = {it.id: known.get(it.id) or it.since or died.get(it.id, now) for it in found}
@@ -208,7 +219,7 @@ class ProblemBoard:
         return {each.subject: each.at for each in entries if each.cause == AFTER_CRASH}
 
     def _list(self) -> tuple[list[Problem], bool]:
-        """Return the list, and whether a second look a moment later could add to it."""
+        """Return the list, and whether another round a moment later could add to it."""
         standing, now = self._standing, self._kernel.wall()
         if (services := standing.services) is None:
             services = self._services = self._services or self.recalled_services()
@@ -224,6 +235,11 @@ class ProblemBoard:
         return listed(shown, standing, now), is_electing or is_early
 
     async def _refresh(self, ends_at: float, *, evaluates: bool, again: bool = False) -> None:
+        """Start the rounds for alerts and vitals that are due, and wait for them until `ends_at` at the latest.
+
+        Args:
+            again: Whether to treat the last rounds as stale, however recent they are.
+        """
         interval_s = max(_INTERVAL_S, len(self._kernel.control.last_view.members) / _MEMBERS_PER_S)
         if self._now() - self._ended_at["vitals"] > interval_s + _FORGET_S and self._collected_at:
             self.vitals, self._reported, self._silent, self.missing, self._collected_at = {}, [], {}, {}, 0.0
@@ -235,7 +251,8 @@ class ProblemBoard:
                 work = self._read_alerts(evaluates=evaluates) if name == "alerts" else self.read_vitals(list(services))
                 self._rounds[name] = start_task(work, name="fdn-problems", context=contextvars.Context())
             late += [self._rounds[name]] if age_s > interval_s + _STALE_S else []
-        # A young round is worth a moment, so that a reader who asks once a second is not a second behind.
+        # Wait briefly even if the evidence is not stale, so that a reader who polls every second is not a second
+        # behind.
         under_way = late or [task for task in self._rounds.values() if not task.done()]
         if under_way:
             await asyncio.wait(under_way, timeout=min(ends_at - self._now(), math.inf if late else 0.2))
@@ -245,7 +262,8 @@ class ProblemBoard:
         if not evaluates and not succession(self._part.records(control.last_view)):
             self._standing = AlertStanding()
         else:
-            with contextlib.suppress(Error, msgspec.ValidationError):  # an alert that cannot be read is not resolved
+            # on failure, keep the last alerts: unreadable does not mean resolved
+            with contextlib.suppress(Error, msgspec.ValidationError):
                 answer = await control.requests.answer_here(ListAlerts.NAME, ListAlerts(True).to_payload())
                 self._standing = msgspec.convert(answer, AlertStanding)
         self._ended_at["alerts"] = self._now()

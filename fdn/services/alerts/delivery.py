@@ -1,4 +1,7 @@
-"""Sends the due notifications of the ledger to the log and the other outputs, and records which output has each."""
+"""Delivery of the ledger's due notifications to the log and the other outputs, with retries.
+
+Each delivery is recorded per output, so a retry goes only to the outputs that have not accepted the notification.
+"""
 
 import asyncio
 import collections
@@ -20,12 +23,12 @@ __all__ = ("AlertDelivery",)
 
 _log = logging.getLogger("fdn.alerts")
 _THREADS: Final = OnDemandExecutor("alert-output", 16, daemon=True)
-_PAUSE_MARGIN_S: Final = 0.05  # a request at the very end of the pause may still be refused
-_FAILURES_MAX: Final = 3  # in a row, after which an output rests until the next evaluation
+_PAUSE_MARGIN_S: Final = 0.05  # a request at the very end of `Retry-After` may still be refused
+_FAILURES_MAX: Final = 3  # consecutive failures after which an output is skipped until the next evaluation
 
 
 class AlertDelivery:
-    """Serves the outputs side by side. Each output gets the notifications of one alert in order.
+    """Delivers to all outputs concurrently. Each output gets the notifications of one alert in order.
 
     Attributes:
         errors: The last error of each output; empty after a success.
@@ -37,12 +40,17 @@ class AlertDelivery:
         self._wall = wall
         self._outputs = AlertOutputs(settings if settings.may_notify else AlertSettings(), cluster, wall)
         self._resend_at: dict[str, float] = {}
-        self._paused_until: dict[str, float] = {}  # by output, in loop time
-        self._failures: dict[str, collections.Counter[str]] = {}  # by output and alert id
+        self._paused_until: dict[str, float] = {}  # by output, on the loop's clock
+        self._failures: dict[str, collections.Counter[str]] = {}  # failed attempts, by output and alert id
         self.errors = dict.fromkeys(("log", *self._outputs.senders), "")
 
     async def deliver(self, run: str, save: Callable[[], Awaitable[object]]) -> None:
-        """Send the notifications that `run` has claimed, for about `output_timeout_s`. `save` stores the progress."""
+        """Send the due notifications for about `output_timeout_s`, and give up on those older than `retry_s`.
+
+        Args:
+            run: The id of this run of the node. Only the notifications that it has claimed are sent.
+            save: Stores the progress, and returns whether this node may go on sending.
+        """
         due = [each for each in self._store.ledger.history.values() if each.due and each.sender == run]
         for event in due:
             if "log" not in event.told:
@@ -58,12 +66,15 @@ class AlertDelivery:
             history[event.id] = replace(event, due=False, comment=comment)
 
     def resume_s(self, wait_s: float) -> float:
-        """Shorten the wait for the next round, if an output's pause ends earlier."""
+        """Return `wait_s`, or less if an output's backoff ends earlier."""
         now = asyncio.get_running_loop().time()
         return min([wait_s, *(until - now for until in self._paused_until.values() if until > now)])
 
     async def test(self) -> dict[str, str | None]:
-        """Send a test notification. The command is left out and reported as None: no request starts a process."""
+        """Send a test notification, and return each output's error, which is empty on success.
+
+        The `command` output is skipped and reported as None, because a request must never start a process.
+        """
         event, senders = trial_event(self._wall()), self._outputs.senders
         _write_log(event)
         await asyncio.gather(
@@ -72,11 +83,12 @@ class AlertDelivery:
         return {name: None if name == "command" else error for name, error in self.errors.items()}
 
     async def _serve(self, name: str, due: list[AlertEvent], save: Callable[[], Awaitable[object]]) -> None:
+        """Send the due notifications to one output. For an Alertmanager, also resend the open alerts periodically."""
         now, failed, in_a_row = asyncio.get_running_loop().time, set[str](), 0
         ends_at, due = now() + self._settings.output_timeout_s, [each for each in due if name not in each.told]
         earlier = self._failures.get(name, collections.Counter())
         failures = self._failures[name] = collections.Counter({it.alert.id: earlier[it.alert.id] for it in due})
-        due.sort(key=lambda it: failures[it.alert.id])  # a message that the receiver refuses must not hold up the rest
+        due.sort(key=lambda it: failures[it.alert.id])  # a message that the receiver refuses must not block the others
         while due and in_a_row < _FAILURES_MAX and max(now(), self._paused_until.get(name, 0.0)) < ends_at:
             if (pause_s := self._paused_until.get(name, 0.0) - now()) > 0:
                 await asyncio.sleep(pause_s)
@@ -97,7 +109,8 @@ class AlertDelivery:
                 failed.add(event.alert.id)
                 failures[event.alert.id] += 1
                 if isinstance(error, TimeoutError | ConnectionResetError) and event.id in history:
-                    history[event.id] = replace(history[event.id], perhaps_twice=True)  # it may have arrived
+                    # the notification may have arrived
+                    history[event.id] = replace(history[event.id], perhaps_twice=True)
             due = [each for each in due if each.alert.id not in failed]
         if name in self._outputs.alertmanagers and not failed and now() >= self._resend_at.get(name, 0.0):
             alerts = self._store.ledger.listed()
@@ -106,6 +119,7 @@ class AlertDelivery:
                 self._resend_at[name] = now() + RESEND_S
 
     async def _try(self, name: str, send: Callable[[], None]) -> OSError | None:
+        """Run one blocking send on a thread, and return its error or None. An output in backoff is not contacted."""
         now = asyncio.get_running_loop().time
         if (pause_s := self._paused_until.get(name, 0.0) - now()) > 0:
             return OutputBusy(self.errors[name], pause_s)
@@ -115,7 +129,7 @@ class AlertDelivery:
         except OSError as error:
             is_known = False
             if isinstance(error, OutputBusy):
-                is_known = now() - self._paused_until.get(name, -math.inf) < RESEND_S  # the same rate limit
+                is_known = now() - self._paused_until.get(name, -math.inf) < RESEND_S  # log one rate limit only once
                 pause_s = error.pause_s + _PAUSE_MARGIN_S if error.pause_s else self._settings.interval_s
                 self._paused_until[name] = now() + min(pause_s, self._settings.retry_s)
             if (text := str(error) or "timed out") != self.errors[name] and not is_known:
@@ -126,6 +140,7 @@ class AlertDelivery:
         return None
 
     def _mark(self, event: AlertEvent, name: str) -> None:
+        """Record that an output has accepted a notification. It stays due until every output has."""
         history = self._store.ledger.history
         if event.id in history:
             told = tuple(dict.fromkeys((*history[event.id].told, name)))
@@ -133,7 +148,7 @@ class AlertDelivery:
 
 
 def _first_of_each(due: list[AlertEvent], count_max: int) -> list[AlertEvent]:
-    """Return the oldest notification of each of the first alerts."""
+    """Return the first due notification of each alert, for at most `count_max` alerts."""
     first: dict[str, AlertEvent] = {}
     for event in due:
         first.setdefault(event.alert.id, event)

@@ -1,4 +1,4 @@
-"""Early warnings of one member: a bounded queue that fills, and a link that gets slower. Pure."""
+"""A member's early warnings: forecasts that a bounded queue will fill, or a link will get too slow. Pure."""
 
 import shlex
 from collections.abc import Callable, Iterator, Mapping
@@ -11,16 +11,18 @@ from fdn.values.units import format_duration
 
 __all__ = ("EarlyWarnings",)
 
-_WATCHED_FROM: Final = 0.02  # share of the limit; an idle queue and a fast link cost no memory
+# share of the limit from which a trend is tracked, so idle queues and fast links cost no memory
+_WATCHED_FROM: Final = 0.02
 _SAME_MOMENT_S: Final = 0.05
 _LINK_LEVEL_MIN: Final = 0.4
-_LINK_LEAD_MIN_S: Final = 20.0  # nobody can act on less, and a busy machine causes such short rises
-_LINK_SPAN_MIN_S: Final = 60.0  # a shorter rise forecasts nothing
-_LINK_HOLD_S: Final = 30.0  # at the limit, before a short rise raises an alert
+# least lead time of a forecast: nobody can act faster, and a busy machine causes such short rises
+_LINK_LEAD_MIN_S: Final = 20.0
+_LINK_SPAN_MIN_S: Final = 60.0  # a shorter rise gives no forecast
+_LINK_HOLD_S: Final = 30.0  # how long a link must stay at the limit before an alert fires without a forecast
 
 
 class _Trends:
-    """One trend for each name that is present."""
+    """One `ResourceTrend` for each name in the latest sample."""
 
     def __init__(self, make: Callable[[], ResourceTrend] = ResourceTrend) -> None:
         self._make = make
@@ -29,7 +31,11 @@ class _Trends:
         self._sampled_at = -_SAME_MOMENT_S
 
     def rising(self, shares: Mapping[str, float], now: float) -> list[tuple[str, float, ResourceTrend]]:
-        """Take each name's share of its limit. Return the names in danger, each with its seconds left and its trend."""
+        """Record each name's used share of its limit, and return the names that are rising towards it.
+
+        Returns:
+            For each such name: the name, the seconds until the limit is reached, and the trend.
+        """
         if now - self._sampled_at >= _SAME_MOMENT_S:
             self._sampled_at, known = now, self._trends
             watched = (name for name, share in shares.items() if name in known or share >= _WATCHED_FROM)
@@ -43,29 +49,34 @@ class _Trends:
 
 
 class EarlyWarnings:
-    """Judges the queues and the links of the member `me`."""
+    """Tracks the queues and the links of the member named `me`, and reports those that approach their limit."""
 
     def __init__(self, me: str) -> None:
         self._me = me
         self._mailboxes = _Trends()
         self._subscriptions = _Trends()
         self._links = _Trends(lambda: ResourceTrend(_LINK_LEVEL_MIN))
-        self._announced: set[str] = set()  # peers
+        self._announced: set[str] = set()  # peers whose link has a reported forecast
 
     def of_mailboxes(self, shares: Mapping[str, float], now: float) -> Iterator[Problem]:
-        """Take the used share of each service's mailbox."""
+        """Record the used share of each service's mailbox, and yield a problem for each one that is filling."""
         for name, left_s, trend in self._mailboxes.rising(shares, now):
             outcome = "a full mailbox refuses calls and drops casts"
             yield self._backlog("mailbox", name, shares[name], left_s, trend, outcome, service=name)
 
     def of_subscriptions(self, shares: Mapping[str, float], now: float) -> Iterator[Problem]:
-        """Take the used share of each subscription's queue, by pattern."""
+        """Record the used share of each subscription's queue by pattern, and yield a problem for each filling one."""
         for name, left_s, trend in self._subscriptions.rising(shares, now):
             outcome = "a full queue drops events or holds up their publishers"
             yield self._backlog("event queue", name, shares[name], left_s, trend, outcome)
 
     def of_links(self, round_trips_s: Mapping[str, float], limit_s: float, now: float) -> Iterator[Problem]:
-        """Take the round trip to each member by name, and the time that a probe waits for its answer."""
+        """Record the round-trip time to each member, and yield a problem for each link that is degrading.
+
+        Args:
+            round_trips_s: The round-trip times, by member name.
+            limit_s: The timeout of the failure detector's probe.
+        """
         rising = self._links.rising({name: it / limit_s for name, it in round_trips_s.items()}, now)
         timely = {peer for peer, left_s, _ in rising if peer in self._announced or left_s >= _LINK_LEAD_MIN_S}
         self._announced = timely & (self._announced | {it[0] for it in rising if it[2].span_s >= _LINK_SPAN_MIN_S})

@@ -1,4 +1,7 @@
-"""One evaluation: turns the list of problems, the rules and the patterns into the findings of the ledger."""
+"""Alert evaluation: turns the problems, metric rules and event patterns into findings for the ledger.
+
+A *finding* is a condition that holds right now. The notifier calls `collect`, which does the I/O, and then `apply`.
+"""
 
 import asyncio
 import logging
@@ -28,13 +31,13 @@ __all__ = ("AlertEvaluator",)
 
 _log = logging.getLogger(__name__)
 _TIMEOUT_S: Final = 2.0
-_QUERIES_MAX: Final = 8  # under way at once
-_MEASURED: Final = ("error_budget", "service_slow")  # only the members that showed them can show their end
+_QUERIES_MAX: Final = 8  # concurrent metric queries
+_MEASURED: Final = ("error_budget", "service_slow")  # only the members that reported these can show that they ended
 _Judgement = tuple[list[AlertFinding], Callable[[Alert], bool]]
 
 
 class AlertEvaluator:
-    """Evaluates for the cluster, on the control plane's loop.
+    """Evaluates the alert conditions of the whole cluster. It runs on the control plane's loop.
 
     Attributes:
         problems: The rules and patterns that the last evaluation could not apply, each with the reason.
@@ -48,7 +51,7 @@ class AlertEvaluator:
         self._kernel = part.kernel
         self._settings = settings
         self.problems: dict[str, str] = {}
-        self.refused: list[Problem] = []  # for each stored rule that cannot run
+        self.refused: list[Problem] = []  # one for each configured rule that is too ambiguous to run
         self._rules, patterns = load_rules(settings, self._on_ambiguous)
         self.patterns = [PatternAlerts(entry, pattern, settings) for entry, pattern in patterns]
         self._queries = asyncio.Semaphore(_QUERIES_MAX)
@@ -56,7 +59,8 @@ class AlertEvaluator:
 
     async def collect(self, ledger: AlertLedger) -> None:
         """Read the vitals, the rules' metrics and the patterns' matches."""
-        if not ledger.services and not self._settings.may_notify:  # this node has not watched until now
+        # an on-demand evaluator has not seen earlier services
+        if not ledger.services and not self._settings.may_notify:
             ledger.services = self.board.recalled_services()
         outages.remember_services(ledger.services, self.board.instances(), _gone_services(ledger))
         vitals = self.board.read_vitals(list(ledger.services))
@@ -66,23 +70,25 @@ class AlertEvaluator:
         """Update the ledger from what was collected. Return the seconds until the next evaluation is due."""
         settings, view, now = self._settings, self._kernel.control.last_view, self._kernel.wall()
         members = outages.members_by_name(view)
-        gone_s = settings.gone_s if settings.may_notify else 0.0  # an operator who is looking wants to know at once
+        gone_s = settings.gone_s if settings.may_notify else 0.0  # on demand, an operator is waiting for the result
         problems = self.board.judge(ledger.services, _gone_services(ledger), gone_s)
         found = [
             finding_of(each, settings.worse_s if each.hold_s is None else each.hold_s)
             for each in problems
-            if each.kind != "partition" and settings.alerts_for(each.kind, each.level)  # its nodes raise the alerts
+            # the unreachable nodes raise their own alerts
+            if each.kind != "partition" and settings.alerts_for(each.kind, each.level)
         ]
         found += [each for findings, _ in self._judged.values() for each in findings]
         ids = {each.id for each in problems}
 
         def is_unknown(alert: Alert) -> bool:
+            """Return whether the evidence is missing for an alert without a finding, so that it must not resolve."""
             sources = tuple(name for name in alert.sources if name not in members or members[name].status != "left")
             if alert.sources and not sources:
                 return f"service_gone:{alert.service}" in ids
             if alert.is_rule and alert.name in self._judged:
                 return self._judged[alert.name][1](msgspec.structs.replace(alert, sources=sources))
-            if alert.is_rule and alert.name not in KINDS:  # this node has no such rule; the next notifier may have it
+            if alert.is_rule and alert.name not in KINDS:  # this node lacks the rule, but the next notifier may have it
                 return True
             if alert.name == "node_gone":
                 return alert.node not in members
@@ -125,6 +131,7 @@ class AlertEvaluator:
             self._note(pattern.entry.name, ([], lambda alert: True), "the notifier's event loop is blocked")
 
     def _on_ambiguous(self, name: str, error: AmbiguousSentence) -> None:
+        """Log an ambiguous rule or pattern. If it has no fallback reading, also report it as a problem."""
         if error.fallback:
             _log.warning('the alert %s runs as "%s": %s', name, error.fallback.strip(), error, extra={"alert": name})
         else:
@@ -136,6 +143,7 @@ class AlertEvaluator:
             )
 
     def _note(self, name: str, judgement: _Judgement, problem: str) -> None:
+        """Store the result of a rule or pattern. `problem` is the reason why it cannot fire, or empty."""
         self._judged[name] = judgement
         if self.problems.pop(name, "") != problem and problem:
             _log.warning("the alert %s cannot fire: %s", name, problem, extra={"alert": name})

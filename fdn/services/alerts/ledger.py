@@ -1,7 +1,10 @@
-"""The cluster's alerts, silences and history, and how an evaluation changes them. Pure.
+"""The alert ledger: the cluster's alerts, silences and history, and the alerts' state machine. Pure.
 
 An alert is `pending` until its condition has held long enough, and then `firing`. It resolves only on evidence: while
-the members that showed the condition do not answer, it is `unknown`.
+the members that reported the condition do not reply, it is `unknown`. An alert that another alert explains is grouped
+under that cause, and sends no notification of its own.
+
+The history doubles as the queue of notifications: an event is `due` until every output has accepted it.
 """
 
 import fnmatch
@@ -22,10 +25,11 @@ __all__ = ("Alert", "AlertEvent", "AlertFinding", "AlertLedger", "AlertSilence",
 _Time = Annotated[float, msgspec.Meta(ge=0, le=1e11)]
 _TEXT_BYTES_MAX: Final = 300
 _LINES_MAX: Final = 10
-_ROW_BYTES_MAX: Final = 900_000  # the key-value store takes 1 MiB
+_ROW_BYTES_MAX: Final = 900_000  # a value in the key-value store is limited to 1 MiB
 _NUMBERS_MAX: Final = 12
-_CAUSE_WAIT_S: Final = 20.0  # for a pending cause to fire, and for a dependant to recover after its cause
-_FRESH_S: Final = 5.0  # for which an error or a slow call speaks for the present
+# how long to wait for a pending cause to fire, or for a dependant to recover after its cause
+_CAUSE_WAIT_S: Final = 20.0
+_FRESH_S: Final = 5.0  # how long an error or a slow call counts as fresh evidence
 _PRESENT: Final = ("severity", "text", "reason", "look", "numbers", "sources", "builtin", "labels")
 _OVER: Final = {
     "node_gone": "node {} is no longer gone",
@@ -35,7 +39,18 @@ _OVER: Final = {
 
 
 class Alert(msgspec.Struct, frozen=True):
-    """One alert. `docs/reference/system-requests.md` describes the fields."""
+    """One alert. `docs/reference/system-requests.md` describes all fields.
+
+    Attributes:
+        look: A command that shows more.
+        sources: The names of the members that reported the condition.
+        absent_since: When the condition ended or its evidence went missing; 0 while the condition holds.
+        under: The id of the root cause under which this alert is grouped, or empty.
+        told_at: When the firing notification was queued; 0 if it was not.
+        told_by: The name of the node that sends the notification.
+        perhaps_twice: Whether the notification may be a duplicate.
+        returned_at: When the condition last came back while the alert was waiting to resolve.
+    """
 
     id: str
     name: str = ""
@@ -62,21 +77,24 @@ class Alert(msgspec.Struct, frozen=True):
 
     @property
     def is_rule(self) -> bool:
-        """Whether a rule or a pattern has raised this alert. An earlier release does not store `builtin`."""
+        """Whether a rule or a pattern raised this alert. The name counts too: older releases omit `builtin`."""
         return not (self.builtin or self.name in (*BUILTIN, "overflow"))
 
     def matches(self, pattern: str) -> bool:
-        """Whether a pattern with `*` selects this alert by its id, name, subject, node or service."""
+        """Return whether a pattern with `*` matches this alert's id, name, subject, node or service."""
         names = self.id, self.name, self.subject, self.node, self.service
         return any(name and fnmatch.fnmatchcase(name, pattern.replace("[", "[[]")) for name in names)
 
 
 class AlertFinding(NamedTuple):
-    """A condition that holds at this moment.
+    """A condition that holds at this moment, as the input of `AlertLedger.update`.
 
     Attributes:
-        causes: The ids of alerts that would explain it, the best first.
-        is_fresh: Whether its evidence is new. A window outlasts its cause, so an alert fires and notifies only then.
+        alert: The alert that the condition raises.
+        hold_s: How long the condition must hold before the alert fires.
+        causes: The ids of alerts that would explain the condition, the best first.
+        is_fresh: Whether the evidence is recent. An alert fires and notifies only on fresh evidence, because a time
+            window still shows a fault after the fault has ended.
     """
 
     alert: Alert
@@ -99,7 +117,7 @@ def finding(
     hold_s: float = 0.0,
     causes: Iterable[str] = (),
 ) -> AlertFinding:
-    """Describe a condition. Each text is cut, and loses its control characters."""
+    """Build a finding. Its texts are truncated, and their control characters are replaced with spaces."""
     subject = _plain(subject)
     texts = _plain(text), _plain(reason), _plain(look), node, _plain(service)
     shown_by = tuple(sorted(sources)[:_LINES_MAX])
@@ -108,7 +126,7 @@ def finding(
 
 
 def finding_of(problem: Problem, hold_s: float) -> AlertFinding:
-    """Describe a problem of the list as the condition of an alert."""
+    """Convert a problem into a finding whose alert fires after `hold_s`."""
     found = finding(
         *(problem.kind, problem.subject, problem.sentence, problem.reason, problem.look),
         severity="critical" if problem.level == "critical" else "warning",
@@ -124,7 +142,7 @@ def finding_of(problem: Problem, hold_s: float) -> AlertFinding:
 
 
 class AlertSilence(msgspec.Struct, frozen=True):
-    """Holds back the notifications of the alerts that `match` selects."""
+    """Suppresses the notifications of the alerts that `match` selects, until the wall time `until`."""
 
     match: str
     until: _Time
@@ -133,11 +151,13 @@ class AlertSilence(msgspec.Struct, frozen=True):
 
 
 class AlertEvent(msgspec.Struct, frozen=True):
-    """An entry of the history. While `due` is true, it is also a notification that some output still has to get.
+    """An entry of the history. While `due` is true, it is also a notification that an output still has to get.
 
     Attributes:
-        sender: The run of the node that has begun the delivery.
-        told: The outputs that have accepted it.
+        dependants: The texts of the alerts that are grouped under this alert.
+        sender: The id of the node run that has claimed the delivery.
+        told: The outputs that have accepted the notification.
+        perhaps_twice: Whether the notification may be a duplicate.
     """
 
     id: str
@@ -154,7 +174,14 @@ class AlertEvent(msgspec.Struct, frozen=True):
 
 
 class AlertLedger(msgspec.Struct):
-    """The state that outlives a notifier. `services` holds a few of the last hosts of each service."""
+    """The alerting state that survives a change of the notifier.
+
+    Attributes:
+        alerts: The alerts that have not ended, by id.
+        silences: The silences, by their `match`.
+        history: The events, by id.
+        services: A few of the last hosts of each service.
+    """
 
     version: Literal[1] = 1
     alerts: dict[str, Alert] = {}
@@ -163,11 +190,11 @@ class AlertLedger(msgspec.Struct):
     services: dict[str, tuple[str, ...]] = {}
 
     def copy(self) -> "AlertLedger":
-        """Return an independent ledger."""
+        """Return a copy that can be changed independently."""
         return AlertLedger(1, dict(self.alerts), dict(self.silences), dict(self.history), dict(self.services))
 
     def differs_from(self, other: "AlertLedger") -> bool:
-        """Whether more has changed than the figures in the alerts' texts, which are not worth a write."""
+        """Return whether the ledgers differ, ignoring alerts' texts and figures, which are not worth a write."""
         ours, theirs = (
             replace(it, alerts={key: replace(each, text="", reason="", numbers={}) for key, each in it.alerts.items()})
             for it in (self, other)
@@ -175,7 +202,7 @@ class AlertLedger(msgspec.Struct):
         return ours != theirs
 
     def rebased(self, base: "AlertLedger", stored: "AlertLedger") -> "AlertLedger":
-        """Return `stored` with this ledger's changes since `base`. Where both changed an entry, `stored` wins."""
+        """Return a three-way merge: `stored` plus this ledger's changes since `base`. In a conflict, `stored` wins."""
         merged = stored.copy()
         for table in ("alerts", "silences", "history", "services"):
             ours, before, theirs = (getattr(it, table) for it in (self, base, merged))
@@ -189,7 +216,13 @@ class AlertLedger(msgspec.Struct):
         return merged
 
     def trim(self, history_max: int) -> list[AlertEvent]:
-        """Drop the oldest history until the ledger fits its row. Return the undelivered notifications among it."""
+        """Drop the oldest events until the ledger fits `history_max` and the size limit of one stored value.
+
+        Undelivered notifications are dropped last, and only for the size limit.
+
+        Returns:
+            The undelivered notifications that were dropped.
+        """
         size, lost = len(msgspec.json.encode(self)), []
         for event in sorted(self.history.values(), key=lambda it: it.due):
             if size > _ROW_BYTES_MAX or (len(self.history) > history_max and not event.due):
@@ -208,7 +241,7 @@ class AlertLedger(msgspec.Struct):
         return sorted((each for each in self.alerts.values() if each.state != "closed"), key=order)
 
     def is_silenced(self, alert: Alert, now: float) -> bool:
-        """Whether a silence in force selects the alert."""
+        """Return whether an active silence matches the alert."""
         return any(now < each.until and alert.matches(each.match) for each in self.silences.values())
 
     # -- evaluation
@@ -216,14 +249,20 @@ class AlertLedger(msgspec.Struct):
     def update(
         self, findings: Iterable[AlertFinding], is_unknown: Callable[[Alert], bool], now: float, settings: AlertSettings
     ) -> None:
-        """Apply one evaluation. `is_unknown` says whether the evidence for an alert without a finding is missing."""
+        """Apply one evaluation: advance each alert's state, group the alerts, and queue the notifications.
+
+        Args:
+            findings: All conditions that hold now.
+            is_unknown: Returns whether the evidence is missing for an alert without a finding.
+        """
         self.silences = {key: each for key, each in self.silences.items() if now < each.until}
         found = self._admitted(findings, settings.alerts_max)
         for alert in [each for each in self.alerts.values() if each.id not in found]:
             self._on_absent(alert, is_unknown(alert), now, settings)
         for key, (new, hold_s, _, is_fresh) in found.items():
             alert = self.alerts.get(key) or replace(new, since=now)
-            if alert.state == "firing" and alert.absent_since and not alert.told_at:  # it may have a new cause
+            # never notified, so start over: the cause may be a new one
+            if alert.state == "firing" and alert.absent_since and not alert.told_at:
                 alert = replace(new, since=now, acked_by=alert.acked_by)
             elif alert.state == "firing" and alert.absent_since:
                 alert = replace(alert, returned_at=now)
@@ -238,7 +277,11 @@ class AlertLedger(msgspec.Struct):
                 self._fire(alert, now)
 
     def tell(self, news: Alert, at: float, now: float, history_max: int) -> None:
-        """Notify once of something that has happened at the time `at`. It opens no alert, and needs no resolution."""
+        """Queue one notification of a healing action at the time `at`. No alert is opened, so none resolves.
+
+        A repeated call does nothing. An action older than a full history is skipped, because its event may have been
+        trimmed already.
+        """
         key = _event_id("healing", news, at)
         is_forgotten = len(self.history) >= history_max and all(it.at > at for it in self.history.values())
         if key not in self.history and not is_forgotten:
@@ -247,6 +290,10 @@ class AlertLedger(msgspec.Struct):
             self.history[key] = AlertEvent(key, at, "healing", alert, "", "silenced" * is_silenced, due=not is_silenced)
 
     def _admitted(self, findings: Iterable[AlertFinding], alerts_max: int) -> dict[str, AlertFinding]:
+        """Return the findings that fit `alerts_max`, by id. One finding, `overflow`, counts the others.
+
+        Existing alerts always fit. Rules and patterns may take half of the capacity.
+        """
         found, refused = {}, []
         room = alerts_max - len(self.alerts.keys() - {"overflow"})
         room_of_rules = alerts_max // 2 - sum(each.is_rule for each in self.alerts.values())
@@ -264,13 +311,14 @@ class AlertLedger(msgspec.Struct):
         return found
 
     def _on_absent(self, alert: Alert, is_unknown: bool, now: float, settings: AlertSettings) -> None:
-        if alert.state in ("pending", "closed"):  # one lost answer does not restart a long wait
+        """Advance an alert that has no finding: drop it, resolve it, mark it `unknown`, or let it expire."""
+        if alert.state in ("pending", "closed"):  # one lost reply must not restart a long pending period
             self.alerts[alert.id] = alert = replace(alert, absent_since=alert.absent_since or now)
             if not is_unknown or now - alert.absent_since >= settings.resolve_s:
                 del self.alerts[alert.id]
             return
         if alert.state == "firing" and alert.absent_since and 0 <= now - alert.absent_since < settings.resolve_s:
-            return  # it was seen to be over, and a rolling restart must not begin the wait again at each node
+            return  # it was seen to end, and a rolling restart must not restart the wait at each node
         if not 0 < alert.absent_since <= now or is_unknown != (alert.state == "unknown"):
             alert = replace(alert, state="unknown" if is_unknown else "firing", absent_since=now)
             if not is_unknown:
@@ -285,10 +333,15 @@ class AlertLedger(msgspec.Struct):
             self._record("expired" if is_unknown else "resolved", ended, now, due=bool(alert.told_at))
 
     def _group(self, found: dict[str, AlertFinding], now: float) -> None:
+        """Set each alert's `under` to the root cause that explains it, or to empty."""
         parents: dict[str, str] = {}
 
         def explains(cause: Alert, alert: Alert) -> bool:
-            """A cause holds back a notification only while it is present, and reaches an operator itself."""
+            """Return whether `alert` may be grouped under `cause`, which suppresses its notification.
+
+            A cause must be present, and must reach an operator itself. A cause that has just ended, or was acknowledged
+            or silenced after its notification, keeps only the dependants that it has.
+            """
             is_known = alert.under in (cause.id, cause.under or None)
             if cause.id not in found:
                 return is_known and cause.state == "firing" and now - cause.absent_since < _CAUSE_WAIT_S
@@ -297,9 +350,9 @@ class AlertLedger(msgspec.Struct):
             is_near = abs(cause.since + found[cause.id].hold_s - now) <= _CAUSE_WAIT_S
             return cause.state == "firing" or (cause.state == "pending" and is_near)
 
-        # In a circle of dependencies, the oldest alert is visited last and stays on top.
+        # In a cycle of causes, the oldest alert is visited last and becomes the root.
         for alert in sorted(self.alerts.values(), key=lambda it: (it.since, it.id), reverse=True):
-            ended = [alert.under] * (alert.under not in found)  # a finding names no node that has recovered
+            ended = [alert.under] * (alert.under not in found)  # `causes` no longer names a node that has recovered
             for key in (*found[alert.id].causes, *ended) if alert.id in found else ():
                 if key in self.alerts and explains(self.alerts[key], alert) and root_of(parents, key) != alert.id:
                     parents[alert.id] = key
@@ -309,6 +362,7 @@ class AlertLedger(msgspec.Struct):
         }
 
     def _fire(self, alert: Alert, now: float) -> None:
+        """Queue an alert's firing notification. If it is grouped, acknowledged or silenced, only record the event."""
         key = _event_id("firing", alert, alert.since)
         if alert.under or alert.acked_by or self.is_silenced(alert, now):
             why = f"below {alert.under}" if alert.under else "acknowledged" if alert.acked_by else "silenced"
@@ -328,7 +382,15 @@ class AlertLedger(msgspec.Struct):
     # -- delivery
 
     def claim(self, name: str, run: str, *, is_alone: bool) -> None:
-        """Make a node the sender of every due notification. Store this before any of them is sent."""
+        """Make a node the sender of every due notification. Store this before any of them is sent.
+
+        A notification that another run has claimed before is marked as a possible duplicate.
+
+        Args:
+            name: The node's name.
+            run: The id of this run of the node.
+            is_alone: Whether the node notifies without the lease. Every notification then gets that mark.
+        """
         for event in [each for each in self.history.values() if each.due]:
             twice = event.perhaps_twice or is_alone or event.sender not in ("", run)
             told = replace(event.alert, told_by=name, perhaps_twice=twice)
@@ -339,7 +401,9 @@ class AlertLedger(msgspec.Struct):
     # -- operators
 
     def acknowledge(self, match: str, by: str, comment: str, now: float, *, close: bool) -> list[Alert]:
-        """Record who takes care of the selected alerts. A closed alert stays hidden while its condition holds.
+        """Acknowledge or close the matching alerts, and return them.
+
+        A closed alert stays hidden while its condition holds.
 
         Raises:
             NotFound: No open alert matches.
@@ -356,11 +420,11 @@ class AlertLedger(msgspec.Struct):
         return chosen
 
     def silence(self, silence: AlertSilence, now: float, silences_max: int) -> None:
-        """Add or replace a silence. One that ends at `now` removes the silence with the same `match`.
+        """Add or replace a silence. A silence that ends at `now` removes the one with the same `match`.
 
         Raises:
             NotFound: There is no silence to remove.
-            Overloaded: There are `silences_max` silences.
+            Overloaded: There are already `silences_max` silences.
         """
         match, begins = silence.match, silence.until > now
         if not begins and self.silences.pop(match, None) is None:
@@ -373,17 +437,19 @@ class AlertLedger(msgspec.Struct):
 
 
 def _event_id(event: str, alert: Alert, at: float) -> str:
+    """Return a deterministic id, so that the same event recorded twice has one entry in the history."""
     return hashlib.blake2b(f"{event} {alert.id} {at}".encode(), digest_size=8).hexdigest()
 
 
 def _plain(text: str) -> str:
+    """Truncate a text, and replace its unprintable characters with spaces."""
     if not text.isprintable():
         text = "".join(character if character.isprintable() else " " for character in text[:_TEXT_BYTES_MAX])
     return text.encode()[:_TEXT_BYTES_MAX].decode(errors="ignore")
 
 
 def root_of(parents: Mapping[str, str], key: str) -> str:
-    """Follow the causes of an alert or a problem to the first one. `parents` has no cycle."""
+    """Return the root cause of an alert or a problem by following `parents`, which must have no cycle."""
     while key in parents:
         key = parents[key]
     return key

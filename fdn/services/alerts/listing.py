@@ -1,4 +1,4 @@
-"""Makes one list out of the reported problems and the alerts: merged, grouped by cause, the worst first. Pure."""
+"""Merging, grouping by root cause, and ordering of the reported problems and the alerts into one list. Pure."""
 
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
@@ -12,16 +12,22 @@ from fdn.services.alerts.ledger import Alert, AlertSilence, root_of
 __all__ = ("AlertStanding", "listed", "merged", "under_hot_keys")
 
 _LEVELS: Final = ("critical", "warning", "notice")
-_FIRST: Final = ("partition", "crash_loop", "error_budget", "node_gone", "service_gone")  # within one level
-_HURTING: Final = ("error_budget", "service_slow")  # callers feel these now, also as a notice
-_PAST: Final = ("task_failures", "workflow_undo_skipped", "restart_loop")  # these stay listed long after their event
+_FIRST: Final = ("partition", "crash_loop", "error_budget", "node_gone", "service_gone")  # listed first within a level
+_HURTING: Final = ("error_budget", "service_slow")  # callers are affected now, so these rank high even as notices
+# listed long after their event, so they rank lower with age
+_PAST: Final = ("task_failures", "workflow_undo_skipped", "restart_loop")
 _RECENT_S: Final = 60.0
 _OF_HOT_KEY: Final = ("error_budget", "service_slow", "retry_storm", "backlog_filling", "actor_mailbox_full")
 _SOURCES_MAX: Final = 10
 
 
 class AlertStanding(msgspec.Struct):
-    """The fields that the list takes from the answer to `fdn.alerts.ls`. An earlier release sends no `services`."""
+    """The fields of the reply to `fdn.alerts.ls` that the list of problems needs.
+
+    Attributes:
+        closed: The ids of the alerts that an operator has closed.
+        services: The last hosts of each service. None from an older release.
+    """
 
     alerts: list[Alert] = []
     silences: list[AlertSilence] = []
@@ -30,7 +36,7 @@ class AlertStanding(msgspec.Struct):
 
     @property
     def gone_services(self) -> dict[str, str]:
-        """The reason of each service whose alert `service_gone` is open."""
+        """For each service with an open `service_gone` alert, that alert's reason."""
         return {each.service: each.reason for each in self.alerts if each.name == "service_gone"}
 
 
@@ -47,9 +53,10 @@ def merged(reports: Iterable[Problem]) -> list[Problem]:
 
 
 def under_hot_keys(problems: Sequence[Problem], actors: Collection[str]) -> list[Problem]:
-    """Let a hot key explain the errors and the slowness of its service, at the level of the worst of them.
+    """Make a hot key the cause of its service's errors and slowness, and raise it to their worst level.
 
-    The instances of the actor classes in `actors` are not compared, because each holds other keys.
+    `instance_worse` is dropped for the actor classes in `actors`. Their instances hold different keys, so they are not
+    comparable.
     """
     hot = [it for it in problems if it.kind == "hot_key"]
     found, levels = [], {it.service: it.level for it in hot}
@@ -64,7 +71,11 @@ def under_hot_keys(problems: Sequence[Problem], actors: Collection[str]) -> list
 
 
 def listed(problems: Iterable[Problem], standing: AlertStanding, now: float = 0.0) -> list[Problem]:
-    """Add the alerts of rules and the operators' marks. Each problem is followed by the problems that it explains."""
+    """Return the final list, the worst first, with each problem followed by the problems that it explains.
+
+    The alerts of rules are added as problems. Each problem gets its alert's state, acknowledgement and silence. A
+    problem whose alert was closed is left out.
+    """
     alerts = {each.id: each for each in standing.alerts}
     of_rules = [_of_rule(it) for it in standing.alerts if (it.is_rule or it.id == "overflow") and _is_shown(it)]
     found = {}
@@ -74,7 +85,7 @@ def listed(problems: Iterable[Problem], standing: AlertStanding, now: float = 0.
             named = Alert(problem.id, problem.kind, problem.subject, node=problem.node, service=problem.service)
             marks = {"alert": alert.state, "acked_by": alert.acked_by} if alert else {}
             since = problem.since
-            if alert and not alert.absent_since:  # an open alert outlasts a pause, after which the cause may be another
+            if alert and not alert.absent_since:  # an alert stays open through a gap, after which the cause may differ
                 since = min(since, alert.returned_at or alert.since)
             silenced = any(named.matches(each.match) for each in standing.silences)
             found[problem.id] = replace(problem, since=since, silenced=silenced, **marks)
@@ -96,9 +107,13 @@ def listed(problems: Iterable[Problem], standing: AlertStanding, now: float = 0.
 
 
 def _roots(found: dict[str, Problem]) -> dict[str, str]:
+    """Return the id of each problem's root cause.
+
+    A cause is ignored if it would hide the problem: if it has a lower level, or is silenced and the problem is not.
+    """
     parents: dict[str, str] = {}
 
-    # In a circle of dependencies, the oldest problem is visited last and stays on top.
+    # In a cycle of causes, the oldest problem is visited last and becomes the root.
     for problem in sorted(found.values(), key=lambda it: (it.since, it.id), reverse=True):
         for cause in filter(None, map(found.get, problem.causes)):
             hides = (cause.silenced and not problem.silenced) or _LEVELS.index(cause.level) > _LEVELS.index(
@@ -115,6 +130,7 @@ def _is_shown(alert: Alert) -> bool:
 
 
 def _of_rule(alert: Alert) -> Problem:
+    """Convert the alert of a rule or a pattern into a problem."""
     is_unknown = alert.state == "unknown"
     return Problem(
         kind=alert.name,

@@ -1,4 +1,7 @@
-"""Turns the live matches of a pattern into findings. It belongs to the user's loop, where events arrive."""
+"""Alerts from event patterns: turns a pattern's live matches into findings.
+
+This code runs on the user's loop, because events arrive there.
+"""
 
 import asyncio
 import collections
@@ -35,7 +38,11 @@ class PatternAlerts:
         self.problem = ""  # why the pattern cannot match, as of the last `judge`
 
     async def run(self, node: Any, on_new_key: Callable[[], None]) -> None:
-        """Watch until cancelled, or until the node stops."""
+        """Record the pattern's matches until cancelled, or until the node stops.
+
+        Args:
+            on_new_key: Called when a key matches that has no recent match.
+        """
         self._began_at = asyncio.get_running_loop().time()
         try:
             async with self._pattern.watch(node) as self._watch:
@@ -51,7 +58,7 @@ class PatternAlerts:
             self._watch = None
 
     async def judge(self) -> tuple[list[AlertFinding], Callable[[Alert], bool]]:
-        """Return the findings, and a test of whether the state of another alert of this pattern is unknown."""
+        """Return the findings, and a predicate: whether an alert of this pattern without a finding is `unknown`."""
         entry, watch = self.entry, self._watch
         if watch is None:
             return [], lambda alert: True
@@ -72,5 +79,5 @@ class PatternAlerts:
             )
             for key in itertools.islice(keys, 10 * self._settings.alerts_max)
         ]
-        is_new = self._began_at > oldest  # a predecessor may have seen matches that still count
+        is_new = self._began_at > oldest  # a previous notifier may have seen matches that still count
         return found, lambda alert: states.get(alert.subject, True) if self._is_lasting else is_new

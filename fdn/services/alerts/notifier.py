@@ -1,8 +1,10 @@
-"""The loop of a node that evaluates alerts, or stands by to do so.
+"""The notifier: the loop of a node that evaluates alerts and sends notifications, or is a standby for that.
 
-The lease's holder stores a notification before it sends it, and stores each delivery afterwards. A successor therefore
-repeats only a notification that was under way, and marks it "perhaps twice". Without a majority, the first node in
-`succession` notifies from its copy with the same mark, and merges that copy when the majority is back.
+One node at a time holds the notifier's lease. It stores a notification before it sends it, and stores each delivery
+afterwards. A successor therefore resends only a notification that was in flight, and marks it "perhaps twice".
+
+Alerts must also go out when consensus has no majority. The first node in `succession` then notifies from its own
+replica of the ledger, with the same mark. It merges that replica when the majority is back.
 """
 
 import asyncio
@@ -29,15 +31,16 @@ if TYPE_CHECKING:
 __all__ = ("Notifier",)
 
 _log = logging.getLogger(__name__)
-_COPIES: Final = 5  # nodes that follow the ledger
-_MATCHERS: Final = 2  # nodes that match patterns, so that open windows survive the notifier
-_GAP_S: Final = 1.0  # between two evaluations, however often the cluster changes
-_FOLLOW_S: Final = 0.05  # between two reads of a standby, whose copy is all that it has once the majority is lost
-_PATIENCE_S: Final = 5.0  # without a majority, before a node notifies alone; an election takes less
+_COPIES: Final = 5  # nodes that keep a replica of the ledger
+_MATCHERS: Final = 2  # nodes that match patterns, so that open windows survive the notifier's death
+_GAP_S: Final = 1.0  # least time between two evaluations, however often the cluster changes
+# least time between a standby's reads; short, because it has only its replica once the majority is lost
+_FOLLOW_S: Final = 0.05
+_PATIENCE_S: Final = 5.0  # time without a majority before a node notifies without the lease; an election takes less
 
 
 class Notifier:
-    """One node's share in alerting. It belongs to the control plane's loop.
+    """One node's notifier loop, in any role. It runs on the control plane's loop.
 
     Attributes:
         role: None while the loop does not run.
@@ -75,7 +78,7 @@ class Notifier:
         self.has_looked = asyncio.Event()
 
     def begin(self) -> None:
-        """Run the loop: for good on a node that may notify, and otherwise for `watch_s` from now."""
+        """Start the loop, or extend it. It runs forever on a node that may notify, and otherwise for `watch_s`."""
         self._ends_at = math.inf if self.settings.may_notify else self._now() + self.settings.watch_s
         if self._task is None or (self._task.done() and not self._task.cancelled()):
             self.has_looked.clear()
@@ -84,7 +87,7 @@ class Notifier:
             self._task = start_task(self._loop(), name="fdn-alerts", context=contextvars.Context())
 
     async def close(self, patience_s: float = 0.0) -> None:
-        """End the loop. A delivery under way gets `patience_s` to finish. Idempotent."""
+        """Stop the loop. A delivery in flight gets `patience_s` to finish. Idempotent."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(patience_s), self._sending:
                 pass
@@ -92,7 +95,7 @@ class Notifier:
         self._match(wanted=False)
 
     def on_view(self, view: View) -> None:
-        """Start a round early if a member has come or gone, or another node's role or revision has changed."""
+        """Start a round early if a member has joined or gone, or another node's role or revision has changed."""
         self._others = {node: record for node, record in self._part.records(view).items() if node != self._me}
         if (shape := (self._others, set(view.offers))) != self._shape:
             self._shape = shape
@@ -121,6 +124,7 @@ class Notifier:
         self._become(None)
 
     async def _round(self) -> float:
+        """Update this node's role, and evaluate and deliver unless it is a standby. Return the seconds to wait."""
         rank = succession(self._others | {self._me: self._record}).index(self._me)
         self._match(wanted=rank < _MATCHERS)
         if self.role is NotifierRole.WATCHER:
@@ -146,12 +150,17 @@ class Notifier:
             return self.delivery.resume_s(wait_s) if await self._save() else 0.0
 
     async def _settle_role(self, *, is_first: bool) -> bool:
-        """Read the lease, and take it if it is this node's turn. Return False if the role is still open."""
+        """Read the lease, take it if it is free and this node is first in `succession`, and set the role.
+
+        Returns:
+            False if the role is undecided, because a write conflicted or consensus has only just begun to fail.
+        """
         store, others = self.store, self._others
         try:
             await store.read(whole=others != self._others_read)
             self._others_read = others
-            is_free = store.holder not in self.kernel.control.last_view.offers  # which lists the living members
+            # `offers` has one key for each living member
+            is_free = store.holder not in self.kernel.control.last_view.offers
             holds = store.holder == self._me or (is_free and is_first)
             if store.is_dirty or (holds and store.holder != self._me):
                 await store.write(lease=holds)
@@ -183,12 +192,13 @@ class Notifier:
                 return False
             try:
                 await self.store.write(lease=True)
-            except Error:  # the next round finds the reason
+            except Error:  # the next round finds out why
                 return False
             self._become(self.role)
         return True
 
     def _become(self, role: NotifierRole | None) -> None:
+        """Set the role, and gossip it together with the revision of this node's last write."""
         self.role = role
         record = b"" if role is None else bytes([role]) + (self.store.written % 2**32).to_bytes(4)
         if record != self._record:
@@ -196,6 +206,7 @@ class Notifier:
             self._part.publish_record(record)
 
     def _match(self, *, wanted: bool) -> None:
+        """Start or stop matching the event patterns on the user's loop."""
         kernel = self.kernel
         if wanted and not self._matching:
             wake = functools.partial(kernel.host.post, self._woken.set)
@@ -205,6 +216,7 @@ class Notifier:
             self._matching.pop().cancel()
 
     def _write_journal(self, known: set[str]) -> None:
+        """Write each event of the history whose id is not in `known` to the journal."""
         for event in self.store.ledger.history.values():
             if event.id not in known and event.event != "healing":  # the healer writes its own entries
                 alert, fires = event.alert, event.event == "firing"

@@ -1,4 +1,4 @@
-"""Answers the requests of operators, on the node that evaluates."""
+"""Handlers of operators' requests to list, acknowledge, silence and test alerts, on the evaluating node."""
 
 from collections.abc import Iterable
 from typing import Any, Final
@@ -25,7 +25,7 @@ _FIRST_ROUND_S: Final = 3.0
 
 
 class OperatorAnswers:
-    """The answers of the node named `node`, at the time `now`."""
+    """Handles one operator request on the node named `node`, at the wall time `now`."""
 
     def __init__(self, notifier: Notifier, node: str, now: float) -> None:
         self._notifier, self._now = notifier, now
@@ -71,6 +71,7 @@ class OperatorAnswers:
         return self._listing(ledger, alerts) | {"stored": not self._notifier.store.is_dirty}
 
     async def _ledger(self) -> AlertLedger:
+        """Return the ledger, after waiting a bounded time for the notifier's first round."""
         await done_within(_FIRST_ROUND_S, self._notifier.has_looked.wait())
         return self._notifier.store.ledger
 

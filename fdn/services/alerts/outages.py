@@ -1,4 +1,4 @@
-"""The problems that membership shows: a node or a service is gone or unwell, and consensus is in danger. Pure."""
+"""Problems derived from membership: a node or service is gone or unhealthy, or consensus is at risk. Pure."""
 
 import collections
 import shlex
@@ -29,15 +29,15 @@ __all__ = (
     "with_levels_of_effects",
 )
 
-_STATUSES: Final = ("dead", "left", "suspect", "alive")  # of members with one name, the last status counts
+_STATUSES: Final = ("dead", "left", "suspect", "alive")  # among members with one name, the later status wins
 _HOSTS_MAX: Final = 3
 _SERVICES_MAX: Final = 1000
-_NOTICED_S: Final = 15.0  # by which errors may seem older than the halt that causes them
+_NOTICED_S: Final = 15.0  # errors may seem this much older than the halt that causes them
 _Instances = Mapping[str, list[Instance]]
 
 
 def members_by_name(view: View) -> dict[str, Member]:
-    """Return the members. A node that restarted with a new id replaces its dead predecessor."""
+    """Return the members by name. A node that restarted with a new id replaces its dead predecessor."""
     return {each.name: each for each in sorted(view.members.values(), key=lambda it: _STATUSES.index(it.status))}
 
 
@@ -54,7 +54,10 @@ def instances_in(view: View) -> dict[str, list[Instance]]:
 def remember_services(
     services: MutableMapping[str, tuple[str, ...]], instances: _Instances, alerting: Mapping[str, str]
 ) -> None:
-    """Record the hosts of each service that has worked. In a full table, absent services without an alert make room."""
+    """Record in `services` the hosts of each service that has a healthy instance.
+
+    If the table is full, a service without instances and without an open alert is evicted.
+    """
     spare = [name for name in services if name not in instances and name not in alerting]
     for name, found in instances.items():
         if hosts := sorted(each.node_name for each in found if each.is_well):
@@ -72,12 +75,14 @@ def harmless_deaths(
     services: Mapping[str, Sequence[str]],
     instances: _Instances,
 ) -> set[str]:
-    """Name the dead visitors and stateless members whose services have instances. A worker also needs a living worker.
+    """Return the names of the dead visitors and stateless workers whose death leaves no service without instances.
+
+    A worker's death is harmless only while another stateless worker lives.
 
     Args:
         dead_workers: The ids of the dead members that were stateless.
         dead_visitors: The ids of the dead members that were visitors without a vote.
-        services: The last hosts of each service that has worked.
+        services: The last hosts of each service that has ever worked.
     """
     dead = set(dead_visitors)
     if dead_workers and any(it.is_stateless and it.status in ("alive", "suspect") for it in members.values()):
@@ -94,7 +99,10 @@ def gone_nodes(
     vitals: Mapping[str, Vitals] | None = None,
     replaced: Collection[str] = (),
 ) -> Iterator[Problem]:
-    """Find the members that died or are wedged. A member that left is not gone, and a `replaced` one is a notice."""
+    """Yield `node_gone` for each dead or wedged member. A graceful leave is no problem.
+
+    A member in `replaced` gets only the level `notice`.
+    """
     for name, member in members.items():
         if member.status == "dead":
             text, reason = f"node {name} is dead", member.reason or "it answers no probe"
@@ -117,7 +125,10 @@ def gone_nodes(
 
 
 def crashes_behind(problems: Sequence[Problem], crashes: Mapping[str, float], now: float) -> Iterator[Problem]:
-    """Name each restarted member whose crash explains a problem. `crashes` has the time of each restart."""
+    """Yield `node_unwell` for each restarted member whose crash explains one of `problems`.
+
+    `crashes` has the time of each restart, by member name.
+    """
     for name, at in crashes.items():
         effects = [it for it in problems if f"node_unwell:{name}" in it.causes and it.level != "notice"]
         if effects and not any(it.subject == name and it.kind in ("node_gone", "crash_loop") for it in problems):
@@ -137,9 +148,12 @@ def crashes_behind(problems: Sequence[Problem], crashes: Mapping[str, float], no
 def unwell_nodes(
     members: Mapping[str, Member], silent: Mapping[str, str], reported: Sequence[Problem] = ()
 ) -> Iterator[Problem]:
-    """Find the members that may be about to go, and a partition. `silent` has the evidence for each silent member.
+    """Yield `node_unwell` for each suspect, stalled, unreachable or silent member, and `partition` if likely.
 
-    A member that explains a missing copy in `reported` is a warning, so that the cause leads the list.
+    Args:
+        silent: The members that do not reply to requests, each with the evidence.
+        reported: The members' problems. A member that explains a missing replica among them gets the level `warning`,
+            so that the cause is listed first.
     """
     blamed = {cause for it in reported if it.kind.endswith("_copies") for cause in it.causes}
     cut_off = sorted((name for name, it in members.items() if _is_cut_off(it)), key=lambda it: (len(it), it))
@@ -182,14 +196,20 @@ def unwell_nodes(
 def halted_nodes(
     members: Mapping[str, Member], silent: Mapping[str, str], since: Mapping[str, float], after: float
 ) -> list[str]:
-    """Name the members that have held their calls only since the time `after`. `since` dates the known problems."""
+    """Return the names of the wedged or unwell members whose problem began at or after the time `after`.
+
+    `since` has the start of each known problem, by id. A problem that it lacks counts as new.
+    """
     living = {name: it for name, it in members.items() if it.status != "dead"}
     found = (*gone_nodes(living, 0.0), *unwell_nodes(living, silent))
     return [it.node for it in found if it.node and since.get(it.id, after) >= after]
 
 
 def with_levels_of_effects(problems: Sequence[Problem]) -> list[Problem]:
-    """Make an unwell member critical if it explains critical errors, so that it leads them. Older errors stay apart."""
+    """Raise `node_unwell` to critical where it explains critical errors, so that it is listed as their cause.
+
+    Errors that began well before the member's problem do not count.
+    """
     began = {it.id: it.since for it in problems if it.kind == "node_unwell"}
     blamed = {
         cause
@@ -209,14 +229,16 @@ def gone_services(
     vitals: Mapping[str, Vitals],
     hold_s: float,
 ) -> Iterator[Problem]:
-    """Find the services without a working instance. One that was stopped in order counts only if it is still needed.
+    """Yield `service_gone` for services without a working instance, and `service_missing` for unknown targets.
+
+    A service that was stopped gracefully counts only if it still has callers, or its alert is already open.
 
     Args:
-        services: The last hosts of each service that has worked.
-        alerting: The reason of each service whose alert is open.
+        services: The last hosts of each service that has ever worked.
+        alerting: For each service with an open `service_gone` alert, that alert's reason.
     """
     needed = {name for each in vitals.values() for names in (each.wanted, *each.callees.values()) for name in names}
-    first_on: dict[Sequence[str], str] = {}  # the services of one dead node share a notification
+    first_on: dict[Sequence[str], str] = {}  # the services of one dead node are grouped into one notification
     for name, hosts in sorted(services.items(), key=lambda it: (it[0] not in needed, it[0])):
         found = instances.get(name, ())
         if any(_works(each, members) or (each.status == "suspect" and name not in alerting) for each in found):
@@ -261,7 +283,7 @@ def gone_services(
 
 
 def impaired_services(members: Mapping[str, Member], instances: _Instances) -> Iterator[Problem]:
-    """Find the services with an instance whose checks do not pass."""
+    """Yield `service_impaired` for each service with an instance whose health checks do not pass."""
     for name, found in instances.items():
         serving = (it for it in found if it.status == "alive" and members[it.node_name].state is NodeState.SERVING)
         if ill := [each for each in serving if each.health is not Health.PASSING]:
@@ -283,7 +305,7 @@ def impaired_services(members: Mapping[str, Member], instances: _Instances) -> I
 
 
 def consensus_dangers(view: View, why_no_leader: str, hold_s: float) -> Iterator[Problem]:
-    """Find a lost majority, a majority without a spare voter, and the problems that members gossip."""
+    """Yield the consensus problems that members gossip, and one for a majority that is lost or has no margin."""
     living = {node: each for node, each in view.members.items() if each.status in ("alive", "suspect")}
     standings = {each.name: each.standing for each in living.values() if each.standing is not None}
     for name, standing in standings.items():
@@ -322,19 +344,22 @@ def consensus_dangers(view: View, why_no_leader: str, hold_s: float) -> Iterator
         reason=reason,
         look="fdn raft status",
         numbers={"voters": len(voters), "lost_voters": len(lost)} if voters else {},
-        hold_s=hold_s * (6 if spare == 0 and has_left else 1),  # a voter that restarts in order is soon back
+        hold_s=hold_s * (6 if spare == 0 and has_left else 1),  # a voter that restarts gracefully is soon back
         causes=tuple(f"node_gone:{name}" for name in lost if spare == 0),
     )
 
 
 def _works(instance: Instance, members: Mapping[str, Member]) -> bool:
-    """An instance whose loop is blocked for a moment still gets calls, if the service has no better instance."""
+    """Return whether an instance can serve. A stalled one counts: it gets calls if there is no better one."""
     is_stalled = instance.status == "alive" and members[instance.node_name].state is NodeState.STALLED
     return instance.is_well or (is_stalled and instance.ready)
 
 
 def _is_cut_off(member: Member) -> bool:
-    """The host of a process that has ended refuses connections. A partition answers nothing."""
+    """Return whether a lost member seems partitioned, and not crashed.
+
+    The host of a crashed process refuses connections, whereas a network partition gives no response.
+    """
     is_lost = member.status in ("suspect", "dead")
     return is_lost and "refused" not in member.reason and "closed" not in member.reason
 

@@ -1,6 +1,7 @@
-"""The outputs of notifications beside the log: a command, a webhook, and Alertmanager's API v2. Sending blocks.
+"""Notification outputs other than the log: a command, a webhook, and Alertmanager's API v2. Sending blocks.
 
-Only the local settings name a command or a URL. A notification reaches the command as data, never as an argument.
+Only the local settings can name a command or a URL. A notification reaches the command on standard input, never as an
+argument.
 """
 
 import base64
@@ -29,17 +30,17 @@ from fdn.values.entropy import random_bytes
 
 __all__ = ("RESEND_S", "AlertOutputs", "OutputBusy", "message_of", "trial_event")
 
-RESEND_S: Final = 60.0  # Alertmanager expects each firing alert again and again
+RESEND_S: Final = 60.0  # Alertmanager expects each firing alert to be resent periodically
 _VALID_S: Final = 5 * RESEND_S
 _ALERTS_PATH: Final = "/api/v2/alerts"
 _CHATS: Final = ("hooks.slack.com", "hooks.slack-gov.com", "discord.com", "discordapp.com")
-_GROUP_MAX: Final = 50  # notifications in one message
-_LISTED_MAX: Final = 15  # lines of a group's text, which a chat shows whole
+_GROUP_MAX: Final = 50  # notifications in one grouped message
+_LISTED_MAX: Final = 15  # lines in the text of a grouped message; a chat shows this many in full
 _REASON_BYTES_MAX: Final = 200
 
 
 class OutputBusy(OSError):
-    """The receiver asks for a pause of `pause_s` seconds."""
+    """The receiver is rate limiting, and asks to retry after `pause_s` seconds; 0 if it gave no time."""
 
     def __init__(self, message: str, pause_s: float) -> None:
         super().__init__(message)
@@ -47,7 +48,7 @@ class OutputBusy(OSError):
 
 
 def message_of(event: AlertEvent) -> str:
-    """Return a notification as lines for people."""
+    """Return the human-readable text of a notification."""
     alert = event.alert
     head = f"{event.event.upper()} {alert.id}{' (perhaps twice)' if event.perhaps_twice else ''}: {alert.text}"
     if event.event not in ("firing", "healing"):
@@ -69,12 +70,13 @@ class AlertOutputs:
     """The configured outputs.
 
     Attributes:
-        senders: By name. A sender takes notifications, and raises `OSError`, whose message holds no secret of the URL.
-        group_max: The number of notifications that each sender takes at once.
+        senders: The send function of each output, by name. It takes notifications, and raises `OSError` on failure. The
+            error's message contains no secret from the URL.
+        group_max: The number of notifications that a sender takes at once, if more than one.
         alertmanagers: The URL of each Alertmanager, by the name of its sender.
 
     Raises:
-        ConfigError: A URL or the command cannot be read.
+        ConfigError: A URL or the command cannot be parsed.
     """
 
     def __init__(self, settings: AlertSettings, cluster: str, wall: Callable[[], float]) -> None:
@@ -102,7 +104,7 @@ class AlertOutputs:
             self.senders[name], self.group_max[name] = functools.partial(self._to_alertmanager, name), _GROUP_MAX
 
     def post_alerts(self, name: str, alerts: Iterable[tuple[Alert, Iterable[str]]]) -> None:
-        """Send alerts, each with the lines of its dependants, to one Alertmanager."""
+        """Send alerts, each with the texts of its dependants, to the Alertmanager called `name`."""
         body, now = [], self._wall()
         for alert, dependants in alerts:
             labels = alert.labels | {"alertname": alert.name, "cluster": self._cluster}
@@ -131,7 +133,7 @@ class AlertOutputs:
         return {"id": event.id, **redacted_tree(document)}
 
     def _post(self, url: SplitResult, body: object, headers: dict[str, str]) -> None:
-        import http.client  # here, because it imports the email package
+        import http.client  # imported late, because it imports the email package
 
         headers = {"Content-Type": "application/json", "User-Agent": "fdn", **headers}
         if url.username is not None:
@@ -154,6 +156,7 @@ class AlertOutputs:
             raise OSError(message)
 
     def _run(self, words: list[str], event: AlertEvent) -> None:
+        """Run the command with the notification as JSON on standard input. Kill its process group on timeout."""
         words = [os.path.expanduser(word) for word in words]
         with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True) as child:
             try:
@@ -166,6 +169,7 @@ class AlertOutputs:
 
 
 def _text_of(events: Sequence[AlertEvent]) -> str:
+    """Return the text of one notification, or a summary of several with the most urgent first."""
     if len(events) == 1:
         return message_of(events[0])
     counts = collections.Counter(event.event for event in events)
@@ -183,7 +187,7 @@ def _for_chat(text: str) -> str:
 
 
 def _reason_of(response: Any, url: SplitResult) -> str:
-    """Return the start of a refusal's body as one line, without the parts of the URL that may be secret."""
+    """Return the start of an error response's body as one line, without URL parts that may be secret."""
     with contextlib.suppress(Exception):  # the status is enough
         text: str = response.read(2 * _REASON_BYTES_MAX).decode(errors="replace")
         for secret in re.findall(r"[\w%~.-]{6,}", f"{url.password or ''} {url.path} {url.query}"):
@@ -194,7 +198,7 @@ def _reason_of(response: Any, url: SplitResult) -> str:
 
 
 def _pause_s(header: str, now: float) -> float:
-    """Read `Retry-After`, which holds seconds or a date. Return 0 if it holds neither."""
+    """Return the seconds that a `Retry-After` header gives, as a number or as a date. Return 0 for neither."""
     from email.utils import parsedate_to_datetime
 
     if re.fullmatch(r"\s*[0-9]{1,12}(\.[0-9]+)?\s*", header):

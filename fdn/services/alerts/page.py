@@ -1,4 +1,4 @@
-"""The feed of alerts, and the actions on them."""
+"""The dashboard's data feed for alerts, and its actions to acknowledge and silence them."""
 
 import asyncio
 from collections.abc import Mapping
@@ -19,7 +19,7 @@ _ROWS_MAX: Final = 200
 
 
 async def alerts(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The worst open alerts in their order, the silences, and the history of the selected range."""
+    """Return the worst open alerts in order, the silences, and the history of the selected time range."""
     start, end = selection(parameters)
     state, past = await asyncio.gather(ask_typed(ask, ListAlerts()), ask_typed(ask, AlertHistory(limit=_ROWS_MAX)))
     rows = [row for row in past["history"] if start <= row["at"] <= end]
@@ -33,12 +33,12 @@ async def alerts(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
 
 
 async def acknowledge(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
-    """Acknowledge the alerts that fit `match`, or `close` them."""
+    """Acknowledge the alerts that `match` selects, or `close` them."""
     await ask_typed(ask, AckAlerts(fields["match"], fields["actor"], **given(fields, "comment", "close")))
 
 
 async def silence(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
-    """Silence the alerts that fit `match` for a `duration`. A duration of 0 ends the silence."""
+    """Silence the alerts that `match` selects for `duration`. A duration of 0 ends the silence."""
     for_s = to_seconds("duration", fields["duration"], required=True)
     await ask_typed(ask, SilenceAlerts(fields["match"], fields["actor"], for_s=for_s, **given(fields, "comment")))
 

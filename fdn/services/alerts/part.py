@@ -1,6 +1,7 @@
-"""The list of problems and the alerts as a part of a node. Most members only report their vitals.
+"""The node part for problems and alerts.
 
-The part runs on the control plane, so it works while user code blocks the user's loop.
+Most members only report their vitals. The problem collector and the notifier are loaded when they are first needed. The
+part runs on the control plane, so it keeps working while user code blocks the user's loop.
 """
 
 import asyncio
@@ -37,11 +38,11 @@ __all__ = ("AlertsPart",)
 
 _T = TypeVar("_T")
 _FORWARD_S: Final = 3.5
-_TEST_S: Final = 65.0  # above the longest `output_timeout_s`
+_TEST_S: Final = 65.0  # above the largest allowed `output_timeout_s`
 
 
 class AlertsPart(Part):
-    """Answers `fdn.alerts.*`, and runs a `Notifier` if the settings or an operator call for one."""
+    """Handles the `fdn.alerts.*` requests, and runs a `Notifier` if the settings or an operator's request need one."""
 
     _notifier: "Notifier | None" = None
     _board: "ProblemBoard | None" = None
@@ -56,7 +57,7 @@ class AlertsPart(Part):
 
     @property
     def board(self) -> "ProblemBoard":
-        """The list of problems, for the notifier."""
+        """The problem collector, which the notifier shares. It must have been loaded."""
         assert self._board is not None
         return self._board
 
@@ -96,6 +97,7 @@ class AlertsPart(Part):
 
     @answers(ListAlerts, AlertHistory, AckAlerts, SilenceAlerts, TryOutputs)
     async def _ask_notifier(self, query: OperatorQuery) -> dict[str, Any]:
+        """Forward an operator's request to the notifier, or handle it here if this node is first or there is none."""
         kernel = self.kernel
         if isinstance(query, AlertChange):
             query.by = self.signed(query.by, is_forwarded=query.local)[:BY_MAX]
@@ -104,7 +106,8 @@ class AlertsPart(Part):
         for node in nodes:
             if node == kernel.identity.node:
                 break
-            may_go_on = isinstance(query, ListAlerts | AlertHistory) and node != nodes[-1]  # the standby has a copy
+            # a read may fall back to the standby, which has a replica
+            may_go_on = isinstance(query, ListAlerts | AlertHistory) and node != nodes[-1]
             with contextlib.suppress(*((Unreachable, DeadlineExceeded) if may_go_on else ())):
                 timeout_s = _TEST_S if isinstance(query, TryOutputs) else _FORWARD_S
                 return query.read_answer(await kernel.control.ask(node, query.NAME, query.to_payload(), timeout_s))

@@ -1,4 +1,4 @@
-"""Faults that come and go, counted from a member's own records: crashes, stalls, elections, dropped events. Pure."""
+"""Detection of recurring faults from a member's own records: crashes, stalls, elections, dropped events. Pure."""
 
 import bisect
 import collections
@@ -15,26 +15,35 @@ from fdn.values.units import format_duration
 
 __all__ = ("MEMORY_S", "DroppedEvents", "crash_loops", "leader_changes", "loop_stalls")
 
-MEMORY_S: Final = 900.0  # of crashes; Kubernetes waits up to five minutes before a restart
+MEMORY_S: Final = 900.0  # how long faults are remembered; Kubernetes waits up to five minutes before a restart
 
 _CRASHES_MIN: Final = 3
 _QUIET_S: Final = 30.0
-_ORDER_S: Final = 120.0  # between the healer's order and the restart that it explains
-_TOGETHER_S: Final = 5.0  # between the returns of the members after one cut
+_ORDER_S: Final = 120.0  # a restart within this time after the healer's restart command is attributed to the healer
+_TOGETHER_S: Final = 5.0  # members that return within this time of each other return from the same network partition
 _ELECTIONS_MIN: Final = 4
 _ELECTIONS_S: Final = 300.0
-_HANDOVER_S: Final = 15.0  # between a change of the leader and the departure or start that explains it
+_HANDOVER_S: Final = 15.0  # a change of leader within this time of a graceful leave or a start counts as planned
 _STALLS_MIN: Final = 4
 _STALLS_S: Final = 120.0
-_LONG_STALLS_S: Final = 10.0  # in all, for stalls that are further apart
+_LONG_STALLS_S: Final = 10.0  # total stall time from which widely spaced stalls count too
 _DROPS_S: Final = 30.0
 
 
 def crash_loops(me: str, entries: Sequence[JournalEntry], members: int, now: float) -> Iterator[Problem]:
-    """Find the members that again and again crash, need the healer's restart, or are declared dead and return."""
+    """Yield a problem for each member that repeatedly crashes, is restarted by the healer, or flaps.
+
+    A member flaps when it is declared dead and returns without a restart.
+
+    Args:
+        me: This member's name.
+        entries: This member's recent journal entries.
+        members: The number of living members.
+    """
     crashes: dict[str, list[float]] = collections.defaultdict(list)
     silences: dict[str, list[float]] = collections.defaultdict(list)
-    orders: dict[str, dict[str, JournalEntry]] = collections.defaultdict(dict)  # by name, and by the action's key
+    # the healer's restart commands, by member name and action key
+    orders: dict[str, dict[str, JournalEntry]] = collections.defaultdict(dict)
     for entry in entries:
         if entry.kind == "member" and entry.cause in (AFTER_CRASH, AFTER_SILENCE):
             (crashes if entry.cause == AFTER_CRASH else silences)[entry.subject].append(entry.at)
@@ -56,7 +65,8 @@ def crash_loops(me: str, entries: Sequence[JournalEntry], members: int, now: flo
         if is_recurring(times, now, _CRASHES_MIN, _QUIET_S):
             what, reason = "crashed and restarted", "its process ends without leaving, as when it is killed for memory"
             yield _repeated("crash_loop", name, what, reason, times, now, "crashes")
-    for name, times in flapping.items() if 2 * len(flapping) <= members else ():  # otherwise this member is cut off
+    # if most members flap, this member is the one cut off
+    for name, times in flapping.items() if 2 * len(flapping) <= members else ():
         what, reason = (
             "was declared dead and returned",
             "its process runs on, so its code, its host or its network pauses",
@@ -65,7 +75,7 @@ def crash_loops(me: str, entries: Sequence[JournalEntry], members: int, now: flo
 
 
 def _apart(returns: Mapping[str, list[float]], members: int) -> dict[str, list[float]]:
-    """Leave out the returns of most members at once, because they show that this member was cut off."""
+    """Drop the times at which most members returned together, which show that this member was cut off."""
     moments = sorted((at, name) for name, times in returns.items() for at in times)
 
     def is_apart(at: float) -> bool:
@@ -91,7 +101,7 @@ def _repeated(kind: str, name: str, what: str, reason: str, times: list[float], 
 
 
 def leader_changes(entries: Sequence[JournalEntry], now: float) -> Iterator[Problem]:
-    """Find repeated changes of the leader. A change around an orderly departure or this node's start does not count."""
+    """Yield a problem if the leader changes repeatedly. Changes near a graceful leave or a start are ignored."""
     planned = [it.at for it in entries if it.kind == "deployment" or it.event == "left"]
     terms = {it.text: it for it in entries if it.kind == "leader" and now - it.at < _ELECTIONS_S}
     changes = [it for it in terms.values() if all(abs(it.at - at) > _HANDOVER_S for at in planned)]
@@ -109,7 +119,7 @@ def leader_changes(entries: Sequence[JournalEntry], now: float) -> Iterator[Prob
 
 
 def loop_stalls(me: str, stalls: Sequence[LoopStall], now: float) -> Iterator[Problem]:
-    """Find repeated stalls of this member's event loop. `now` is on the clock of the stalls."""
+    """Yield a problem if this member's event loop stalls repeatedly. `now` is on the same clock as the stalls."""
     counted_stalls = [it for it in stalls if now - it.at < _STALLS_S]
     if len(counted_stalls) < _STALLS_MIN:
         counted_stalls = [it for it in stalls if now - it.at < MEMORY_S]
@@ -131,7 +141,7 @@ def loop_stalls(me: str, stalls: Sequence[LoopStall], now: float) -> Iterator[Pr
 
 
 class DroppedEvents:
-    """The events that a member's full subscriptions have dropped, by pattern."""
+    """Tracks the events that a member's full subscriptions drop, by pattern."""
 
     def __init__(self, me: str, began: float) -> None:
         self._me = me
@@ -139,7 +149,7 @@ class DroppedEvents:
         self._samples: dict[str, Samples] = {}
 
     def judge(self, totals: Mapping[str, int], now: float) -> Iterator[Problem]:
-        """Take the totals of the subscriptions that have dropped any event, and report the recent drops."""
+        """Record each pattern's total of dropped events, and yield a problem for each pattern with recent drops."""
         known = self._samples if now - self._sampled_at <= GAP_MAX_S else None
         self._samples = {pattern: (known or {}).get(pattern) or Samples(_DROPS_S) for pattern in totals}
         before, self._sampled_at = self._sampled_at, now

@@ -1,6 +1,7 @@
-"""The record of the nodes that relay each outbox. Without a relay, no node can see an outbox's rows.
+"""The metadata record of which nodes relay each transactional outbox, and the problem `outbox_without_relay`.
 
-A relay enters itself, the leader of consensus judges the record, and an operator dismisses an outbox.
+Only a relay can see an outbox's rows, so without this record an outbox that has lost its relays would go unnoticed.
+Each relay registers itself, the Raft leader checks the record, and an operator can dismiss an outbox.
 """
 
 import contextlib
@@ -22,7 +23,7 @@ __all__ = ("WITHOUT_RELAY", "dismiss_outboxes", "outboxes_without_relay", "stay_
 WITHOUT_RELAY: Final = "outbox_without_relay"
 
 _KEY: Final = "fdn.alerts/relays"
-_RESTART_S: Final = 60.0  # for which a relay is not missed
+_RESTART_S: Final = 60.0  # grace period in which a restarting relay does not count as missing
 
 
 class _RelayRun(msgspec.Struct):
@@ -32,14 +33,20 @@ class _RelayRun(msgspec.Struct):
     generation: int
     name: str
     outboxes: list[str]
-    addresses: list[tuple[str, str]] = []  # an outbox and its database; an older node drops them when it writes
+    addresses: list[tuple[str, str]] = []  # pairs of outbox and database; an older node drops them when it writes
 
 
 async def stay_recorded(kernel: "Kernel", addresses: Collection[tuple[str, str]]) -> None:
-    """Keep this node's relays in the record, also through a restore. Runs on the control plane until cancelled."""
+    """Keep this node's relays registered, even across a restore. Runs on the control plane until cancelled.
+
+    Args:
+        addresses: The name and the database of each outbox that this node relays.
+    """
     identity, rows = kernel.identity, DesiredRows(kernel.consensus.ask_store)
     outboxes = sorted({outbox for outbox, _ in addresses})
-    is_new = True  # only a new relay removes others, so that two nodes which miss each other do not write for ever
+    # Only the first registration removes other nodes. Otherwise two nodes that see each other as dead would overwrite
+    # each other forever.
+    is_new = True
 
     async def enter(row: StoredRow) -> None:
         nonlocal is_new
@@ -64,7 +71,7 @@ async def stay_recorded(kernel: "Kernel", addresses: Collection[tuple[str, str]]
 
 
 async def dismiss_outboxes(kernel: "Kernel", outboxes: Collection[str]) -> None:
-    """Remove outboxes from the record, until a relay enters them again.
+    """Remove outboxes from the record, until a relay registers them again.
 
     Raises:
         Error: There is no majority.
@@ -79,11 +86,11 @@ async def dismiss_outboxes(kernel: "Kernel", outboxes: Collection[str]) -> None:
 
 
 def outboxes_without_relay(kernel: "Kernel") -> Iterator[Problem]:
-    """Find the recorded outboxes that no living node relays, if this node leads consensus."""
+    """Yield a problem for each recorded outbox that no living node relays. Only the Raft leader yields any."""
     member = kernel.consensus.awake
     if member is None or member.group is None or member.group.status().leader != member.me:
         return
-    from fdn.consensus.machine import Get  # here, because most members hold no log
+    from fdn.consensus.machine import Get  # imported late, because most members hold no Raft log
 
     runs = [run for row in member.group.machine.get(Get(_KEY)) for run in _decode(row.value)]
     if not runs or kernel.host.loop.time() - kernel.started_at < _RESTART_S:
@@ -104,6 +111,7 @@ def outboxes_without_relay(kernel: "Kernel") -> Iterator[Problem]:
 
 
 def _warn_of_namesakes(kernel: "Kernel", mine: _RelayRun, running: list[_RelayRun]) -> None:
+    """Warn if running relays use one of this node's outbox names for different databases."""
     for outbox in mine.outboxes:
         nodes = {address: run.name for run in running for name, address in run.addresses if name == outbox}
         if len(nodes) > 1:
@@ -117,7 +125,7 @@ def _is_running(kernel: "Kernel", run: _RelayRun) -> bool:
 
 
 def _decode(value: bytes | None) -> list[_RelayRun]:
-    with contextlib.suppress(ValueError, RecursionError):  # the relays write an unreadable record anew
+    with contextlib.suppress(ValueError, RecursionError):  # the relays rewrite an unreadable record
         return msgspec.json.decode(value or b"[]", type=list[_RelayRun])
     return []
 

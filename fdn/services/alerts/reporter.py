@@ -1,4 +1,4 @@
-"""Answers `fdn.alerts.vitals` for this member, on the control plane's loop."""
+"""The handler of `fdn.alerts.vitals`, which samples this member's vitals on the control plane's loop."""
 
 import asyncio
 import collections
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
 __all__ = ("VitalsReporter",)
 
-_PATIENCE_S: Final = 0.25  # for the user's loop; afterwards its parts report their last known problems
-_SAMPLE_S: Final = 1.5  # afterwards the problems go alone, so that a disk which hangs is reported
+_PATIENCE_S: Final = 0.25  # wait for the user's loop; after it, the last known problems of the data plane are reported
+_SAMPLE_S: Final = 1.5  # after it, the problems are sent without the sample, so that a hanging disk is reported
 _REASON_MAX: Final = 1000
 _REUSE_S: Final = 0.5
 _BATCH_MIN_S: Final = 5.0
@@ -39,7 +39,7 @@ _LEVELS: Final = ("critical", "warning", "notice")
 
 
 class VitalsReporter:
-    """Samples on request. Requests that arrive together share one sample.
+    """Samples this member's vitals on request. Requests that arrive close together share one sample.
 
     Args:
         compute: Runs blocking work where it delays no heartbeat.
@@ -64,13 +64,19 @@ class VitalsReporter:
         self._services: frozenset[str] = frozenset()
 
     async def report(self, services: frozenset[str], witnesses: frozenset[str]) -> Vitals:
-        """Return this member's vitals. A witness adds what it has recorded about the other members."""
+        """Return this member's vitals.
+
+        Args:
+            services: The names of the cluster's services.
+            witnesses: The ids of the members that also report the crashes, elections and deaths that they recorded.
+        """
         kernel, last = self._kernel, self._sampling
         is_old = kernel.loop.time() - self._tracker.sampled_at >= min(_REUSE_S, self._settings.interval_s / 2)
         if last is None or (last.done() and (is_old or not services <= self._services)):
-            self._services = services  # a disk that hangs holds one thread at most
+            self._services = services  # one sample at a time, so a hanging disk blocks one thread at most
             last = self._sampling = start_task(self._sample(services, is_first=last is None))
-        # An earlier release names no witnesses, and would take vitals without figures for good figures.
+        # An older release names no witnesses, and would mistake a late reply without figures for a healthy one. It
+        # therefore gets no timeout.
         late = asyncio.wait([last], timeout=_SAMPLE_S if witnesses else None)
         is_witness = kernel.identity.node in witnesses
         _, found = await asyncio.gather(late, self._read_problems(as_witness=is_witness))
@@ -83,7 +89,7 @@ class VitalsReporter:
         return msgspec.structs.replace(vitals, problems=found, work=redacted(kernel.control.holder()[0]))
 
     async def close(self) -> None:
-        """End the sample under way."""
+        """Cancel the sample in flight."""
         cancel(self._sampling)
         await self._reading.close()
 
@@ -105,6 +111,7 @@ class VitalsReporter:
         return vitals
 
     async def _read_problems(self, *, as_witness: bool) -> list[Problem]:
+        """Return this member's problems, redacted. A witness adds the recurring faults of other members."""
         kernel = self._kernel
         await self._reading.refresh(_PATIENCE_S)
         me, now = kernel.identity.name, kernel.wall()
@@ -124,9 +131,11 @@ class VitalsReporter:
         ]
 
     async def _read_data_plane(self) -> None:
+        """Refresh the problems of the data plane. Runs on the user's loop."""
         kernel, dropped = self._kernel, collections.Counter[str]()
         if (consumers := kernel.started("consumers")) is not None:
-            with contextlib.suppress(Error, TimeoutError):  # the last lag counts while a stream waits for its disk
+            # keep the last consumer lag while a stream waits for its disk
+            with contextlib.suppress(Error, TimeoutError):
                 await asyncio.wait_for(consumers.measure(), _PATIENCE_S / 2)
         queues: dict[str, float] = {}
         for subscription in kernel.events.subscriptions():
@@ -143,7 +152,10 @@ class VitalsReporter:
         self._of_data_plane = [*await kernel.problems("data"), *self._drops.judge(dropped, now), *filling]
 
     async def _read_history(self) -> list[MetricSeries]:
-        """Read the longest window from the history of metrics, if there is one. Times are on the loop's clock."""
+        """Read the longest burn-rate window from the metrics history, if there is one.
+
+        Times are on the loop's clock.
+        """
         kernel = self._kernel
         if (metrics := kernel.started("metrics")) is None:
             return []
@@ -160,6 +172,7 @@ class VitalsReporter:
         return found if any(len(series.points) > 1 for series in found) else []
 
     def _bounded(self, problems: list[Problem]) -> list[Problem]:
+        """Return at most `_PROBLEMS_MAX` of the worst problems, plus one notice that counts the rest."""
         if len(problems) <= _PROBLEMS_MAX:
             return problems
         me, ordered = self._kernel.identity.name, sorted(problems, key=lambda it: _LEVELS.index(it.level))

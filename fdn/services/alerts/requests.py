@@ -24,19 +24,20 @@ __all__ = (
 )
 
 BY_MAX: Final = 100
-# A member reports each change of a healer's action under this kind. It is notified once, and is never in the list.
+# The problem kind under which a member reports each state change of a healing action. Such a report is notified once,
+# and never appears in the list of problems.
 NEWS: Final = "healing_action"
 _Match = Annotated[str, msgspec.Meta(min_length=1, max_length=400)]
 
 
 @request("fdn.alerts.problems", ADMIN, "read")
 class ListProblems(Request[ProblemList]):
-    """Asks for the list of problems.
+    """Requests the list of problems.
 
     Attributes:
         wait_s: How long to wait for new evidence if the node's evidence is old.
         evaluate: Whether to start the evaluation of alerts in a cluster without a notifier.
-        by_spell: Whether `since` is the start of the present spell, also while an earlier spell's alert is open.
+        by_spell: Whether `since` is the start of a problem's current episode, even if its open alert is older.
     """
 
     wait_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = 4.0
@@ -46,28 +47,33 @@ class ListProblems(Request[ProblemList]):
 
 @request("fdn.alerts.vitals", ADMIN, "read")
 class ReadVitals(Request[Any]):
-    """Asks a member for its `Vitals`. Each of the `witnesses` adds what it has recorded about the other members."""
+    """Requests a member's `Vitals`.
+
+    Attributes:
+        services: The names of the cluster's services.
+        witnesses: The ids of the members that also report what they have recorded about other members.
+    """
 
     services: tuple[str, ...] = ()
     witnesses: tuple[str, ...] = ()
 
 
 class OperatorQuery(Request[dict[str, Any]], kw_only=True):
-    """A request that the notifier answers. A member passes it on to the notifier with `local` set."""
+    """A request that the notifier handles. A member forwards it with `local` set, which stops further forwarding."""
 
     local: bool = False
 
 
 @request("fdn.alerts.ls", ADMIN, "read")
 class ListAlerts(OperatorQuery):
-    """Asks for the open alerts and the silences."""
+    """Requests the open alerts and the silences. `with_services` adds the last hosts of each service."""
 
     with_services: bool = False
 
 
 @request("fdn.alerts.history", ADMIN, "read")
 class AlertHistory(OperatorQuery):
-    """Asks for the newest events of the matching alerts, from `since` on."""
+    """Requests the newest `limit` events of the matching alerts, from the wall time `since` on."""
 
     match: _Match = "*"
     since: float = 0.0
@@ -80,7 +86,7 @@ class TryOutputs(OperatorQuery):
 
 
 class AlertChange(OperatorQuery):
-    """A change of the matching alerts. With keys, the node puts the key's name before `by`."""
+    """A change of the matching alerts. If the cluster uses credentials, the node prefixes `by` with their name."""
 
     match: _Match
     by: Annotated[str, msgspec.Meta(max_length=BY_MAX)] = ""
@@ -96,6 +102,6 @@ class AckAlerts(AlertChange):
 
 @request("fdn.alerts.silence", ADMIN, "never", audited=True)
 class SilenceAlerts(AlertChange):
-    """Holds back notifications for `for_s`. 0 ends the silence."""
+    """Suppresses notifications for `for_s` seconds. 0 ends the silence."""
 
     for_s: Annotated[float, msgspec.Meta(ge=0, le=NO_LIMIT_S)] = 3600.0

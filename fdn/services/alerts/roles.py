@@ -1,4 +1,4 @@
-"""The role that a node gossips for alerts, and the order in which nodes take over. Pure."""
+"""The alerting role that a node gossips, and the order in which nodes take over as notifier. Pure."""
 
 import enum
 from collections.abc import Mapping
@@ -7,12 +7,14 @@ __all__ = ("NotifierRole", "succession")
 
 
 class NotifierRole(enum.IntEnum):
-    """The first byte of the gossiped record. The ledger's revision follows, which wakes the standbys.
+    """A node's role in alerting, which is the first byte of its gossiped record.
+
+    The ledger's revision follows in the record, so that each write wakes the standbys.
 
     Attributes:
-        HOLDER: Holds the lease.
-        ALONE: Notifies without a majority.
-        STANDBY: Is configured to notify.
+        HOLDER: Holds the notifier's lease.
+        ALONE: Notifies without the lease, because consensus has no majority.
+        STANDBY: Is configured to notify, and waits to take over.
         WATCHER: Evaluates on request, because no living member is configured to notify.
     """
 
@@ -23,5 +25,5 @@ class NotifierRole(enum.IntEnum):
 
 
 def succession(records: Mapping[str, bytes]) -> list[str]:
-    """Return the ids of the nodes that have a role. The first evaluates, and the second takes over from it."""
+    """Return the ids of the nodes with a role, ordered by role and id. The first evaluates, the second is next."""
     return sorted((node for node, record in records.items() if record), key=lambda node: (records[node][0], node))

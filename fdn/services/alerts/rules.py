@@ -24,10 +24,11 @@ __all__ = ("MetricRule", "load_rules")
 _T = TypeVar("_T")
 _WINDOW_S: Final = 60.0
 _SLOPE_WINDOW_S: Final = 300.0
-_ABSENT_HOLD_S: Final = 60.0  # a cluster that starts has no series yet
-_STEP_S: Final = 10.0  # of the history
+_ABSENT_HOLD_S: Final = 60.0  # a cluster that is starting has no series yet
+_STEP_S: Final = 10.0  # resolution of the metrics history
 _PER_S: Final = {"second": 1, "minute": 60, "hour": 3600, "day": 86400}
-_ZERO_WHEN_ABSENT: Final = ("fdn_queue_", "fdn_lock_")  # the leader reports them while the queue or lock is in use
+# the leader reports these only while the queue or lock is in use
+_ZERO_WHEN_ABSENT: Final = ("fdn_queue_", "fdn_lock_")
 _HINT: Final = (
     'write "METRIC > 100", "FUNCTION(METRIC) > 100", "rate(A) / rate(B) > 5%" or "absent(METRIC)", then any of '
     f'"for 5m", "over 1m", "where LABEL = VALUE" and "by LABEL"; the functions are {", ".join(FUNCTIONS)}'
@@ -35,13 +36,13 @@ _HINT: Final = (
 
 
 class MetricRule:
-    """One parsed rule.
+    """One parsed alert rule over metrics.
 
     Attributes:
-        query: Reads the rule's series, apart for each node.
+        query: The query for the rule's series, which keeps each node's series separate.
 
     Raises:
-        ConfigError: The sentence is not a rule.
+        ConfigError: The text is not a valid rule.
     """
 
     def __init__(self, entry: NamedSentence) -> None:
@@ -88,15 +89,17 @@ class MetricRule:
 
     @property
     def counts(self) -> bool:
-        """Whether a series that is absent means zero, as for the rules that count what happened in a window."""
+        """Whether an absent series means zero: true for counts over a window, and for queue and lock metrics."""
         return self._is_led or (len(self._terms) == 1 and self._terms[0].function not in ("", "min", "max", "slope"))
 
     def unknown_labels(self, series: list[MetricSeries]) -> list[str]:
-        """Return the labels after `by` that none of the series has. `cluster` merges all series on purpose."""
+        """Return the labels after `by` that no series has. `cluster` is exempt: it merges all series on purpose."""
         return [it for it in self._by if it != "cluster" and series and not any(it in each.labels for each in series)]
 
     def judge(self, series: Iterable[MetricSeries]) -> tuple[list[AlertFinding], set[str]]:
-        """Return the findings, and the ids of all alerts with evidence. The ids are empty only if no series matches.
+        """Return the findings, and the ids of all alerts for which there is evidence.
+
+        The set of ids is empty only if no series matches. To ensure that, it may contain the empty string.
 
         Raises:
             ConfigError: The function does not fit the kind of the metric.
@@ -111,7 +114,10 @@ class MetricRule:
         return found, seen | ({""} if self._is_led else set())
 
     def _groups(self, series: list[MetricSeries]) -> dict[Labels, list[MetricSeries]]:
-        """Group by the labels of `by`. Without `by`, a ratio groups by the unselected labels that both sides have."""
+        """Group the series by the labels of `by`.
+
+        Without `by`, a ratio groups by the labels that both sides have and that neither side selects on.
+        """
         series = [each for each in series if any(term.selects(each) for term in self._terms)]
         if self._test is None and not (series and self._by):
             return {(): series}
@@ -127,7 +133,12 @@ class MetricRule:
         return groups
 
     def _verdict(self, series: list[MetricSeries]) -> tuple[bool | None, str, float]:
-        """Return whether the condition holds, or None without evidence; a sentence; and the value, or NaN."""
+        """Evaluate the rule for one group of series.
+
+        Returns:
+            Whether the condition holds, or None without evidence; a sentence that states the value; and the value, or
+            NaN.
+        """
         window_s = self.query.last_s or 0.0
         period = f" in the last {format_duration(window_s)}" if window_s else ""
         if self._test is None:
@@ -169,7 +180,7 @@ class MetricRule:
             sources=() if self._is_led or self._test is None else {each.labels.get("node", "") for each in series},
             hold_s=self._hold_s,
         )
-        is_whole = found.alert.subject == subject  # the limit of the subject also bounds the labels
+        is_whole = found.alert.subject == subject  # labels are kept only if they fit the subject's size limit
         figures = {"value": value, "window_s": self.query.last_s or math.nan}
         numbers = {name: float(it) for name, it in figures.items() if math.isfinite(it)}
         alert = msgspec.structs.replace(found.alert, labels=labels if is_whole else {}, numbers=numbers)
@@ -179,11 +190,12 @@ class MetricRule:
 def load_rules(
     settings: AlertSettings, on_ambiguous: Callable[[str, AmbiguousSentence], None] | None = None
 ) -> tuple[list[MetricRule], list[tuple[NamedSentence, Pattern]]]:
-    """Return the rules and the patterns of the settings and of `rules_file`.
+    """Parse the rules and the patterns of the settings and of `rules_file`.
 
     Args:
-        on_ambiguous: Takes the name and the refusal of an entry with two readings, so that a stored rule cannot keep
-            a node from starting. The entry runs in its fallback reading, or is left out. None refuses such an entry.
+        on_ambiguous: Called with the name and the error of each ambiguous entry, so that an existing rule cannot keep a
+            node from starting. The entry then runs in its fallback reading, or is left out if it has none. With None,
+            an ambiguous entry raises.
 
     Raises:
         ConfigError: An entry is invalid, or its name is taken.

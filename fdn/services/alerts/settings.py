@@ -128,18 +128,18 @@ class AlertSettings:
                 raise ConfigError(f"{key} names the unknown alert {unknown[0]!r}", hint=hint, key=key)
 
     def alerts_for(self, kind: str, level: str) -> bool:
-        """Whether a problem of this kind and level raises an alert."""
+        """Return whether a problem of this kind and level raises an alert."""
         is_selected = level != "notice" and (kind in self.builtin or set(BUILTIN) <= set(self.builtin))
         return kind not in self.quiet and (is_selected or kind in self.notices)
 
     def path_faults(self) -> dict[str, str]:
-        """Return why the program of `command` cannot run. It blocks."""
+        """Return, by setting, why the program of `command` cannot run; empty if it can. This call blocks."""
         import shlex
         import shutil
 
         try:
             missing = [it for it in shlex.split(self.command)[:1] if shutil.which(it) is None]
-        except ValueError:  # the node's start names this fault
+        except ValueError:  # the node reports this error when it starts
             missing = []
         return {"alerts.command": f"{missing[0]} is no executable program" if missing else ""}
 

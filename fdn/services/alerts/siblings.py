@@ -1,7 +1,9 @@
-"""Finds the instances that are slower than their siblings, or fail more often, in the same span of time. Pure.
+"""Outlier detection: finds the instances that are slower than their siblings, or fail more often. Pure.
 
-Each instance ends a batch after its own number of calls, so the batches of siblings cover different times. They only
-select the suspects. A suspect is then compared with what its siblings did during its own batch.
+The *siblings* of an instance are the other instances that serve the same method. A *batch* (`CallBatch`) summarises an
+instance's latest calls. Each instance ends a batch by its own count of calls, so the batches of siblings cover
+different times. Comparing batches therefore only selects suspects. A suspect is then compared with what its siblings
+did during the suspect's own batch.
 """
 
 import math
@@ -25,21 +27,27 @@ WORSE_FACTOR: Final = 3.0
 _SLOWER_MIN_S: Final = 0.02
 _MORE_ERRORS_MIN: Final = 0.05
 _EXPECTED_ERRORS_MIN: Final = 3
-_MISSED_ERRORS_MIN: Final = 8  # that a sibling would have had since its last error, if its fault went on
-_CATCH_UP_S: Final = 15.0  # from the start of a batch, for which its predecessor must agree
-_SPAN_MAX_S: Final = 30.0  # to which a long spell extends the span of a batch
+# errors that must have been expected since the last one, for an instance to count as recovered
+_MISSED_ERRORS_MIN: Final = 8
+_CATCH_UP_S: Final = 15.0  # a batch that began within this time counts as slow only if the batch before it was slow too
+_SPAN_MAX_S: Final = 30.0  # limit to which a long latency segment extends the span that is compared
 _SAMPLE_S: Final = 2.5
-_FAST_SHARE: Final = 0.75  # of the span, for which a sibling must have been faster
+_FAST_SHARE: Final = 0.75  # share of the span for which a sibling must have been faster
 
 
 def worse_instances(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapping[str, Vitals]) -> Iterator[Problem]:
-    """Yield `instance_worse`, or `hot_key` where one key takes most of the instance's time."""
+    """Yield `instance_worse` for each outlier, or `hot_key` where one key takes most of the outlier's time.
+
+    Args:
+        methods: The latest batches, by method and member name.
+        vitals: The members' vitals, by name.
+    """
     for method, batches in methods.items():
         if len(batches) < 2:
             continue
         usual_s = _usual(it.median_s for it in batches.values())
         usual_ratio = _usual(it.errors / it.calls for it in batches.values())
-        # After a common fault, the batches of the siblings are outdated.
+        # After a fault that hit all instances, the siblings' batches are out of date.
         latest_s = _usual(map(_latest_s, batches.values()))
         is_over = not _usual(not _has_recovered(it, vitals[name]) for name, it in batches.items())
         for node, batch in batches.items():
@@ -55,7 +63,7 @@ def worse_instances(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapp
 
 
 def without_control_groups(problems: Sequence[Problem]) -> list[Problem]:
-    """Leave out the instances that the healer's trial makes worse, until they have a bad call after that trial."""
+    """Drop each `instance_worse` that a healing experiment caused, until it has a bad call after the experiment."""
     trials = [it for it in problems if it.kind == NEWS and it.causes]
 
     def is_explained(worse: Problem) -> bool:
@@ -67,16 +75,17 @@ def without_control_groups(problems: Sequence[Problem]) -> list[Problem]:
 
 
 def _usual(values: Iterable[float]) -> float:
-    """Return the median without the worst value. It is the median of the siblings of any instance above it."""
+    """Return the median without the highest value. For any instance above it, this is its siblings' median."""
     return statistics.median_low(sorted(values)[:-1])
 
 
 def _latest_s(batch: CallBatch) -> float:
+    """Return the lower of the batch's median latency and that of the newest latency segment."""
     return min([batch.median_s, *(median_s for _, _, median_s in batch.spells[-1:])])
 
 
 def _has_recovered(batch: CallBatch, vitals: Vitals) -> bool:
-    """Return whether an instance still serves, and its errors have stopped for longer than chance explains."""
+    """Return whether an instance still gets calls, and has been free of errors for longer than chance explains."""
     return any(
         it.quiet[0] * it.quiet[2][0] / QUIET_SPANS_S[0][0] >= _MISSED_ERRORS_MIN
         for it in _handled(batch.service, vitals)
@@ -85,7 +94,7 @@ def _has_recovered(batch: CallBatch, vitals: Vitals) -> bool:
 
 
 def _present(batch: CallBatch, vitals: Vitals) -> CallBatch:
-    """Return the calls of the last few seconds in the place of a batch."""
+    """Return the batch with the counts of the last few seconds, or unchanged if those had no calls."""
     for report in _handled(batch.service, vitals):
         if report.present and report.present[1] >= 1:
             span_s, calls, errors = report.present
@@ -94,17 +103,20 @@ def _present(batch: CallBatch, vitals: Vitals) -> CallBatch:
 
 
 def _fails_more(batch: CallBatch, usual_ratio: float) -> bool:
+    """Return whether a batch has significantly more errors than the siblings' ratio `usual_ratio` allows."""
     tolerated = batch.calls * max(WORSE_FACTOR * usual_ratio, _MORE_ERRORS_MIN)
     return batch.errors > tolerated + 4 * math.sqrt(tolerated)  # four standard deviations
 
 
 def _is_slower(batch: CallBatch, usual_s: float) -> bool:
+    """Return whether a batch's median latency is far above the siblings' median `usual_s`."""
     is_young = batch.earlier_s > 0 and batch.age_s + batch.span_s < _CATCH_UP_S
     median_s = min(batch.median_s, batch.earlier_s) if is_young else batch.median_s
     return median_s > max(WORSE_FACTOR * usual_s, usual_s + _SLOWER_MIN_S)
 
 
 def _failing(method: str, node: str, batches: Mapping[str, CallBatch], vitals: Mapping[str, Vitals]) -> Problem | None:
+    """Return a problem if the suspect on `node` failed more often than its siblings did at the same time."""
     batch = batches[node]
     began_s, share = vitals[node].age_s + batch.age_s + batch.span_s, batch.errors / batch.calls
     lasted_s = max([batch.span_s, *(it.failing_s for it in _handled(batch.service, vitals[node]))])
@@ -129,7 +141,10 @@ def _failing(method: str, node: str, batches: Mapping[str, CallBatch], vitals: M
 
 
 def _error_share(sibling: CallBatch, vitals: Vitals, began_s: float, span_s: float) -> float:
-    """Return a sibling's error share in a span, as if all errors of the shortest window around it fell into it."""
+    """Return a pessimistic estimate of a sibling's error share in a span that began `began_s` ago.
+
+    All errors of the shortest window that covers the span are assumed to fall into the span.
+    """
     share = 0.0 if _has_recovered(sibling, vitals) else sibling.errors / sibling.calls
     index = next((index for index, it in enumerate(BURN_WINDOWS_S) if it >= began_s), -1)
     for report in _handled(sibling.service, vitals):
@@ -140,10 +155,12 @@ def _error_share(sibling: CallBatch, vitals: Vitals, began_s: float, span_s: flo
 
 
 def _handled(service: str, vitals: Vitals) -> list[ServiceErrors]:
+    """Return a member's reports of the calls that it handled for a service."""
     return [it for it in vitals.errors if (it.service, it.direction) == (service, "in")]
 
 
 def _slower(method: str, node: str, batches: Mapping[str, CallBatch], vitals: Mapping[str, Vitals]) -> Problem | None:
+    """Return a problem if the suspect on `node` was slower than its siblings were at the same time."""
     batch = batches[node]
     spell_s = next((start_s for start_s, end_s, _ in batch.spells if end_s <= batch.age_s + 0.01), 0.0)
     began_s = batch.age_s + max(batch.span_s, min(_SPAN_MAX_S, spell_s - batch.age_s))
@@ -168,8 +185,11 @@ def _slower(method: str, node: str, batches: Mapping[str, CallBatch], vitals: Ma
 
 
 def _speed_s(sibling: CallBatch, began_s: float, ended_s: float) -> float:
-    """Return the median that a sibling kept for most of the time between two ages. Infinite if that is unknown."""
-    if not sibling.spells:  # an earlier release
+    """Return the median latency that a sibling stayed at or below for `_FAST_SHARE` of a span.
+
+    The span lies between `began_s` and `ended_s` seconds ago. The result is infinite if too little of it is known.
+    """
+    if not sibling.spells:  # an older release sends no segments
         return sibling.median_s
     if 0 < (unknown_s := sibling.spells[-1][1] - ended_s) <= _SAMPLE_S and unknown_s < began_s - ended_s:
         ended_s += unknown_s  # the sibling's last call came just before a sample, and the suspect's just after it
@@ -210,7 +230,7 @@ def _problem(
 
 
 def _of_key(worse: Problem, key: str) -> Problem:
-    """Blame the key, because any instance that gets its calls would look worse."""
+    """Turn an outlier into a `hot_key` problem, because any instance that got this key's calls would look worse."""
     return replace(
         worse,
         kind="hot_key",

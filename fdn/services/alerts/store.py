@@ -1,7 +1,8 @@
-"""Keeps the ledger and the notifier's lease in the key-value store.
+"""Storage of the alert ledger and the notifier's lease in the key-value store.
 
-The notifier is a `Decider`. Each write also compares the ledger's revision. A delivered event of the history moves
-into a row of its own, so that a write holds only the open alerts and what has changed.
+The lease is a `Decider`, so a replaced notifier can write nothing. Each write also compares the ledger's revision. A
+history event that is no longer due is archived under a key of its own, so that a write contains only the open alerts
+and what has changed.
 """
 
 import asyncio
@@ -22,17 +23,18 @@ _LEASE: Final = "fdn.alerts/notifier"
 _LEDGER: Final = "fdn.alerts/ledger"
 _HISTORY: Final = "fdn.alerts/history/"
 _TIMEOUT_S: Final = 2.0
-_MOVES_MAX: Final = 50  # rows that one write adds, and rows that it deletes
+_MOVES_MAX: Final = 50  # archive entries that one write may add; it may delete as many
 
 
 class LedgerStore:
-    """One node's copy of the ledger. Changes that could not be written are kept, and merged into later reads.
+    """One node's replica of the ledger. Changes that could not be written are kept, and merged into later reads.
 
     Args:
         ask: Sends a system request to this node, with a timeout in seconds.
-        may_split: Returns whether every member reads the rows of the history.
+        may_split: Returns whether every member's release can read archived events. By default, nothing is archived.
 
     Attributes:
+        ledger: The replica, which callers change in place.
         written: The revision of this node's last write.
     """
 
@@ -40,7 +42,7 @@ class LedgerStore:
         self, me: str, ask: Callable[[str, Any, float], Awaitable[Any]], may_split: Callable[[], bool] = bool
     ) -> None:
         self._may_split = may_split
-        self._archive: dict[str, AlertEvent | None] = {}  # the rows of the history by id; None for an unreadable row
+        self._archive: dict[str, AlertEvent | None] = {}  # archived events by id; None for an unreadable entry
         self._rows = DesiredRows(lambda request, payload: ask(request, payload, _TIMEOUT_S), timeout_s=_TIMEOUT_S)
         self._decider = Decider(self._rows, _LEASE, me)
         self._base = AlertLedger()
@@ -55,7 +57,7 @@ class LedgerStore:
 
     @property
     def is_dirty(self) -> bool:
-        """Whether the copy has changes that are not stored."""
+        """Whether the replica has changes that are not stored."""
         return self.ledger.differs_from(self._base)
 
     async def read(self, *, whole: bool) -> None:
@@ -68,7 +70,8 @@ class LedgerStore:
             changed = await self._decider.read()
             if whole or changed:
                 row = await self._rows.read(_LEDGER)
-                if row.revision != self._revision:  # a write in between fails this node's next write
+                # a write between these two reads makes this node's next write conflict
+                if row.revision != self._revision:
                     rows, _ = await self._rows.read_prefix(_HISTORY)
                     self._archive = dict(map(_archived, rows))
                 self._adopt(row)
@@ -76,7 +79,7 @@ class LedgerStore:
                 self._decider.adopt(changed)
 
     async def write(self, *, lease: bool) -> None:
-        """Store the copy. With `lease`, also take or keep the lease.
+        """Store the replica. With `lease`, also take or keep the lease.
 
         Raises:
             Conflict: Another node has written since the last read. The next read merges its changes.
@@ -96,7 +99,7 @@ class LedgerStore:
             self.written = self._revision = revision
 
     async def read_replica(self) -> None:
-        """Read the ledger without a majority, if this node holds a replica that is newer than the copy."""
+        """Read the ledger from this node's Raft state, which needs no majority, and adopt it if it is newer."""
         with contextlib.suppress(Error):
             async with self._lock:
                 row = await self._rows.read(_LEDGER, consistency="local")
@@ -104,7 +107,7 @@ class LedgerStore:
                     self._adopt(row)
 
     def _moves(self, ledger: AlertLedger) -> dict[str, AlertEvent | None]:
-        """Return the rows of the history to write, and with None those to delete."""
+        """Return the archive entries to write, by event id. None means that the entry is to be deleted."""
         if not self._may_split():
             return {}
         history = ledger.history
@@ -113,6 +116,11 @@ class LedgerStore:
         return {key: history.get(key) for key in (*added[:_MOVES_MAX], *dropped[:_MOVES_MAX])}
 
     def _adopt(self, row: StoredRow) -> None:
+        """Merge a stored ledger and the archive into the replica, keeping the unstored changes.
+
+        Raises:
+            Corrupt: The stored ledger cannot be decoded.
+        """
         _, value, revision = row
         if revision == self._revision:
             return
@@ -126,12 +134,13 @@ class LedgerStore:
         if self._archive:
             events = {key: it for key, it in self._archive.items() if it} | stored.history
             stored.history = dict(sorted(events.items(), key=lambda it: it[1].at))
-        if revision:  # a row that was deleted is written again from the copy
+        if revision:  # a ledger that was deleted is written again from the replica
             self.ledger = self.ledger.rebased(self._base, stored)
         self._base, self._revision = stored, revision
 
 
 def _archived(row: StoredRow) -> tuple[str, AlertEvent | None]:
+    """Return the id and the event of an archive entry. The event is None if it is unreadable."""
     key = row.key.removeprefix(_HISTORY)
     with contextlib.suppress(ValueError, RecursionError):
         event = msgspec.json.decode(row.value or b"", type=AlertEvent)

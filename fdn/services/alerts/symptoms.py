@@ -1,6 +1,8 @@
-"""The problems that the members' vitals show together: errors, slowness, retries, stopped traffic, resources. Pure.
+"""Problems derived from all members' vitals: errors, latency, retries, stopped traffic and resources. Pure.
 
-The burn rates 14.4 and 6 and their windows are the usual ones for a budget of 30 days: they spend 2 % and 5 % of it.
+Errors are evaluated as multiwindow burn rates of an error budget. The rates 14.4 and 6 and their windows are the usual
+ones for a budget of 30 days: they spend 2 % and 5 % of it. A long window still shows a fault that has ended, so a
+problem also needs errors in a *present* window: the shortest one that has enough of them.
 """
 
 import collections
@@ -22,18 +24,18 @@ from fdn.values.units import format_duration, format_size
 __all__ = ("broken_callees", "symptoms")
 
 _BURNS: Final = ((300, 30, 20.0), (3600, 300, 14.4), (21_600, 1800, 6.0))  # long window, short window, burn rate
-_ERRORS_MIN: Final = 10  # in the long window
+_ERRORS_MIN: Final = 10  # errors needed in the long window
 _PRESENT_ERRORS_MIN: Final = 3
-_RATIO_MAX: Final = 0.9  # with a low objective, a burn rate would ask for more errors than calls
+_RATIO_MAX: Final = 0.9  # caps the threshold, which a low objective would push above 100 % of the calls
 _CRITICAL_BURN: Final = 5.0
-_SETTLE_S: Final = 5.0  # before an alert fires, so that the present window lies within the fault
-_FAST_BURN_S: Final = 20.0  # for which the fastest burn rate must last in the present window alone
+_SETTLE_S: Final = 5.0  # delay before an alert fires, so that the present window lies within the fault
+_FAST_BURN_S: Final = 20.0  # how long the fastest burn rate must last if only the present window shows it
 _SLOW_BURN_S: Final = 1800.0
 _OF_LOSS: Final = ("Unreachable", "DeadlineExceeded")  # a handler passes these on when its callee's node has died
-_SLOW_ALERT_FACTOR: Final = 12.0  # healthy services have spells below this, in surges and nightly batches
-_FRESH_S: Final = 60.0  # of a batch that speaks for its instance's present speed
+_SLOW_ALERT_FACTOR: Final = 12.0  # healthy services reach lower factors at times, in surges and nightly batches
+_FRESH_S: Final = 60.0  # a batch younger than this represents its instance's current latency
 _RETRIES_MIN: Final = 20
-_RETRY_SHARE_MIN: Final = 0.15  # of first tries
+_RETRY_SHARE_MIN: Final = 0.15  # retries per first attempt
 _RETRY_HOLD_S: Final = 20.0
 _STOPPED_MIN_S: Final = 15.0
 _STOPPED_MAX_S: Final = 900.0
@@ -48,10 +50,11 @@ class _Window(NamedTuple):
     calls: float
     errors: float
     share: float
-    at_callers: bool  # whether only the callers see most of the errors
+    at_callers: bool  # whether most of the errors are seen only by the callers
 
     @classmethod
     def of(cls, counts: Iterable[tuple[str, float, float, float]]) -> "_Window":
+        """Sum the members' counts, each given as (direction, seconds, calls, errors)."""
         span_s, sums = 0.0, {"in": [0.0, 0.0], "out": [0.0, 0.0]}
         for direction, seconds, calls, errors in counts:
             side = sums["out" if direction == "out" else "in"]
@@ -63,10 +66,11 @@ class _Window(NamedTuple):
 
 
 class _Failures:
-    """The windows of one service or subject.
+    """The error windows and burn rate of one service or subject, over all members.
 
     Attributes:
-        present: The window that describes the present errors; None if there are too few, or if they are over.
+        burn: The long window, in seconds, of the fastest burn rate that is exceeded; 0 if none is.
+        present: The window that describes the current errors; None if there are too few, or if they have ended.
     """
 
     def __init__(self, reports: _Reports, budget: float) -> None:
@@ -87,13 +91,14 @@ class _Failures:
         spans_s = [shortest.span_s, *BURN_WINDOWS_S]
         failed = [it for _, it in reports if it.windows[2][1]]
         if not shortest.errors and all(it.quiet for it in failed):
-            # Only `_are_over` may judge a few quiet seconds, because only its verdict lasts.
+            # Only `_are_over` may conclude anything from a few quiet seconds, because only its result is stable.
             shortest, spans_s[0] = shortest._replace(calls=0), 0.0
         self.present = _present([shortest, *longer], spans_s, self.windows[300].share, self.failing_s)
         if _are_over(failed):
             self.present = None
 
     def threshold(self, burn_rate: float) -> float:
+        """Return the error share at which the budget burns at `burn_rate`."""
         return min(_RATIO_MAX, burn_rate * self._budget)
 
     def _burns(self, long_s: int, short_s: int, rate: float) -> bool:
@@ -102,7 +107,10 @@ class _Failures:
 
 
 def _are_over(reports: list[ServiceErrors]) -> bool:
-    """Return whether a window since the last error should have had errors. It stays so until a new error comes."""
+    """Return whether the errors have ended: at their earlier rate, the quiet time since would have had several.
+
+    Once true, the result stays true until there is a new error.
+    """
     known = [(it.direction, *it.quiet) for it in reports if it.quiet is not None]
     if not known or len(known) < len(reports):
         return False
@@ -114,7 +122,10 @@ def _are_over(reports: list[ServiceErrors]) -> bool:
 
 
 def _failing_s(reports: list[ServiceErrors]) -> float:
-    """Return the members' median, weighted by their errors. A restarted member dates its errors too early."""
+    """Return how long the errors have lasted: the members' median, weighted by their errors.
+
+    The median discounts a restarted member, which dates its errors too early.
+    """
     left = sum(it.windows[0][1] for it in reports) / 2
     for report in sorted(reports, key=lambda it: -it.failing_s):
         if (left := left - report.windows[0][1]) <= 0:
@@ -123,7 +134,10 @@ def _failing_s(reports: list[ServiceErrors]) -> float:
 
 
 def _present(windows: list[_Window], spans_s: list[float], recent_share: float, failing_s: float) -> _Window | None:
-    """Choose the shortest window with enough errors, or the next one if it gives the same share with less noise."""
+    """Return the shortest window with enough errors, or the next one if it gives the same share with less noise.
+
+    Return None if no window has enough errors, or if a shorter window shows that they have ended.
+    """
     index = next((index for index, it in enumerate(windows) if it.errors >= _PRESENT_ERRORS_MIN), None)
     if index is None:
         return None
@@ -143,7 +157,12 @@ def _present(windows: list[_Window], spans_s: list[float], recent_share: float, 
 def symptoms(
     vitals: Mapping[str, Vitals], settings: AlertSettings, now: float = 0.0, just_lost: Collection[str] = ()
 ) -> list[Problem]:
-    """Return the problems that the vitals of the members, by name, show. `just_lost` have just died or halted."""
+    """Return the problems that the members' vitals show.
+
+    Args:
+        vitals: The vitals, by member name.
+        just_lost: The names of the members that have just died or halted, as possible causes.
+    """
     services: dict[str, _Reports] = collections.defaultdict(list)
     subjects: dict[str, _Reports] = collections.defaultdict(list)
     methods: dict[str, dict[str, CallBatch]] = collections.defaultdict(dict)
@@ -165,10 +184,12 @@ def symptoms(
 
 
 def _losses(names: Collection[str]) -> list[str]:
+    """Return the ids of the problems that the loss of these members could have raised."""
     return [f"{kind}:{name}" for kind in ("node_gone", "crash_loop", "node_unwell") for name in names]
 
 
 def _failing(reports: Mapping[str, _Reports], settings: AlertSettings) -> dict[str, tuple[_Failures, _Window]]:
+    """Return the failures and the present window of each name whose current error share reaches the budget."""
     budget = 1 - settings.objective
     found = {name: _Failures(it, budget) for name, it in sorted(reports.items()) if any(r.windows[2][1] for _, r in it)}
     return {name: (it, it.present) for name, it in found.items() if it.present and it.present.share >= budget}
@@ -181,9 +202,10 @@ def _failing_services(
     now: float,
     just_lost: Collection[str],
 ) -> Iterator[Problem]:
+    """Yield `error_budget` for each service whose calls fail more often than the objective allows."""
     failing = _failing(services, settings)
     recent_errors = {f"error_budget:{name}": failures.windows[30].errors for name, (failures, _) in failing.items()}
-    beginning = {  # with errors at this moment, but too few for a problem
+    beginning = {  # services that have errors right now, but too few for a problem
         f"error_budget:{name}"
         for name, reports in services.items()
         if name not in failing and any(it.present and it.present[2] for _, it in reports)
@@ -192,14 +214,14 @@ def _failing_services(
         short, long = failures.windows[30], failures.windows[failures.burn or 300]
         is_critical = present.share >= failures.threshold(_CRITICAL_BURN)
         losses = _losses(just_lost if present.at_callers or failures.error in _OF_LOSS else ())
-        if failures.burn:  # errors that come in short bursts never last, and their second burst fires at once
+        if failures.burn:  # short bursts of errors never outlast a delay, so a second burst fires at once
             is_repeat = failures.windows[300].errors >= short.errors + _ERRORS_MIN
             may_be_effect = losses or not beginning.isdisjoint(broken_callees(service, vitals))
             hold_s = 0.0 if is_repeat and not may_be_effect else min(_SETTLE_S, settings.gone_s)
         else:
             is_fast = present.share >= failures.threshold(_BURNS[0][2]) and short.errors >= _ERRORS_MIN
             hold_s = _FAST_BURN_S if is_fast else _SLOW_BURN_S
-        # A callee with far fewer errors does not explain these.
+        # A callee with far fewer errors does not explain this service's errors.
         callees = [it for it in broken_callees(service, vitals) if 3 * recent_errors.get(it, math.inf) >= short.errors]
         numbers = _numbers(present, "calls")
         if quiet := [it.quiet[1] + vitals[node].age_s for node, it in services[service] if it.quiet]:
@@ -210,7 +232,7 @@ def _failing_services(
             numbers["median_s"] = max(medians)
         reason = f"its {'callers' if present.at_callers else 'handlers'} saw {_fraction(present)} calls fail"
         reason += f", mostly with {failures.error}" if failures.error else ""
-        # `fdn errors` lists an escaped error only under the callee that has raised it.
+        # `fdn errors` lists an error that a handler passed on only under the callee that raised it.
         has_escaped = is_callers_fault(failures.error)
         reason += " from its own requests or results" if has_escaped else ""
         reason += f", and {_fraction(long)} in {rough_duration(long.span_s)}" if long.span_s > present.span_s else ""
@@ -232,6 +254,7 @@ def _failing_services(
 
 
 def _failing_subjects(subjects: Mapping[str, _Reports], settings: AlertSettings) -> Iterator[Problem]:
+    """Yield `subscription_failing` for each subject whose handlers fail more often than the objective allows."""
     for subject, (failures, present) in _failing(subjects, settings).items():
         window = rough_duration(present.span_s)
         yield Problem(
@@ -258,6 +281,7 @@ def _numbers(window: _Window, unit: str) -> dict[str, float]:
 
 
 def _retry_storms(services: Mapping[str, _Reports], just_lost: Collection[str]) -> Iterator[Problem]:
+    """Yield `retry_storm` for each service whose callers' retries add a large share to its calls."""
     for service, reports in services.items():
         callers = [(node, it) for node, it in reports if it.direction == "out"]
         retries = sum(it.retries[2] for _, it in callers)
@@ -282,12 +306,13 @@ def _retry_storms(services: Mapping[str, _Reports], just_lost: Collection[str]) 
 
 
 def _slow(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapping[str, Vitals]) -> Iterator[Problem]:
+    """Yield `service_slow` for each method that is far above its baseline latency on all instances."""
     for method, batches in methods.items():
         fresh = {node: it for node, it in batches.items() if it.age_s < _FRESH_S}
         usual = [it.usual_s for it in fresh.values() if it.usual_s > 0]
         if not usual:
             continue
-        # An instance that is new has no usual speed of its own, and is compared with its siblings' usual speed.
+        # A new instance has no baseline of its own, and is compared with its siblings' baseline.
         usual_s, medians = statistics.median(usual), [it.median_s for it in fresh.values()]
         if all(it.usual_s or it.median_s > max(WORSE_FACTOR * usual_s, min(medians) / 2) for it in fresh.values()):
             median_s, service = statistics.median(medians), next(iter(fresh.values())).service
@@ -310,6 +335,7 @@ def _slow(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapping[str, V
 
 
 def _stopped(services: Mapping[str, _Reports], vitals: Mapping[str, Vitals], now: float) -> Iterator[Problem]:
+    """Yield `traffic_stopped` for each service whose steady traffic has stopped."""
     for service, reports in services.items():
         steady = [it for _, it in reports if it.stopped[1]]
         if not steady or any((it.present[1] if it.present else it.windows[0][0]) for _, it in reports):
@@ -341,6 +367,7 @@ def _stopped(services: Mapping[str, _Reports], vitals: Mapping[str, Vitals], now
 
 
 def _exhausted(vitals: Mapping[str, Vitals]) -> Iterator[Problem]:
+    """Yield `resource_full` for each resource that is full, or is forecast to be."""
     sharing = collections.defaultdict(list)
     for node, each in vitals.items():
         for name, it in each.resources.items():

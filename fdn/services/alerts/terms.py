@@ -19,7 +19,7 @@ _SLOPE_POINTS_MIN: Final = 3
 
 
 class RuleTerm(NamedTuple):
-    """A metric with an optional function, and with the label values that only this term selects."""
+    """One operand of a rule: a metric, an optional function, and label filters that apply only to this operand."""
 
     function: str
     metric: str
@@ -31,14 +31,14 @@ class RuleTerm(NamedTuple):
         return f"{self.function}({metric})" if self.function else metric
 
     def selects(self, series: MetricSeries) -> bool:
-        """Whether the series belongs to this term."""
+        """Return whether the series matches this term's metric and labels."""
         return MetricsQuery([self.metric]).wants(series.name) and all(
             (value := series.labels.get(label)) is not None and (value == it or fnmatch.fnmatchcase(value, it))
             for label, it in self.labels.items()
         )
 
     def value(self, series: Sequence[MetricSeries], window_s: float) -> float | None:
-        """Return the value over some series: None without samples, and NaN if the evidence is missing.
+        """Return the term's value over the given series: None without samples, and NaN if the evidence is missing.
 
         Raises:
             ConfigError: The function does not fit the kind of the metric.
@@ -81,7 +81,7 @@ def read_term(reader: SentenceReader) -> RuleTerm:
 
 
 def _slope(series: MetricSeries, window_s: float) -> float:
-    """Fit a line by least squares. NaN until the history covers half of the window."""
+    """Return the least-squares slope per second, or NaN until the history covers half of the window."""
     points = [(it.at + it.seconds, it.value) for it in series.points if math.isfinite(it.value)]
     if len(points) < _SLOPE_POINTS_MIN or points[-1][0] - points[0][0] < window_s / 2:
         return math.nan

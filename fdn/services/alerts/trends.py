@@ -1,4 +1,4 @@
-"""The recent past of one node: the calls of a service, the speed of a method, and the growth of a resource. Pure."""
+"""One node's sliding-window statistics: a service's errors, a method's latency, a resource's growth. Pure."""
 
 import bisect
 import collections
@@ -20,48 +20,51 @@ __all__ = (
 )
 
 BURN_WINDOWS_S: Final = (30, 300, 1800, 3600, 21_600)
-QUIET_SPANS_S: Final = ((5, 30), (30, 30), (30, 300), (300, 1800))  # each with the window that gives its rate
-FULL: Final = 0.98  # share of a limit that needs no forecast
-GAP_MAX_S: Final = 90  # between two samples; the errors of a longer gap may be long past, and are left out
+# pairs of an error-free span and the window that gives its expected error rate
+QUIET_SPANS_S: Final = ((5, 30), (30, 30), (30, 300), (300, 1800))
+FULL: Final = 0.98  # share of a limit from which a resource counts as full, without a forecast
+GAP_MAX_S: Final = 90  # longest gap between samples; the errors of a longer gap may be long past, and are left out
 
-# The span of a trend, and how far it looks ahead.
+# Pairs of the span over which a trend is measured, and how far it is extrapolated.
 _FORECASTS_S: Final = ((15, 30), (60, 120), (180, 240), (600, 540), (1800, 900), (5400, 2700), (86_400, 21_600))
-_SPAN_STEPS_MIN: Final = 5  # a span counts only if the samples are this close, so short spans follow the interval
-_SPIKES: Final = 20  # times the mean height of spikes, by which a noisy series reaches above its level
+_SPAN_STEPS_MIN: Final = 5  # a span must hold this many sampling intervals, so short spans need frequent samples
+_SPIKES: Final = 20  # a noisy series is assumed to reach this many mean spike heights above its level
 _NOISE_GAIN: Final = 1 / 20
-_NOISE_HALVING: Final = 0.005  # the noise at which a sample moves the level by half of its distance
+_NOISE_HALVING: Final = 0.005  # the noise at which a sample moves the smoothed level halfway towards itself
 _LEVEL_MIN: Final = 0.8
-_FALL: Final = 0.03  # a level from which usage falls by this share of the limit was a peak
+_FALL: Final = 0.03  # a level counts as a peak once usage has fallen from it by this share of the limit
 _PEAK_MEMORY_S: Final = 8 * 86_400
-_STILL_S: Final = 3600  # without a new high, after which a forecast is withdrawn; a short trend ends after its span
+# a forecast is withdrawn after this long without a new high, or after its span if that is shorter
+_STILL_S: Final = 3600
 _PRESENT_S: Final = 5.0
 _SPELL_SLICE_S: Final = 0.9
-_SPELL_FACTOR: Final = 2.0  # between the medians of two spells
-_SPELL_FLOOR_S: Final = 0.01  # faster medians count as equal
+_SPELL_FACTOR: Final = 2.0  # neighbouring segments are merged unless their medians differ by this factor
+_SPELL_FLOOR_S: Final = 0.01  # lower medians count as equal
 _SPELLS_MAX: Final = 8
-_GROWTH_MIN: Final = 0.002  # of the limit in a third of the shortest span, for usage without a forecast
+# without a forecast: share of the limit that usage must gain in a third of the shortest span
+_GROWTH_MIN: Final = 0.002
 _STEADY_SLICE_S: Final = 15.0
 _STEADY_SLICES: Final = 3
-_STEADY_CALLS_MIN: Final = 10  # in each slice
-_STEADY_SPREAD_MAX: Final = 3.0  # between the busiest and the quietest slice
+_STEADY_CALLS_MIN: Final = 10  # calls needed in each slice
+_STEADY_SPREAD_MAX: Final = 3.0  # largest ratio between the busiest and the quietest slice
 _SLOW_FACTOR: Final = 5.0
 _SLOWER_MIN_S: Final = 0.05
 _USUAL_EVERY_S: Final = 9.0
 _USUAL_COUNT_MIN: Final = 3
 _USUAL_SPAN_S: Final = 1800.0
-_USUAL_KEPT_MIN: Final = 10  # however old, for a method with few calls
+_USUAL_KEPT_MIN: Final = 10  # medians that are kept however old they are, for a method with few calls
 _SLOW_BECOMES_USUAL_S: Final = 6 * 3600
 
 
 class ErrorWindows:
-    """Turns the totals of calls and errors, which were 0 at `began`, into counts over `BURN_WINDOWS_S`."""
+    """Turns cumulative counters of calls and errors, which were 0 at `began`, into counts over `BURN_WINDOWS_S`."""
 
     def __init__(self, began: float) -> None:
         self._sampled_at = -math.inf
         self.add(began, 0, 0)
 
     def add(self, now: float, calls: float, errors: float) -> list[tuple[float, float]]:
-        """Take the totals, and return the calls and errors in each window."""
+        """Record the cumulative counters, and return the calls and errors in each window."""
         if now - self._sampled_at > GAP_MAX_S:
             self._restart(now)
         elif calls > self._calls.values[-1]:
@@ -72,10 +75,10 @@ class ErrorWindows:
         return [(calls - self._calls.at(now - span), errors - self._errors.at(now - span)) for span in BURN_WINDOWS_S]
 
     def restore(self, past: Sequence[tuple[float, float, float]], now: float, calls: float, errors: float) -> None:
-        """Replace the samples by steps of the history, which end at the present totals.
+        """Rebuild the samples from the metrics history, so that they end at the current totals `calls` and `errors`.
 
         Args:
-            past: The start, the calls and the errors of each step, oldest first.
+            past: The start, the calls and the errors of each step of the history, oldest first.
         """
         calls, errors = calls - sum(step[1] for step in past), errors - sum(step[2] for step in past)
         self._restart(past[0][0])
@@ -93,12 +96,12 @@ class ErrorWindows:
         return self._sampled_at - self._calls.times[0]
 
     def present(self) -> tuple[float, float, float]:
-        """Return the seconds, the calls and the errors of the shortest window that lies between real samples."""
+        """Return the length, calls and errors of the last few seconds, measured without interpolation."""
         calls, span_s = self._calls.rise(_PRESENT_S)
         return span_s, calls, self._errors.rise(_PRESENT_S)[0]
 
     def failing_s(self) -> float:
-        """Return for how long the error ratio has been at least a third of its present value."""
+        """Return for how many seconds the error ratio has been at least a third of its current value."""
         (_, calls, errors), times = self.present(), self._calls.times
         began = self._sampled_at
         while errors and began > times[0]:
@@ -109,17 +112,18 @@ class ErrorWindows:
             total, totals = self._errors.at(earlier), self._errors.values
             first, last = (times[it] for it in (bisect.bisect_left(totals, total), bisect.bisect(totals, total) - 1))
             if last - first >= _PRESENT_S and (self._calls.at(last) - self._calls.at(first)) * errors >= 3 * calls:
-                began = last  # earlier errors were over, so they belong to another fault
+                began = last  # the earlier errors had ended, so they belong to another fault
                 break
             began = earlier
         return self._sampled_at - began
 
     def quiet(self) -> tuple[float, float, list[float]] | None:
-        """Describe the last error; None without any.
+        """Describe the time since the last error. Return None if there has been no error.
 
         Returns:
-            The least and the most seconds since that error. Also the errors that each window of `QUIET_SPANS_S` should
-            have had afterwards, at the rate that led up to it. That rate is past, so only a new error changes it.
+            A lower and an upper bound of the seconds since the last error, and a list. For each span of
+            `QUIET_SPANS_S`, the list has the errors to expect at the rate that led up to the last error. Only a new
+            error changes that rate.
         """
         errors = self._errors
         if not (index := bisect.bisect_left(errors.values, errors.values[-1])):
@@ -132,8 +136,9 @@ class ErrorWindows:
         return self._sampled_at - last_at, self._sampled_at - errors.times[index - 1], expected
 
     def stopped(self) -> tuple[float, float]:
-        """Return the seconds since steady traffic has stopped, and its calls per second; otherwise zeros."""
-        times, end = self._calls.times, self._called_at - _STEADY_SLICE_S / 2  # the last samples hold the stop itself
+        """Return the seconds since steady traffic stopped, and its calls per second. Return zeros if none stopped."""
+        # skip the last samples, which contain the stop itself
+        times, end = self._calls.times, self._called_at - _STEADY_SLICE_S / 2
         edges = [end - index * _STEADY_SLICE_S for index in range(_STEADY_SLICES + 1)]
         if self._called_at == self._sampled_at or len({bisect.bisect_right(times, it) for it in edges}) < len(edges):
             return 0.0, 0.0
@@ -148,48 +153,55 @@ class ErrorWindows:
 
 
 class SpeedSpells:
-    """The speed of one method since `began`, as a few spells with about equal medians. A steady method has one."""
+    """One method's latency since `began`, as a few time segments that each have a roughly constant median.
+
+    A method with steady latency has one segment. `CallBatch.spells` carries the segments to other nodes.
+    """
 
     def __init__(self, began: float) -> None:
-        self._spells: list[tuple[float, float, float]] = []  # the start, the end and the median
+        self._spells: list[tuple[float, float, float]] = []  # the start, the end and the median latency of each segment
         self._ended_at = began
 
     def is_due(self, now: float) -> bool:
-        """Whether the calls since the last `add` span enough time."""
+        """Return whether enough time has passed since the last `add`."""
         return now - self._ended_at >= _SPELL_SLICE_S
 
     def add(self, now: float, median_s: float) -> None:
-        """Take the median of the calls since the last `add`."""
+        """Record the median latency of the calls since the last `add`."""
         spells, start, self._ended_at = self._spells, self._ended_at, now
         low, high = sorted(max(_SPELL_FLOOR_S, it) for it in (median_s, spells[-1][2] if spells else math.inf))
         spells.append((start, now, median_s))
         if high < _SPELL_FACTOR * low:
             self._merge(len(spells) - 2)
-        elif len(spells) > _SPELLS_MAX:  # the newest spell stays as it is
+        elif len(spells) > _SPELLS_MAX:  # merge the shortest pair, but never the newest segment
             self._merge(min(range(len(spells) - 2), key=lambda it: spells[it + 1][1] - spells[it][0]))
 
     def ages(self, now: float) -> list[tuple[float, float, float]]:
-        """Return the age of each spell's start and end, and its median. The oldest comes first."""
+        """Return the age of each segment's start and end, and its median latency. The oldest comes first."""
         return [(round(now - start, 2), round(now - end, 2), median_s) for start, end, median_s in self._spells]
 
     def _merge(self, index: int) -> None:
+        """Merge the segment at `index` with the next one, weighting their medians by duration."""
         (start, middle, first_s), (_, end, second_s) = self._spells[index : index + 2]
         weight = (end - middle) / min(end - start, max(end - middle, _USUAL_SPAN_S))
         self._spells[index : index + 2] = [(start, end, first_s + weight * (second_s - first_s))]
 
 
 class UsualSpeed:
-    """The medians of one method over about half an hour. Slow medians stay out, until they have lasted for hours."""
+    """One method's baseline latency, from its medians of about the last half hour.
+
+    Medians far above the baseline are not added to it. If they last for hours, the baseline is learned anew.
+    """
 
     def __init__(self) -> None:
-        self._medians: collections.deque[tuple[float, float]] = collections.deque()  # each after its time
+        self._medians: collections.deque[tuple[float, float]] = collections.deque()  # pairs of time and median
         self._added_at = -math.inf
 
     def add(self, now: float, median_s: float, is_sound: bool = True) -> float:
-        """Take the latest median. Return the usual median if the latest is far above it, and otherwise 0.
+        """Record the latest median. Return the baseline if the median is far above it, and otherwise 0.
 
         Args:
-            is_sound: Whether most of its calls have succeeded. The speed of failures never becomes usual.
+            is_sound: Whether most of the calls succeeded. The latency of failures never enters the baseline.
         """
         if now - self._added_at > _SLOW_BECOMES_USUAL_S:
             self._medians.clear()
@@ -206,18 +218,20 @@ class UsualSpeed:
 
 
 class ResourceTrend:
-    """Forecasts that a quantity will reach its limit, if two witnesses agree. Every early warning comes from here.
+    """Forecasts when a quantity will reach its limit. Every early warning comes from this class.
 
-    The first witness is the trend: usage rose in each third of a span, and even the slowest third reaches the limit
-    soon. The second is the level: it is high, and above every peak from which usage came down by itself. A noisy
-    series is smoothed, and counts as high as its spikes reach. A lone spike counts for nothing.
+    A forecast needs two signs to agree. The first is the trend: usage rose in each third of a span, and even the
+    slowest third's rate reaches the limit soon. The second is the level: usage is high, and above every earlier peak
+    from which it came down by itself.
+
+    A noisy series is smoothed, and counts as being as high as its spikes reach. A single spike is ignored.
 
     Args:
-        level_min: The share of the limit from which the level is high.
+        level_min: The share of the limit from which usage counts as high.
 
     Attributes:
-        slope: The rise behind the forecast in force, in shares of the limit a second; 0 without a forecast.
-        span_s: The span in which that rise was measured.
+        slope: The rise behind the current forecast, in shares of the limit per second; 0 without a forecast.
+        span_s: The span over which that rise was measured.
     """
 
     def __init__(self, level_min: float = _LEVEL_MIN) -> None:
@@ -225,18 +239,18 @@ class ResourceTrend:
         self._levels = Samples(_FORECASTS_S[-1][0])
         self._before: tuple[float, float] | None = None  # the last two samples
         self._at = self._level = self._noise = self._high = self._high_at = self._peak = self._peak_at = 0.0
-        self._is_full = self._was_full = False  # now, and since the last fall
+        self._is_full = self._was_full = False  # full now; full at any time since usage last fell
         self.slope = self.span_s = 0.0
-        self._pace = 0.0  # the rise in the span's latest third, which gives the lead time
+        self._pace = 0.0  # the rise per second in the span's latest third, which gives the time left
 
     @property
     def is_growing(self) -> bool:
-        """Whether usage has risen in the latest third of the span, at half of the forecast's pace or more."""
+        """Whether usage rose in the latest third of the span, at half of the forecast's rate or more."""
         third_s = (self.span_s if self.slope else _FORECASTS_S[0][0]) / 3
         return self._level - self._levels.at(self._at - third_s) >= (self.slope * third_s / 2 or _GROWTH_MIN)
 
     def add(self, now: float, share: float) -> float | None:
-        """Take the used share of the limit. Return the seconds until it is full, or None if there is no danger."""
+        """Record the used share of the limit. Return the seconds until it is full, or None without a forecast."""
         step_s, self._at = now - self._at, now
         level, noise = self._smooth(share), self._noise
         self._levels.add(now, level)
@@ -265,6 +279,7 @@ class ResourceTrend:
         return (1 - min(FULL, max(share, level))) / self._pace if self.slope else None
 
     def _smooth(self, share: float) -> float:
+        """Update the noise estimate, and return the level: a median of three samples, smoothed more as noise grows."""
         if self._before is None:
             self._before, self._level = (share, share), share
         older, last = self._before

@@ -1,7 +1,7 @@
-"""A member's report to the node that makes the list of problems.
+"""A member's vitals: its report of errors, latencies and resources to the node that builds the problem list.
 
-Each member keeps its own windows and trends, so every asking node gets the same evidence. A member samples only when
-asked, and fills a gap in its samples from its history of metrics.
+Each member keeps its own windows and trends, so every requester gets the same evidence. A member samples only on
+request, and fills a gap in its samples from its metrics history.
 """
 
 import collections
@@ -49,16 +49,16 @@ HISTORY: Final = (
 _Amount = Annotated[float, msgspec.Meta(ge=-1, le=1e20)]
 _Resources = Mapping[str, tuple[float, float, str]]
 _BATCH_CALLS: Final = 20
-_ONSET_SLOW_CALLS: Final = 4  # in a row
+_ONSET_SLOW_CALLS: Final = 4  # consecutive slow calls that make an onset
 _ONSET_ERRORS: Final = 4
-_ONSET_FACTOR: Final = 5.0  # times the p90 before the onset
+_ONSET_FACTOR: Final = 5.0  # a call is slow at this multiple of the p90 before the onset
 _ONSET_SLOWER_MIN_S: Final = 0.05
 _ONSET_S: Final = 60.0
 _BATCH_STALE_S: Final = 600.0
 _RECENT_S: Final = 60.0
 _SHORT_S: Final = 10.0
 _UNKNOWN_MAX: Final = 20
-_KEY_MEMORY: Final = 0.9  # the weight of a sighting after one further sample
+_KEY_MEMORY: Final = 0.9  # factor by which the counts of keys decay with each sample
 _KEYS_MAX: Final = 200
 _SIGHTINGS_MIN: Final = 2.5
 
@@ -67,16 +67,16 @@ class ServiceErrors(msgspec.Struct, omit_defaults=True):
     """The calls and casts of a service, or the events of a subject, as one member saw them.
 
     Attributes:
-        direction: `in` at the handlers, or `out` at the callers.
+        direction: `in` at the handlers, `out` at the callers, or `event` for a subject.
         windows: Calls and errors in each of `BURN_WINDOWS_S`.
-        present: Seconds, calls and errors of the shortest window. None from an earlier release.
-        covered_s: The age of the member's oldest sample, which may be shorter than a window.
-        failing_s: For how long the present errors have lasted.
-        retries: Seconds, tries and retries of the callers' last 10 s or more.
-        stopped: Seconds since steady traffic has stopped, and its calls per second.
-        error: The name of the latest frequent error.
-        quiet: The result of `ErrorWindows.quiet`. None without an error, and from an earlier release.
-        failed_s: Seconds since the last sample with a new error. 0 without an error, and from an earlier release.
+        present: Length, calls and errors of the last few seconds. None from an older release.
+        covered_s: The age of the member's oldest sample, which may be less than a window.
+        failing_s: How long the current errors have lasted.
+        retries: Length, attempts and retries of the callers' last 10 s or more.
+        stopped: Seconds since steady traffic stopped, and its calls per second.
+        error: The name of the most frequent error in the latest sample that had errors.
+        quiet: The result of `ErrorWindows.quiet`. None without an error, and from an older release.
+        failed_s: Seconds since the last sample with a new error. 0 without an error, and from an older release.
         retried_s: Seconds since the last sample with a new retry; 0 without `retries`.
     """
 
@@ -95,15 +95,15 @@ class ServiceErrors(msgspec.Struct, omit_defaults=True):
 
 
 class CallBatch(msgspec.Struct):
-    """The latest calls that one instance handled for one method.
+    """A summary of the latest calls that one instance handled for one method.
 
     Attributes:
-        usual_s: The method's earlier median, if `median_s` is far above it; otherwise 0.
+        usual_s: The method's baseline latency, if `median_s` is far above it; otherwise 0.
         age_s: Seconds since the batch ended.
         span_s: Seconds that the batch took.
-        earlier_s: The median of the batch before it; 0 if there is none.
-        spells: The method's speed over time: the age of each spell's start and end, and its median. Oldest first.
-        key: The `key` that most of the service's unanswered calls have had lately, if there is one.
+        earlier_s: The median latency of the previous batch; 0 if there is none.
+        spells: The method's latency segments, oldest first: the age of the start, the age of the end, and the median.
+        key: The `key` that most of the service's in-flight calls have had lately, if there is one.
     """
 
     service: str
@@ -119,7 +119,7 @@ class CallBatch(msgspec.Struct):
 
     @property
     def fast_s(self) -> float:
-        """Seconds since the last spell that was at least half as slow as this batch."""
+        """Seconds since the end of the last latency segment whose median was at least half of this batch's."""
         return min((end_s for _, end_s, median_s in self.spells if 2 * median_s >= self.median_s), default=self.age_s)
 
 
@@ -134,23 +134,23 @@ class Exhaustion(msgspec.Struct):
 
 
 class Vitals(msgspec.Struct, omit_defaults=True):
-    """The answer to `fdn.alerts.vitals`.
+    """The reply to `fdn.alerts.vitals`.
 
     Attributes:
-        errors: Services with recent calls.
-        batches: By method.
-        resources: By `memory`, `disk` or `descriptors`; only those in danger.
+        errors: One report for each service and direction with recent calls.
+        batches: The latest batch of calls, by method.
+        resources: The resources that are full or forecast to be, by `memory`, `disk` or `descriptors`.
         callees: For each service of the member, the services that it has called.
         wanted: Services to which a call failed within the last minute.
         unknown: Targets that no known service has, and to which a call failed within the last minute.
-        subjects: Subjects with recent events. An earlier release leaves out those without an error.
-        problems: What the member's parts and its own records report.
+        subjects: Subjects with recent events. An older release leaves out those without an error.
+        problems: The problems that the member's parts report, and that its own records show.
         is_cold: Whether the member has just begun to sample, and so cannot date its errors yet.
-        is_late: Whether the sample has not ended in time. Only `problems` is then valid.
+        is_late: Whether the sample did not finish in time. Only `problems` is then valid.
         work: The work that has wedged the member's event loop, if it is known.
-        dead_workers: The ids of the dead members that a witness has known as stateless.
-        dead_visitors: The ids of the dead members that a witness has known as visitors without a vote.
-        age_s: For how long the asking node has held the answer, in the place of a newer one.
+        dead_workers: From a witness only: the ids of the dead members that were stateless.
+        dead_visitors: From a witness only: the ids of the dead members that were visitors without a vote.
+        age_s: Set by the requester: how long it has been reusing this reply for lack of a newer one.
     """
 
     errors: list[ServiceErrors] = []
@@ -170,20 +170,29 @@ class Vitals(msgspec.Struct, omit_defaults=True):
 
 
 class _Onset:
-    """The calls of a method since it suddenly began to fail or to be slow. With few calls, a batch shows that late."""
+    """Tracks a method's calls since it suddenly began to fail or to be slow.
+
+    With few calls, a regular batch takes long to fill, and would show the fault late.
+    """
 
     def __init__(self, began: float) -> None:
         self._began = self._bad_at = began
-        self._calls = Distribution()  # since the onset
-        self._errors = self._seen_errors = 0  # the totals before the onset, and at the last sample
+        self._calls = Distribution()  # latencies since the onset
+        self._errors = self._seen_errors = 0  # cumulative errors before the onset, and at the last sample
         self._usual_s = self._slow_s = math.inf
 
     def add(self, now: float, service: str, new: Distribution, errors: int, usual: Distribution) -> CallBatch | None:
-        """Take the `new` calls. `usual` are recent calls. Return the calls since the onset, if enough are bad."""
+        """Record a sample, and return the calls since the onset as a batch if enough of them are slow or failed.
+
+        Args:
+            new: The latencies since the last sample.
+            errors: The cumulative count of errors.
+            usual: The latencies of recent healthy calls, which define what is slow.
+        """
         calls, failed = self._calls, errors - self._errors
         was_slow = (calls.quantile(0.0) or 0.0) > self._slow_s
         has_eased = calls.count >= _BATCH_CALLS and 2 * (new.quantile(1.0) or math.inf) < (calls.quantile(0.5) or 0.0)
-        if was_slow and has_eased and not failed:  # one of two faults has ended
+        if was_slow and has_eased and not failed:  # one of two overlapping faults has ended
             self._began, calls = self._bad_at, Distribution()
             self._calls = calls
         calls.merge(new)
@@ -208,13 +217,15 @@ class _Onset:
 
 
 class _Method:
+    """The latency and error statistics of one method on this member."""
+
     def __init__(self, began: float) -> None:
-        self.durations = Distribution()  # the totals at the last sample
+        self.durations = Distribution()  # cumulative, as of the last sample
         self.after_batch = Distribution()
-        self.errors = 0  # the total at the end of the last batch
+        self.errors = 0  # cumulative, as of the end of the last batch
         self.batch: CallBatch | None = None
         self.batch_at = began
-        self.sound_calls: Distribution | None = None  # the last batch in which most calls succeeded
+        self.sound_calls: Distribution | None = None  # latencies of the last batch in which most calls succeeded
         self.onset = _Onset(began)
         self.speed = UsualSpeed()
         self.spells = SpeedSpells(began)
@@ -222,13 +233,17 @@ class _Method:
 
 
 class KeySightings:
-    """The keys of a node's unanswered calls, as the samples see them. A key with slow calls is seen more often."""
+    """Finds hot keys by sampling the keys of a node's in-flight calls.
+
+    A key with slow calls is seen in more samples, so the counts approximate the time spent on each key.
+    """
 
     def __init__(self) -> None:
-        self._seen: dict[tuple[str, str], float] = {}  # by service and key; a call without a key has the empty key
+        # decayed counts, by service and key; a call without a key has the empty key
+        self._seen: dict[tuple[str, str], float] = {}
 
     def add(self, calls: Iterable[tuple[str, str]]) -> dict[str, str]:
-        """Take the service and the key of each unanswered call. Return each service's key with most sightings."""
+        """Record the service and key of each in-flight call. Return each service's key with over half of its counts."""
         seen = collections.Counter({it: count * _KEY_MEMORY for it, count in self._seen.items()})
         seen.update(calls)
         self._seen = {it: count for it, count in seen.most_common(_KEYS_MAX) if count >= 1 - _KEY_MEMORY}
@@ -249,6 +264,8 @@ class _Totals(msgspec.Struct):
 
 
 class _Traffic:
+    """The call, error and retry windows of one service and direction, or of one subject."""
+
     def __init__(self, began: float) -> None:
         self.windows = ErrorWindows(began)
         self.errors: collections.Counter[str] = collections.Counter()
@@ -287,10 +304,12 @@ class _Traffic:
 
 
 class VitalsTracker:
-    """Turns the totals of a node that started at `began` into `Vitals`. `metrics.targets_max` bounds its size.
+    """Turns the cumulative counters of a node that started at `began` into `Vitals`.
+
+    The setting `metrics.targets_max` bounds its size.
 
     Args:
-        batch_min_s: The shortest batch. The median of a moment says little about an instance.
+        batch_min_s: The least duration of a batch, because the median of a moment says little about an instance.
 
     Attributes:
         sampled_at: The time of the last sample.
@@ -302,8 +321,9 @@ class VitalsTracker:
         self._traffic: dict[tuple[str, str], _Traffic] = {}
         self._methods: dict[str, _Method] = {}
         self._failures: dict[str, tuple[int, float]] = {}
-        self._services: dict[str, str] = {}  # by target; it never changes, so that a service's totals only grow
-        self._unassigned: set[str] = set()  # the targets that have had calls, and no known service
+        # service by target; an entry never changes, so that a service's totals only grow
+        self._services: dict[str, str] = {}
+        self._unassigned: set[str] = set()  # targets that have had calls, but have no known service
         self._trends: dict[str, ResourceTrend] = {}
         self._resources: dict[str, Exhaustion] = {}
 
@@ -316,11 +336,12 @@ class VitalsTracker:
         callees: Mapping[str, Iterable[str]],
         history: Collection[MetricSeries] = (),
     ) -> Vitals:
-        """Take a reading.
+        """Take a sample, and return the vitals.
 
         Args:
-            resources: The result of `read_resources`. A resource that is left out keeps its last verdict.
+            resources: The result of `read_resources`. A resource that is left out keeps its last forecast.
             services: The names of the cluster's services.
+            callees: For each local service, the targets that it has called.
             history: The series of `HISTORY` in steps, with times on the clock of `now`. They replace the samples.
         """
         vitals, is_cold = Vitals(), not history and now - self.sampled_at > GAP_MAX_S
@@ -336,7 +357,7 @@ class VitalsTracker:
             vitals.is_cold |= is_cold and bool(report.error)
             if key[1] != "event" and report.windows[-1][0]:
                 vitals.errors.append(report)
-            elif report.windows[1][0]:  # also without an error, because another member's errors are a share of all
+            elif report.windows[1][0]:  # also without errors: these events count in the cluster's error share
                 vitals.subjects.append(report)
         for name, (used, limit, device) in resources.items():
             if name not in self._trends:
@@ -354,6 +375,7 @@ class VitalsTracker:
     def _read_meters(
         self, now: float, meters: Iterable[Meter], services: Collection[str], vitals: Vitals
     ) -> dict[tuple[str, str], _Totals]:
+        """Return the totals by service and direction, and add the batches and failed targets to `vitals`."""
         found: dict[tuple[str, str], _Totals] = collections.defaultdict(_Totals)
         for meter in meters:
             target, by_kind = meter.target, meter.errors.copy()
@@ -378,12 +400,12 @@ class VitalsTracker:
         return dict(found)
 
     def _begin_anew(self, totals: Mapping[tuple[str, str], _Totals], now: float) -> None:
-        """Restart the windows whose totals have taken over older counts, which would all seem to be new."""
+        """Reset each window whose totals have absorbed the older counts of another target, which would seem new."""
         assigned = self._unassigned & self._services.keys()
         self._unassigned -= assigned
         keys = {(self._services[target], "out") for target in assigned}
         for key in [key for key in self._traffic if key[1] == "event" and key not in totals]:
-            del self._traffic[key]  # the subject now counts under its shape
+            del self._traffic[key]  # the subject is now counted under a wildcard pattern
             keys.update(it for it in totals if it[1] == "event" and "*" in it[0])
         for key in keys & totals.keys():
             self._traffic[key] = _Traffic(now - 2 * GAP_MAX_S)
@@ -400,12 +422,16 @@ class VitalsTracker:
         return service, direction
 
     def _failed_recently(self, target: str, failures: int, now: float) -> bool:
+        """Record a target's cumulative failures, and return whether they rose within the last `_RECENT_S`."""
         if failures > self._failures.get(target, (0, 0.0))[0]:
             self._failures[target] = failures, now if now - self.sampled_at <= GAP_MAX_S else self.sampled_at
         return target in self._failures and now - self._failures[target][1] < _RECENT_S
 
     def _batch(self, target: str, durations: Distribution, errors: int, now: float) -> CallBatch | None:
-        """A batch ends by count, not by time: load balancing sends few calls to exactly the instance that is bad."""
+        """Update a method's statistics, and return its latest batch or the calls since a fault's onset, if any.
+
+        A batch ends by count, not by time, because load balancing sends few calls to exactly the instance that is bad.
+        """
         method = self._methods.get(target) or self._methods.setdefault(target, _Method(self.sampled_at))
         new, method.durations = durations.since(method.durations), durations
         method.after_batch.merge(new)
@@ -421,7 +447,7 @@ class VitalsTracker:
             usual_s = method.speed.add(now, median_s, is_sound)
             earlier_s = method.batch.median_s if method.batch else 0.0
             method.batch = CallBatch(self._services[target], calls, failed, median_s, usual_s, 0.0, span_s, earlier_s)
-            if now - self.sampled_at > GAP_MAX_S:  # its calls may be long past
+            if now - self.sampled_at > GAP_MAX_S:  # after a gap in sampling, the batch's calls may be long past
                 method.batch = None
             method.after_batch, method.errors, method.batch_at = Distribution(), errors, now
         usual = method.sound_calls or (durations if 2 * errors < durations.count else Distribution())
@@ -438,7 +464,7 @@ class VitalsTracker:
             return None
         return msgspec.structs.replace(method.batch, age_s=age_s, spells=method.spells.ages(now))
 
-    # -- from the history of metrics
+    # -- restoring from the metrics history
 
     def _key_of_series(self, series: MetricSeries, services: Collection[str]) -> tuple[str, str] | None:
         labels = series.labels
@@ -497,7 +523,8 @@ class VitalsTracker:
             if name not in resources or name in self._trends or (name == "memory" and resources[name][2]):
                 continue
             trend, limit = self._trends.setdefault(name, ResourceTrend()), resources[name][1]
-            for point, following in zip(series.points, series.points[1:], strict=False):  # a step keeps its last value
+            # a step holds the last value of its interval
+            for point, following in zip(series.points, series.points[1:], strict=False):
                 if name == "disk":
                     trend.add(following.at, 1 - point.value / limit)
                 elif point.at >= self._began:  # a restart frees memory and descriptors
@@ -507,7 +534,7 @@ class VitalsTracker:
 def broken_callees(
     service: str, vitals: Mapping[str, Vitals], kinds: Iterable[str] = ("service_gone", "error_budget")
 ) -> list[str]:
-    """Return the ids that problems of the direct and indirect callees of a service would have."""
+    """Return the ids that problems of a service's direct and indirect callees would have, as possible causes."""
     reached = [service]
     for name in reached:
         reached += sorted({it for each in vitals.values() for it in each.callees.get(name, ())}.difference(reached))
@@ -520,7 +547,7 @@ def error_age_s(reports: Iterable[ServiceErrors]) -> float:
 
 
 def read_resources(data_dir: str, memory_bytes_max: int) -> dict[str, tuple[float, float, str]]:
-    """Return the usage, the limit and the device of each resource that can be read. It blocks."""
+    """Return the usage, the limit and the device of each resource that can be read. This call blocks."""
     read = {name: it for name, each in process_readings("").items() if isinstance(it := each.series[()], int | float)}
     found = {}
     if rss := read.get("fdn_process_rss_bytes"):
@@ -551,7 +578,7 @@ def _has_no_descriptor_left() -> bool:
 
 
 def _is_replaced(onset: CallBatch, batch: CallBatch | None, age_s: float) -> bool:
-    """Return whether a full batch that ended `age_s` ago shows the fault of an onset, or its end."""
+    """Return whether a full batch that ended `age_s` ago supersedes an onset: it shows the same fault, or its end."""
     if batch is None:
         return False
     if onset.age_s > age_s + batch.span_s / 2:
@@ -560,7 +587,8 @@ def _is_replaced(onset: CallBatch, batch: CallBatch | None, age_s: float) -> boo
 
 
 def _counts(errors: MetricSeries, key: tuple[str, str]) -> bool:
-    # An event has no caller that could learn of its fault.
+    """Return whether a series of errors counts towards the error share of `key`."""
+    # Every error of an event counts, because no caller could learn of it.
     return key[1] == "event" or is_in_share(errors.name, errors.labels["error"])
 
 

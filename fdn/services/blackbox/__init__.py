@@ -1,3 +1,3 @@
-"""The last minutes of each node, held by two neighbours."""
+"""The black box: a flight recorder of each node's last minutes, which two of its neighbours keep."""
 
 __all__ = ()

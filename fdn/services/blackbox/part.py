@@ -1,6 +1,8 @@
-"""Sends this node's black box to two neighbours, and holds the boxes of others, for `fdn why` after a death.
+"""The node part that sends this node's black box to two neighbours, and keeps the boxes of other nodes.
 
-The part runs on the control plane, so a box also shows a user's loop that is stuck.
+A *box* is a snapshot of a node's memory curve, busy stacks and notable spans. It survives the node's death in its
+neighbours' memory, where `fdn why` reads it. The part runs on the control plane, so a box also shows a user's loop that
+is stuck.
 """
 
 import asyncio
@@ -23,8 +25,8 @@ from fdn.topologies.identity import NodeId
 __all__ = ("BlackBoxPart",)
 
 _PROTOCOL: Final = "fdn.blackbox"
-_MEMORY_STEP: Final = 5  # intervals between two lasting points of the memory curve
-_CROWDED_STEP: Final = 30  # intervals between two boxes while the members of a large cluster are slow
+_MEMORY_STEP: Final = 5  # intervals between two retained points of the memory curve
+_CROWDED_STEP: Final = 30  # intervals between two boxes during a join storm, when all members are slow
 _MEMORY_POINTS: Final = 30
 _TASKS_MAX: Final = 200
 _STACKS_MAX: Final = 16
@@ -41,6 +43,8 @@ class _NotableSpan(msgspec.Struct):
 
 
 class _Box(msgspec.Struct):
+    """One snapshot of a node. The receiver fills in `node` and `name`."""
+
     at: float
     memory: list[tuple[float, int]]  # wall time, resident bytes
     stacks: list[FoldedStack]
@@ -51,18 +55,18 @@ class _Box(msgspec.Struct):
 
 
 class _BoxQuery(ClusterQuery):
-    name: str  # or a node id
+    name: str  # a member's name or node id
 
 
 class BlackBoxPart(Part):
-    """Sends when the stacks, the spans, the memory or the holders have changed, and every fifth interval otherwise."""
+    """Sends a box when its stacks, spans, memory or recipients have changed, and otherwise every fifth interval."""
 
     async def start(self) -> None:
         self._settings = self.kernel.settings.section("debug")
         self._held: dict[tuple[str, int], bytes] = {}  # by node id and generation, the newest last
         self._memory: collections.deque[tuple[float, int]] = collections.deque(maxlen=_MEMORY_POINTS)
         self._sent: object = None
-        self._view: object = None  # from which the holders were chosen
+        self._view: object = None  # the view from which the recipients were chosen
         self._holders: list[str] = []
         self._timer: asyncio.TimerHandle | None = None
 
@@ -85,7 +89,7 @@ class BlackBoxPart(Part):
         self._held.pop((sender, box.generation), None)
         self._held[sender, box.generation] = msgspec.msgpack.encode(box)
         own = [key for key in self._held if key[0] == sender]
-        if len(own) > 2:  # a node that crashes in a loop must not displace the others
+        if len(own) > 2:  # a node in a crash loop must not evict the boxes of other nodes
             del self._held[own[0]]
         elif len(self._held) > self._settings.blackboxes_max:
             del self._held[next(iter(self._held))]
@@ -108,6 +112,7 @@ class BlackBoxPart(Part):
         return {"boxes": list(runs.values()), **coverage}
 
     def _tick(self, count: int) -> None:
+        """Schedule the next tick, and send a box if one is due. `count` is the number of this tick."""
         kernel = self.kernel
         self._timer = kernel.host.loop.call_later(max(0.05, self._settings.blackbox_interval_s), self._tick, count + 1)
         if count % _CROWDED_STEP and kernel.control.is_crowded():
@@ -136,16 +141,16 @@ class BlackBoxPart(Part):
         while len(body := msgspec.msgpack.encode(box)) > self._settings.blackbox_bytes_max:
             (box.stacks if len(box.stacks) > len(box.spans) else box.spans).pop()
         for node in holders:
-            kernel.control.send_core(NodeId(node), _PROTOCOL, body)  # a neighbour may have no other link than gossip
+            kernel.control.send_core(NodeId(node), _PROTOCOL, body)  # a neighbour may have only a gossip link
 
     def _choose_holders(self) -> list[str]:
-        """Choose the next two neighbours in the order of ids; those on other hosts come first."""
+        """Return the next two neighbours in the ring of node ids, preferring those on other hosts."""
         members, me = self.kernel.control.last_view.members, self.kernel.identity.node
 
         def host(node: str) -> str:
             return members[node].endpoints.get("coordination", "").rpartition(":")[0] if node in members else ""
 
-        # A member without a process id runs a version that holds no boxes.
+        # A member without a process id runs a version that keeps no boxes.
         able = [it.node for it in members.values() if it.neighbour and it.reachable and it.pid and not it.me]
         own_host = host(me)
         return sorted(able, key=lambda node: (host(node) == own_host, node < me, node))[:2]
@@ -155,5 +160,5 @@ def _resident_bytes() -> int:
     try:
         with open("/proc/self/statm", "rb", buffering=0) as file:
             return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except OSError:  # other systems tell only the peak
+    except OSError:  # other systems report only the peak
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)

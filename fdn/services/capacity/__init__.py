@@ -1,3 +1,6 @@
-"""Capacity: each service's knee from its normal traffic, and the instances that next week needs."""
+"""Capacity planning: estimates each service's knee from normal traffic, and the instances that next week needs.
+
+The *knee* is the load at which a service saturates and its latency rises steeply.
+"""
 
 __all__ = ()

@@ -71,7 +71,7 @@ def command(invocation: Invocation, /, utilization: str | None, instances: bool,
 
 
 def _share(text: str) -> float:
-    """Read 0.7, 70 or 70%."""
+    """Parse a share that is written as 0.7, 70 or 70%."""
     try:
         number = float(text.strip().removesuffix("%").replace(",", "."))
     except ValueError:

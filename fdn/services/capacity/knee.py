@@ -1,8 +1,9 @@
-"""Finds the rate at which an instance saturates, from traffic below that rate. Pure.
+"""Estimation of an instance's knee, the rate at which it saturates, from traffic below that rate. Pure.
 
 Each resource gives one estimate, and the lowest is the knee. Workers and processors follow the utilization law: their
-busy time grows in proportion to the rate. A resource inside the handler shows only as waiting, so a queueing formula
-is fitted to the handler's time (Pollaczek and Khinchine for one server, Sakasegawa for several).
+busy time grows in proportion to the rate. A resource inside the handler, such as a lock, shows only as waiting. A
+queueing formula is therefore fitted to the handler's time (Pollaczek and Khinchine for one server, Sakasegawa for
+several).
 """
 
 import math
@@ -17,26 +18,27 @@ __all__ = ("CALLS_MIN", "InstanceShape", "Knee", "LoadSample", "find_knee")
 CALLS_MIN: Final = 100
 _SAMPLE_CALLS_MIN: Final = 20
 _SAMPLE_S_MIN: Final = 2.0
-_SPREAD_MIN: Final = 1.5  # between the highest and the lowest rate, for a fit
-_WAIT_SHARE_MIN: Final = 0.15  # of the handler's time at the highest rate
-_OWN_SHARE_MAX: Final = 0.8  # of the measured load; a smaller remainder would be noise
-_DISTINCT: Final = 0.7  # of the lowest other estimate
-_UNEXPLAINED_MAX: Final = 0.3  # of the variance of the handler's time
-_CALL_COST_S: Final = 0.001  # that a node spends on a call outside its handler, at most
+_SPREAD_MIN: Final = 1.5  # ratio between the highest and the lowest rate that a fit needs
+_WAIT_SHARE_MIN: Final = 0.15  # contention needs this share of the handler's time to be waiting, at the highest rate
+# the idle load is at most this share of the measured load; a smaller remainder would be noise
+_OWN_SHARE_MAX: Final = 0.8
+_DISTINCT: Final = 0.7  # contention counts only below this share of the lowest other estimate
+_UNEXPLAINED_MAX: Final = 0.3  # share of the variance that a fit may leave unexplained
+_CALL_COST_S: Final = 0.001  # the most time that a node spends on a call outside its handler
 _IDLE_MAX: Final = 0.95
-_OTHERS_MAX: Final = 0.1  # of a service's calls
-_TOGETHER_MIN: Final = 0.5  # correlation between the service's rate and that of other work
+_OTHERS_MAX: Final = 0.1  # other work up to this share of a service's calls is negligible
+_TOGETHER_MIN: Final = 0.5  # correlation from which other work is taken to rise with the service's rate
 
 
 class LoadSample(NamedTuple):
-    """One interval of one instance.
+    """The load on one instance in one interval.
 
     Attributes:
         calls: The calls and casts that ran.
         handler_s: The sum of their handlers' times.
         variation: The squared coefficient of variation of these times.
         loop_s: The time for which the node's interpreter was busy, with any work.
-        others: The messages of other handlers, and the runs of tasks, on the node.
+        others: The number of other handlers' messages and of task runs on the node.
     """
 
     seconds: float
@@ -48,7 +50,7 @@ class LoadSample(NamedTuple):
 
     @property
     def rate(self) -> float:
-        """Calls a second."""
+        """Calls per second."""
         return self.calls / self.seconds
 
 
@@ -56,12 +58,12 @@ class InstanceShape(NamedTuple):
     """The resources of one instance.
 
     Attributes:
-        workers: The calls that run at once.
+        workers: The number of calls that can run at once.
         has_inner_queue: Whether the handler's time includes the wait for a worker, as it does for threads.
         cores: The cores that the instance may use.
         worker_cpu_s: The processor time of one call in a worker process.
         control_load: The share of a core that the node's control thread uses, with or without calls.
-        holds_loop: Whether the handlers are plain functions, whose time is all the event loop's.
+        holds_loop: Whether the handlers are plain functions, which block the event loop for their whole time.
         runs_tasks: Whether a task runs on the node now.
     """
 
@@ -77,7 +79,7 @@ class InstanceShape(NamedTuple):
 class Knee(NamedTuple):
     """The rate at which an instance saturates, and the highest rate that it has served.
 
-    With `is_shared`, the rate is only a lower bound: the processor time of other work may be in it.
+    With `is_shared`, the rate is only a lower bound, because the estimate may include the processor time of other work.
     """
 
     rate: float
@@ -94,7 +96,8 @@ def find_knee(samples: Sequence[LoadSample], shape: InstanceShape) -> Knee | Non
         return None
     if samples[0].calls < calls / 4:  # the first interval may hold the processor time of the imports
         samples, calls = samples[1:], calls - samples[0].calls
-    if samples[-1].calls < calls / 4 and samples[-1].seconds < samples[0].seconds:  # and the open one this survey's
+    # the unfinished last interval may hold the processor time of this measurement
+    if samples[-1].calls < calls / 4 and samples[-1].seconds < samples[0].seconds:
         samples, calls = samples[:-1], calls - samples[-1].calls
     busy = [it for it in samples if it.calls >= _SAMPLE_CALLS_MIN and it.seconds >= _SAMPLE_S_MIN]
     mean_s = sum(it.handler_s for it in samples) / calls
@@ -130,15 +133,19 @@ def _ratio(amount: float, each: float) -> float:
 
 
 def _has_spread(samples: Sequence[LoadSample]) -> bool:
+    """Return whether there are enough samples, at rates different enough, for a fit."""
     rates = [it.rate for it in samples if it.seconds >= _SAMPLE_S_MIN]
     return len(rates) >= 3 and max(rates) > _SPREAD_MIN * min(rates)
 
 
 def _line(samples: Sequence[LoadSample], own_load: float, runs_tasks: bool) -> tuple[float, float, bool]:
-    """Return the interpreter's load without this service, its seconds for each call, and whether those are its own.
+    """Fit the interpreter's load as a linear function of the rate.
 
     Args:
-        own_load: The node's load without calls, for a steady rate at which no line can be fitted.
+        own_load: The node's load without calls. It is used if no line can be fitted, as at a steady rate.
+
+    Returns:
+        The load without this service, the seconds per call, and whether those seconds are due to this service alone.
     """
     is_alone = sum(it.others for it in samples) <= _OTHERS_MAX * sum(it.calls for it in samples)
     if _has_spread(samples):
@@ -165,7 +172,7 @@ def _utilization(present: float, workers: int, variability: float) -> float:
 
 
 def _contention(samples: Sequence[LoadSample], variability: float) -> float:
-    """Return the rate of the single server whose queue explains the rise of the handler's time, or infinity."""
+    """Return the capacity of a hidden single server whose queue explains the rising handler time, or infinity."""
     if not _has_spread(samples):
         return math.inf
     peak, calls = max(it.rate for it in samples), sum(it.calls for it in samples)
@@ -174,12 +181,13 @@ def _contention(samples: Sequence[LoadSample], variability: float) -> float:
         return variability * rate / (capacity * (capacity - rate))
 
     def fit(capacity: float) -> tuple[float, float]:
-        """Return the squared error, and the handler's time without waiting."""
+        """Return the squared error of this capacity, and the handler's time without waiting."""
         rest = [(it.calls, it.handler_s / it.calls - wait_s(it.rate, capacity)) for it in samples]
         own_s = sum(count * seconds for count, seconds in rest) / calls
         return sum(count * (seconds - own_s) ** 2 for count, seconds in rest), own_s
 
     capacity = min((peak * 1.02**step for step in range(1, 120)), key=fit)
     (error, own_s), waited_s = fit(capacity), wait_s(peak, capacity)
-    is_explained = error < _UNEXPLAINED_MAX * fit(math.inf)[0] and own_s * capacity > 0.7  # a call includes its turn
+    # a call must last about as long as its own turn at the server, or longer
+    is_explained = error < _UNEXPLAINED_MAX * fit(math.inf)[0] and own_s * capacity > 0.7
     return capacity if is_explained and waited_s > _WAIT_SHARE_MIN * (own_s + waited_s) else math.inf

@@ -1,4 +1,4 @@
-"""Reads the knees of a node's own services from its history of metrics."""
+"""Estimation of the knees of a node's own services from its metrics history."""
 
 import collections
 import contextlib
@@ -25,17 +25,17 @@ if TYPE_CHECKING:
 __all__ = ("INCOMING", "own_knees")
 
 INCOMING: Final = {"direction": "in", "kind": "ca*"}  # calls and casts
-_PERIODS: Final = ((3600.0, 10.0), (DAY_S, STEP_S))  # the second serves where the last hour was too quiet
+_PERIODS: Final = ((3600.0, 10.0), (DAY_S, STEP_S))  # (length, step); the second is used if the last hour was too quiet
 _DURATIONS: Final = "fdn_message_duration_seconds"
 _CPU: Final = "fdn_process_cpu_seconds_total"
 _TASK_RUNS: Final = "fdn_task_runs_total"
 _EVENTS: Final = "fdn_messages_total"
 _QUOTA: Final = "fdn_container_cpu_limit_cores"
-_PATIENCE_S: Final = 1.0  # for the user's loop
+_PATIENCE_S: Final = 1.0  # how long to wait for the user's loop
 
 
 async def own_knees(kernel: "Kernel", metrics: MetricsPart) -> list[InstanceKnee]:
-    """Return the knee of each service of this node, on the control plane's loop."""
+    """Return the knee of each service of this node. Runs on the control plane's loop."""
     offered = (kernel.dispatcher.service(name) for name in kernel.dispatcher.callees())
     services = {it.name: it for it in offered if it is not None}
     found = {name: InstanceKnee(name, kernel.identity.name) for name in services}
@@ -70,6 +70,7 @@ def _knees(
     series: Sequence[MetricSeries],
     control_load: float,
 ) -> list[InstanceKnee]:
+    """Estimate each service's knee from the series of one period. `parts` are the statistics of the node's parts."""
     inline = {name for name, it in services.items() if all(method.inline for method in it.methods.values())}
     quota = next((it.max for it in series if it.name == _QUOTA and it.max), cores())
     knees = []
@@ -103,7 +104,7 @@ def _knees(
 
 
 def _samples(service: str, inline: Collection[str], series: Sequence[MetricSeries]) -> list[LoadSample]:
-    """Return the intervals of one service. A plain `def` holds the loop also while it uses no processor."""
+    """Return one service's load in each interval. A plain `def` blocks the loop even while it uses no processor."""
     own: dict[float, Distribution] = {}
     refused, held_s = collections.Counter[float](), collections.defaultdict[float, float](float)
     others = collections.defaultdict[float, float](float)
@@ -136,13 +137,14 @@ def _samples(service: str, inline: Collection[str], series: Sequence[MetricSerie
 
 
 def _variation(times: Distribution) -> float:
+    """Return the squared coefficient of variation of a distribution."""
     if not (mean := times.mean):
         return 0.0
     return sum(count * (bound(index - 0.5) / mean - 1) ** 2 for index, count in times.positive.items()) / times.count
 
 
 def _worker_cpu_s(pool: Mapping[str, Any]) -> float:
-    """Return the processor time of one call in a pool, or 0 if workers have ended with theirs."""
+    """Return the mean processor time of a call in a worker pool; 0 if exited workers make it unknown."""
     if not pool.get("runs") or pool["started"] != len(pool["pids"]):
         return 0.0
     import psutil

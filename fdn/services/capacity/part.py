@@ -1,4 +1,8 @@
-"""Capacity as a part. Each member finds its own knees, and the asked node adds the cluster's demand."""
+"""The node part for capacity planning.
+
+Each member estimates its own knees. The node that receives a request collects them in a *survey*, and adds the
+cluster's demand.
+"""
 
 import asyncio
 import collections
@@ -32,8 +36,8 @@ __all__ = ("CapacityPart", "CapacityStats")
 
 _log = logging.getLogger(__name__)
 _HISTORY_S: Final = 28 * DAY_S
-_POINTS_MAX: Final = 150_000  # of one query
-_FIRST_S: Final = 10.0  # until the first export
+_POINTS_MAX: Final = 150_000  # points in one metrics query
+_FIRST_S: Final = 10.0  # delay before the first export
 _EXPORT_TIMEOUT_S: Final = 20.0
 _STALE_INTERVALS: Final = 5
 
@@ -56,7 +60,7 @@ class _Survey(NamedTuple):
 
 
 class CapacityPart(Part):
-    """Answers the `fdn.capacity.*` requests, and refreshes the exported metrics."""
+    """Handles the `fdn.capacity.*` requests, and refreshes the exported metrics."""
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
@@ -112,6 +116,7 @@ class CapacityPart(Part):
         return CapacityReport(services, share, survey.missing)
 
     async def _ask_members(self, timeout_s: float, *, with_weeks: bool) -> None:
+        """Collect the members' knees and the last hour's demand. `with_weeks` also refreshes the weekly demand."""
         def demand(last_s: float, step_s: float, services: int) -> MetricsQuery:
             last_s = min(last_s, step_s * _POINTS_MAX / max(1, services))
             return MetricsQuery(["fdn_messages_total"], INCOMING, ["service"], last_s, None, step_s, None, timeout_s)
@@ -143,7 +148,10 @@ class CapacityPart(Part):
         )
 
     async def _export(self) -> None:
-        """Fetch the report from the first member by name, so that one survey serves all exporting nodes."""
+        """Refresh the exported report periodically.
+
+        It is fetched from the first member by name, so that one survey serves all exporting nodes.
+        """
         settings, has_failed = self._settings, False
         request = GetCapacity("", settings.utilization, settings.interval_s * 0.9, _EXPORT_TIMEOUT_S / 4)
         await pause(self.kernel.host.loop, min(_FIRST_S, settings.interval_s))

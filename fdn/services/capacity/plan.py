@@ -12,20 +12,20 @@ from fdn.services.capacity.requests import InstanceKnee, ServiceCapacity
 __all__ = ("ROUGH_BELOW", "STEP_S", "WeeklyDemand", "plan_service", "weekly_demand")
 
 STEP_S: Final = 1800.0
-ROUGH_BELOW: Final = 0.1  # of the knee
+ROUGH_BELOW: Final = 0.1  # a knee is only a rough guess if the load stayed below this share of it
 _WEEK_S: Final = 7 * DAY_S
 _MINUTE_STEPS: Final = 6
 
 
 class WeeklyDemand(NamedTuple):
-    """The highest rate of the last week, and the 90 % bound of the next week's."""
+    """The highest rate of the last week, and the 90 % bound of next week's highest rate."""
 
     peak: float = 0.0
     forecast: float | None = None
 
 
 def weekly_demand(points: Sequence[MetricPoint]) -> WeeklyDemand:
-    """Read the rates of a service in steps of `STEP_S`. The forecast takes the peak of each whole day."""
+    """Return a service's weekly demand from its rates in steps of `STEP_S`. The forecast uses the daily peaks."""
     rates = regular(points, STEP_S)
     day = round(DAY_S / STEP_S)
     peaks = [max(rates[start : start + day]) for start in range(len(rates) % day, len(rates), day)]

@@ -1,4 +1,4 @@
-"""The `fdn.capacity.*` requests, which ask for estimates of capacity."""
+"""The `fdn.capacity.*` requests, and the capacity estimates that they return."""
 
 from typing import Annotated, Literal, TypeAlias
 
@@ -79,7 +79,7 @@ class CapacityReport(msgspec.Struct, frozen=True):
 
 @request("fdn.capacity.get", _READ, "read")
 class GetCapacity(Request[CapacityReport]):
-    """Asks for the capacity of `service`, or of all services. The measurements may be `age_max_s` old."""
+    """Requests the capacity of `service`, or of all services. The measurements may be up to `age_max_s` old."""
 
     service: Annotated[str, msgspec.Meta(max_length=200)] = ""
     utilization: Annotated[float, msgspec.Meta(ge=0.05, le=1)] | None = None
@@ -89,4 +89,4 @@ class GetCapacity(Request[CapacityReport]):
 
 @request("fdn.capacity.knees", _READ, "read")
 class MeasureKnees(Request[list[InstanceKnee]]):
-    """Asks a member for the knees of its own services."""
+    """Requests the knees of a member's own services."""

@@ -1,3 +1,3 @@
-"""Forecasts, a ranking of what moved, and advice. Each is computed on request, from the members' own metrics."""
+"""Forecasts, anomaly detection and tuning advice. Each is computed on request from the members' own metrics."""
 
 __all__ = ()

@@ -1,4 +1,4 @@
-"""Turns the history of series into forecasts and anomalies. Pure."""
+"""Computation of forecasts and anomalies from the history of series. Pure."""
 
 import collections
 import statistics
@@ -15,17 +15,17 @@ from fdn.services.foresight.signals import Track
 
 __all__ = ("COARSE_S", "DETAIL_SPAN_S", "anomaly_of", "outlook_of", "period_for", "sibling_anomalies")
 
-DETAIL_SPAN_S: Final = 3600.0  # the history has steps of 10 s for this long
-COARSE_S: Final = 1800.0  # the history's step beyond that
+DETAIL_SPAN_S: Final = 3600.0  # the history keeps steps of 10 s for this long
+COARSE_S: Final = 1800.0  # step of the older history
 
 _FUTURE_POINTS: Final = 8
 _PAST_POINTS: Final = 60
 _PAST_HORIZONS: Final = 3
-_LASTING: Final = 3  # steps after an outlier that make it a change of level
+_LASTING: Final = 3  # steps needed after an outlier to call it a change of level
 
 
 def period_for(ahead_s: float) -> tuple[float, float]:
-    """Return the length and the step of the history from which a horizon is forecast."""
+    """Return the length and the step of the history that a forecast `ahead_s` into the future uses."""
     if ahead_s < COARSE_S:
         return DETAIL_SPAN_S, 10.0 if ahead_s < 600 else 30.0
     return (15 if ahead_s <= DAY_S else 30) * DAY_S, COARSE_S
@@ -55,7 +55,7 @@ def outlook_of(track: Track, step_s: float, ahead_s: float, *, peak: bool) -> Ou
     if found is None:
         return outlook
     future = []
-    count = max(_FUTURE_POINTS, round(2 * ahead_s / DAY_S))  # twice a day at least, to show day and night
+    count = max(_FUTURE_POINTS, round(2 * ahead_s / DAY_S))  # at least two points a day, to show day and night
     for step in sorted({max(1, round(steps * (it + 1) / count)) for it in range(count)}):
         nearer = found if step == steps else forecast(values, step_s, step * step_s, peak=peak) or found
         future.append((track.times[-1] + step * step_s, max(0.0, nearer.median), max(0.0, nearer.high)))
@@ -64,10 +64,10 @@ def outlook_of(track: Track, step_s: float, ahead_s: float, *, peak: bool) -> Ou
 
 
 def anomaly_of(track: Track, step_s: float, since: float) -> Anomaly | None:
-    """Pass a series through a detector, and return its largest departure after the time `since`."""
+    """Replay a series through a detector, and return its largest anomaly after the time `since`, if any."""
     times, values = track.times, track.values
     detector = SeriesDetector(step_s, track.signal.floor)
-    # The middle of a step names its time of day, also while the step lasts.
+    # Date each step by its middle, so that an unfinished step gets the same time of day as a finished one.
     departures = (
         detector.add((at - 0.001) // step_s * step_s + step_s / 2, it) for at, it in zip(times, values, strict=True)
     )
@@ -94,7 +94,10 @@ def anomaly_of(track: Track, step_s: float, since: float) -> Anomaly | None:
 
 
 def sibling_anomalies(by_signal: Iterable[Sequence[Track]], now: float) -> Iterator[Anomaly]:
-    """Compare the instances of each service, and the nodes that handle the same services. Each track has one value."""
+    """Yield the outliers among each service's instances, and among the nodes that run the same services.
+
+    Each series has exactly one value.
+    """
     found = [track for tracks in by_signal for track in tracks]
     services = collections.defaultdict(set)
     for track in found:

@@ -1,8 +1,9 @@
-"""Detectors of outliers, changes of level, unusual times of day, and odd siblings. Pure, online and bounded.
+"""Anomaly detectors for outliers, level shifts, unusual times of day, and instances unlike their siblings.
 
-A detector needs no training. An outlier lies far outside the range that the recent past has seldom left. In a calm
-series, a value far from the median suffices. A change of level and an unusual time of day are smoothed values outside
-all of that past.
+They are pure, online and bounded in memory, and need no training. An outlier lies far outside the range that the recent
+values have seldom left. In a calm series, a value far from the median is enough. For a level shift or an unusual time
+of day, a smoothed value must lie outside the whole range of its recent past.
+
 `python3 -m tools eval anomaly` scores this code.
 """
 
@@ -16,29 +17,30 @@ from fdn.metrics.forecast import DAY_S, SortedWindow
 __all__ = ("MEMORY_S", "WARM_UP", "Departure", "SeriesDetector", "odd_siblings")
 
 MEMORY_S: Final = 12 * DAY_S
-WARM_UP: Final = 6  # observations before the first verdict
+WARM_UP: Final = 6  # observations needed before the first result
 
 _WINDOW_MAX: Final = 2000  # observations
-_SETTLED: Final = 24  # observations; the range of fewer is widened
-_HABIT_A_DAY: Final = 2  # values; a series that goes as far more often has a habit of spikes
-_OUTLIER: Final = 0.45  # ranges by which a single value must leave the usual range
-_MILD_IQRS: Final = 2.5  # interquartile ranges between a mild outlier and the median
-_RELATIVE_FLOOR: Final = 0.2  # of the median; no range counts as narrower
-_RECORD: Final = 0.15  # ranges by which a smoothed value must leave the range
-_FLAT_SHARE: Final = 1 / 16  # of the range; it stands in for an interquartile range of 0
+_SETTLED: Final = 24  # the range of fewer observations than this is widened
+# this many extreme values a day, at each end, lie outside the usual range; more frequent spikes are normal
+_HABIT_A_DAY: Final = 2
+_OUTLIER: Final = 0.45  # distance from the usual range, in widths of that range, that makes a single value an outlier
+_MILD_IQRS: Final = 2.5  # distance from the median, in interquartile ranges, that makes a mild outlier
+_RELATIVE_FLOOR: Final = 0.2  # least width of a range, as a share of the median
+_RECORD: Final = 0.15  # distance from the range, in widths of that range, that makes a smoothed value anomalous
+_FLAT_SHARE: Final = 1 / 16  # share of the full range that replaces an interquartile range of 0
 _LEVEL_GAIN: Final = 1 / 4
 _RESIDUAL_GAIN: Final = 1 / 2
 _PROFILE_GAIN: Final = 1 / 4
-_SLOTS_MAX: Final = 1440  # of the daily profile
+_SLOTS_MAX: Final = 1440  # time slots in the daily profile
 _SCORE_MAX: Final = 1000.0
 _SIBLING_DEVIATIONS: Final = 5.0  # median absolute deviations
 
 
 class Departure(NamedTuple):
-    """A value that departs from its series.
+    """A detector's result for an anomalous value.
 
     Attributes:
-        score: The size of the departure, in multiples of its detector's threshold.
+        score: The size of the deviation, in multiples of the detector's threshold.
         usual: The value that the detector expected.
     """
 
@@ -81,11 +83,11 @@ class _Range(SortedWindow):
 
 
 class SeriesDetector:
-    """Judges each value of one series by the values before it.
+    """Scores each value of one series against the values before it.
 
     Args:
         step_s: The usual time between two values.
-        floor: The narrowest range, so that a trifle in a constant series is no departure.
+        floor: The least width of a range, so that a tiny change in a constant series is no anomaly.
     """
 
     def __init__(self, step_s: float, floor: float = 0.0) -> None:
@@ -101,7 +103,10 @@ class SeriesDetector:
         self._restless_at = -math.inf
 
     def add(self, at: float, value: float) -> Departure | None:
-        """Take the value at a time in seconds since 1970. One that is not finite counts as missing."""
+        """Record a value, and return its deviation if it is anomalous. A value that is not finite is skipped.
+
+        `at` is in seconds since 1970.
+        """
         if not math.isfinite(value):
             return None
         if self._since is None:
@@ -115,7 +120,7 @@ class SeriesDetector:
         seasonal = 0.0
         slot = int(at % DAY_S / self._slot_s)
         usual = self._profile.get(slot, value)
-        if outlier < 1:  # otherwise a normal value would look unusual at this time tomorrow
+        if outlier < 1:  # an outlier in the profile would make tomorrow's normal value look unusual
             self._profile[slot] = usual + _PROFILE_GAIN * (value - usual)
         if at - self._since >= DAY_S:
             self._residual += _RESIDUAL_GAIN * (value - usual - self._residual)
@@ -129,7 +134,7 @@ class SeriesDetector:
         return Departure(score, "level" if outlier < 1 else "outlier", median)
 
     def _outlier(self, at: float, value: float, floor: float) -> float:
-        """Take a value, and score it. After a calm day, a mild outlier counts too."""
+        """Record a value, and return its outlier score. After a calm day, a mild outlier counts too."""
         score = self._values.excess(value, floor) / _OUTLIER
         if score and self._values.distance(value, floor / 2 / _MILD_IQRS) >= _MILD_IQRS:
             if score < 1 and at - self._restless_at > DAY_S:
@@ -140,10 +145,10 @@ class SeriesDetector:
 
 
 def odd_siblings(values: Mapping[str, float], floor: float) -> Iterator[tuple[str, Departure]]:
-    """Yield each sibling whose value is twice the usual one, and far outside the siblings' spread and `floor`."""
+    """Yield each sibling whose value is at least twice the median, and far beyond the spread and `floor`."""
     if len(values) < 2:
         return
-    others = sorted(values.values())[:-1]  # without the highest, these are the siblings of any value above them
+    others = sorted(values.values())[:-1]  # without the highest value, these are the siblings of any outlier
     usual = statistics.median(others)
     tolerated = max(usual, floor, _SIBLING_DEVIATIONS * statistics.median(abs(it - usual) for it in others))
     for name, value in values.items():

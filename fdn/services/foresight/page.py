@@ -13,23 +13,23 @@ __all__ = ("ACTIONS", "FEEDS")
 
 _CHARTS_MAX: Final = 48
 _TRIES: Final = 6
-_TIMEOUT_S: Final = 3.5  # for the members; a slower one goes on, and answers the next request
+_TIMEOUT_S: Final = 3.5  # timeout for the members; a slower one keeps computing, and replies to the next request
 
 
 async def forecast_history(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The forecasts at the horizon `ahead`, of the series that fit the words of `match`."""
+    """Return the forecasts at the horizon `ahead`, for the series that match the words of `match`."""
     ahead_s = parse_long_duration(parameters.get("ahead", "1h"))
     return await _feed(ask, ListForecasts(_words(parameters), _CHARTS_MAX, _TIMEOUT_S, ahead_s=ahead_s))
 
 
 async def anomaly_history(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The series that moved in the period `last`."""
+    """Return the anomalies of the period `last`."""
     last_s = parse_long_duration(parameters.get("last", "15m"))
     return await _feed(ask, ListAnomalies(_words(parameters), timeout_s=_TIMEOUT_S, last_s=last_s))
 
 
 async def advice_history(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The recommendations."""
+    """Return the recommendations of `fdn advise`."""
     return await _feed(ask, ListAdvice(_words(parameters), watch_s=1.0))
 
 
@@ -38,7 +38,7 @@ def _words(parameters: Parameters) -> tuple[str, ...]:
 
 
 async def _feed(ask: SystemAsk, query: ForesightQuery[Any]) -> dict[str, Any]:
-    """An analysis goes on past the deadline of its request, and the next request waits for the same analysis."""
+    """Send a query, and retry on timeout. The analysis outlives a request, and the retry waits for the same one."""
     for _ in range(_TRIES - 1):
         with contextlib.suppress(DeadlineExceeded):
             return dict(plain(await ask_typed(ask, query)))

@@ -1,6 +1,7 @@
-"""Forecasts, anomalies and advice as a part of a node. It has no timer: a request replays the history of metrics.
+"""The node part for forecasts, anomalies and advice. It has no timer: each request replays the metrics history.
 
-Each member works on its own series, and the asked node adds the series of the whole cluster.
+A request is a scatter-gather. Each member analyses its own series, and the node that received the request adds the
+cluster-wide series.
 """
 
 import asyncio
@@ -42,21 +43,23 @@ _Row = TypeVar("_Row", Outlook, Anomaly, Advice)
 _PROBLEMS_S: Final = 2.0
 _DETAIL_S: Final = 10.0
 _SIBLINGS_S: Final = 60.0
-_REUSE_FACTOR: Final = 20  # a result is reused for this many times its cost
-_CHEAP_S: Final = 0.1  # a result that costs less is not reused
+_REUSE_FACTOR: Final = 20  # a result is cached for this many times the time that it took
+_CHEAP_S: Final = 0.1  # a result that took less time is not cached
 _JOBS_MAX: Final = 16
 _ORDER: Final = ("load", "cpu", "memory", "disk", "descriptors", "backlog")
 
 
 @dataclasses.dataclass
 class _Analysis:
+    """A running or cached computation."""
+
     task: asyncio.Task[Any]
     began: float
     expires_at: float = float("inf")
 
 
 class ForesightPart(Part):
-    """Answers `fdn.foresight.*`. Equal requests share one computation, which outlives a caller's timeout."""
+    """Handles the `fdn.foresight.*` requests. Equal requests share one computation, which outlives a timeout."""
 
     async def start(self) -> None:
         self._series_max: int = self.kernel.settings.section("foresight").series_max
@@ -100,6 +103,13 @@ class ForesightPart(Part):
         order: Callable[[_Row], tuple[Any, ...]],
         extra_s: float = 0.0,
     ) -> Findings[_Row]:
+        """Collect the results of all members and of the cluster-wide series, then filter, sort and limit them.
+
+        Args:
+            work: Computes this node's own results if called with True, and the cluster-wide results with False.
+            order: The sort key.
+            extra_s: Time that the members need beyond the query's timeout.
+        """
         total: Findings[_Row] = Findings()
         if query.local:
             parts = [await work(True)]
@@ -123,6 +133,13 @@ class ForesightPart(Part):
         return total
 
     async def _shared(self, key: object, make: Callable[[], Any], reuse_max_s: float) -> Any:
+        """Return the result of `make`, sharing a running computation or a cached result with the same `key`.
+
+        A result is cached in proportion to its cost, for at most `reuse_max_s`.
+
+        Raises:
+            Overloaded: `_JOBS_MAX` different computations are running.
+        """
         loop = asyncio.get_running_loop()
         self._jobs = {known: job for known, job in self._jobs.items() if job.expires_at > loop.time()}
         if key not in self._jobs:
@@ -151,7 +168,7 @@ class ForesightPart(Part):
         return found
 
     async def _detect(self, query: ListAnomalies, *, is_own: bool) -> Findings[Anomaly]:
-        """Search the last hour in detail, and ten days in the coarse steps that show the time of day."""
+        """Search the last hour in fine steps, and the last `MEMORY_S` in the coarse steps that show the time of day."""
         found: Findings[Anomaly] = Findings()
         chosen, now = signals.OF_NODE if is_own else signals.OF_CLUSTER, self.kernel.wall()
         moved: dict[tuple[str, str], Anomaly] = {}
@@ -200,6 +217,7 @@ class ForesightPart(Part):
         *,
         is_own: bool,
     ) -> list[signals.Track]:
+        """Read the series of the `chosen` signals, at most `series_max` each. Count the rest in `found.omitted`."""
         asked = signals.query_of(chosen, last_s, step_s, by_node=is_own)
         if is_own:
             own = msgspec.structs.replace(asked, members=[self.kernel.identity.node])
@@ -211,10 +229,11 @@ class ForesightPart(Part):
         return [track for tracks in by_signal for track in tracks[: self._series_max]]
 
     async def _read(self, asked: MetricsQuery, query: ForesightQuery[Any], found: Findings[Any]) -> list[MetricSeries]:
+        """Query the metrics of the whole cluster, and add the members that did not reply to `found.missing`."""
         metrics = await self.kernel.load(MetricsPart)
         result = await metrics.query(msgspec.structs.replace(asked, timeout_s=query.timeout_s))
         for name, reason in result.missing.items():
-            if reason not in {"dead", "left"}:  # `ask_all` names these, and asking again would not help
+            if reason not in {"dead", "left"}:  # `ask_all` already reports these, and a retry would not help
                 found.missing[name] = {"reason": reason, "detail": "the cluster's series lack its metrics"}
         return result.series
 
@@ -225,6 +244,7 @@ class ForesightPart(Part):
 
 
 def _fits(row: Outlook | Anomaly | Advice, word: str) -> bool:
+    """Return whether a word or pattern matches a row's rule, signal, subject or node."""
     kind = row.rule if isinstance(row, Advice) else row.signal
     names = [kind, row.subject, *row.subject.replace(":", "@").split("@"), getattr(row, "node", kind)]
     return any(name == word or fnmatch.fnmatchcase(name.lower(), word.strip().lower()) for name in names)

@@ -1,4 +1,4 @@
-"""The `fdn.foresight.*` requests, and their answers."""
+"""The `fdn.foresight.*` requests, and their replies."""
 
 from typing import Annotated, Generic, TypeVar
 
@@ -60,16 +60,16 @@ class Outlook(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Anomaly(msgspec.Struct, frozen=True, kw_only=True):
-    """The largest departure of one series within a period.
+    """The largest deviation of one series within a period.
 
     Attributes:
-        score: The size of the departure, in multiples of its detector's threshold.
+        score: The size of the deviation, in multiples of its detector's threshold.
         signal: A signal of `Outlook`, or `errors`, `latency` or `loop_lag`.
         subject: The service, node, queue or `SERVICE@NODE`.
         unit: A unit of `Outlook`, or `seconds`.
         detector: `outlier`, `level`, `time_of_day` or `siblings`.
         at: The time of `value`, in seconds since 1970.
-        value: The value that departed.
+        value: The anomalous value.
         usual: The value that the detector expected.
         past: The recent values, oldest first.
     """
@@ -106,13 +106,13 @@ class Advice(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Findings(msgspec.Struct, Generic[_Row]):
-    """The rows that the members found.
+    """The reply to a `ForesightQuery`: the forecasts, anomalies or recommendations that the members found.
 
     Attributes:
-        rows: The most important first.
+        rows: The results, the most important first.
         omitted: The number of further rows, and of series beyond `foresight.series_max`.
         young: The number of series that have too little history for the detectors.
-        missing: The members that did not answer, by name, each with `reason` and `detail`.
+        missing: The members that did not reply, by name, each with `reason` and `detail`.
     """
 
     rows: list[_Row] = []
@@ -122,10 +122,10 @@ class Findings(msgspec.Struct, Generic[_Row]):
 
 
 class ForesightQuery(Request[_Row]):
-    """A request that the asked node passes on to every member, with `local` set.
+    """A request that the receiving node forwards to every member, with `local` set.
 
     Attributes:
-        match: Words or patterns. A row must fit each of them, with its signal, its rule or its subject.
+        match: Words or patterns. Each must match a row's signal, rule, subject or node.
     """
 
     match: Annotated[tuple[Annotated[str, msgspec.Meta(max_length=300)], ...], msgspec.Meta(max_length=8)] = ()
@@ -136,7 +136,7 @@ class ForesightQuery(Request[_Row]):
 
 @request("fdn.foresight.forecasts", ADMIN, "read")
 class ListForecasts(ForesightQuery[Findings[Outlook]]):
-    """Asks for each series' value in `ahead_s`. With `peak`, it asks for the largest value until then."""
+    """Requests each series' forecast value in `ahead_s`. With `peak`, it requests the largest value until then."""
 
     ahead_s: Annotated[float, msgspec.Meta(ge=10, le=7 * 86_400)] = 3600.0
     peak: bool = False
@@ -144,13 +144,13 @@ class ListForecasts(ForesightQuery[Findings[Outlook]]):
 
 @request("fdn.foresight.anomalies", ADMIN, "read")
 class ListAnomalies(ForesightQuery[Findings[Anomaly]]):
-    """Asks for the series that moved within `last_s`."""
+    """Requests the anomalies of the last `last_s` seconds."""
 
     last_s: Annotated[float, msgspec.Meta(ge=10, le=7 * 86_400)] = 900.0
 
 
 @request("fdn.foresight.advice", ADMIN, "read")
 class ListAdvice(ForesightQuery[Findings[Advice]]):
-    """Asks for recommendations. Each member watches its event loop and its queues for `watch_s`."""
+    """Requests recommendations. Each member profiles its event loop and its queues for `watch_s`."""
 
     watch_s: Annotated[float, msgspec.Meta(ge=0.1, le=300)] = 2.0

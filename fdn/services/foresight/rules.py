@@ -1,4 +1,7 @@
-"""The rules of `fdn advise`. Each turns a measurement into the setting or the line of code to change. Pure."""
+"""The rules of `fdn advise`. Each turns a measurement into the setting or the line of code to change. Pure.
+
+A *watch* is the short period in which `NodeWatch` samples one node's event loop and queues.
+"""
 
 import collections
 import math
@@ -27,7 +30,7 @@ __all__ = (
     "advice_for_node",
 )
 
-PERIOD_S: Final = 300.0  # of the past that the rules read
+PERIOD_S: Final = 300.0  # how much history the rules read
 CLUSTER_METRICS: Final = (
     "fdn_messages_total",
     "fdn_lock_waiters",
@@ -38,15 +41,16 @@ CLUSTER_METRICS: Final = (
 
 _INLINE_MEDIAN_S: Final = 0.01
 _INLINE_CALLS_MIN: Final = 5
-_BLOCKED_SHARE: Final = 0.1  # of the watch, at one line
-# An import happens once. A loop that stalls in its selector or in ZeroMQ's send is starved of processor time.
+_BLOCKED_SHARE: Final = 0.1  # share of the watch for which one line must block the loop
+# Stalls at these places are not a handler's fault. An import happens once, and a loop that stalls in its selector or in
+# ZeroMQ's send is starved of processor time.
 _NO_HANDLER: Final = ("<frozen importlib", "(selectors.py:", "send (socket.py:")
-_QUEUED_SHARE: Final = 0.8  # of the looks, with messages that wait for a worker
-_BUSY_SHARE: Final = 0.85  # of the workers' time
+_QUEUED_SHARE: Final = 0.8  # share of the samples in which messages must be waiting for a worker
+_BUSY_SHARE: Final = 0.85  # share of the workers' time from which they count as all busy
 _BUSY_MIN_S: Final = 15.0
 _CORE_FULL: Final = 0.8
 _HEADROOM: Final = 1.5
-_KEY_CALLS_MIN: Final = 3  # unanswered
+_KEY_CALLS_MIN: Final = 3  # calls in flight
 _KEY_BUSY: Final = 0.7
 _WAITERS_MIN: Final = 4
 _LOCK_WAIT_S: Final = 1.0
@@ -66,11 +70,11 @@ class InlineHandler(msgspec.Struct):
 
 
 class WorkerLoad(msgspec.Struct):
-    """The workers of one service on one node.
+    """The load on the workers of one service on one node.
 
     Attributes:
         setting: `concurrency` or `threads`, whichever limits the service.
-        demands: The running and waiting messages at each look.
+        demands: The number of running and waiting messages in each sample.
         steps: For each recent step of the history: its seconds, the mean busy workers, and the process's cores.
     """
 
@@ -82,13 +86,13 @@ class WorkerLoad(msgspec.Struct):
 
 
 class KeyLoad(msgspec.Struct):
-    """One actor during a watch.
+    """The load on one actor during a watch.
 
     Attributes:
-        unanswered: The lower of the numbers of unanswered calls at the watch's start and end.
+        unanswered: The number of calls in flight at the watch's start or end, whichever is lower.
         calls: The actor's calls during the watch.
         all_calls: The calls of its class on this node during the watch.
-        busy: Seconds in methods per second, smoothed.
+        busy: The smoothed share of time that the actor spends in its methods.
     """
 
     name: str
@@ -100,12 +104,12 @@ class KeyLoad(msgspec.Struct):
 
 
 class NodeMeasures(msgspec.Struct, kw_only=True):
-    """What one node has measured.
+    """One node's measurements during a watch.
 
     Attributes:
         cores: The process's processor time per second during the watch.
-        blocked_s: For each line, as `function (file:line)`, how long other work waited for it during the watch.
-        stalls: The long blocks of the event loop within `PERIOD_S`.
+        blocked_s: For each line, as `function (file:line)`, how long it blocked the event loop during the watch.
+        stalls: The stalls of the event loop within `PERIOD_S`.
     """
 
     node: str
@@ -119,15 +123,16 @@ class NodeMeasures(msgspec.Struct, kw_only=True):
 
 
 def advice_for_node(measures: NodeMeasures) -> list[Advice]:
-    """Apply the rules to one node. More workers do not help a loop that is mostly blocked."""
+    """Apply the rules to one node. No more workers are advised for a loop that is mostly blocked."""
     is_blocked = sum(measures.blocked_s.values()) >= measures.watch_s / 2
     return [*_blocking(measures), *_hot_actors(measures), *(() if is_blocked else _few_workers(measures))]
 
 
 def advice_for_cluster(found: Iterable[MetricSeries], without_node: Collection[str] = ()) -> list[Advice]:
-    """Apply the rules to `CLUSTER_METRICS` over `PERIOD_S`, with all labels that the rules need, and `node`.
+    """Apply the rules to the cluster's metrics.
 
     Args:
+        found: The series of `CLUSTER_METRICS` over `PERIOD_S`, with `node` and all labels that the rules need.
         without_node: The names of the tasks that no running node declares.
     """
     by_name = collections.defaultdict(list)
@@ -138,9 +143,10 @@ def advice_for_cluster(found: Iterable[MetricSeries], without_node: Collection[s
 
 
 def _blocking(measures: NodeMeasures) -> Iterator[Advice]:
+    """Yield `blocking_handler` once per function: for slow inline handlers, sampled lines, and recorded stalls."""
     node, watch_s = measures.node, measures.watch_s
     lines = {place: it for place, it in measures.blocked_s.items() if it >= _BLOCKED_SHARE * watch_s}
-    told: list[str] = []  # functions, each as `function (file:`
+    told: list[str] = []  # functions already reported, each as `function (file:`
     for it in measures.inline:
         if it.calls >= _INLINE_CALLS_MIN and it.median_s >= _INLINE_MEDIAN_S:
             told.append(_function_of(it.place))
@@ -183,6 +189,7 @@ def _blocking_line(node: str, place: str, measured: str, numbers: dict[str, floa
 
 
 def _few_workers(measures: NodeMeasures) -> Iterator[Advice]:
+    """Yield advice for each saturated service: more workers, or more instances if the process is CPU-bound."""
     for it in measures.workers:
         full = [step for step in it.steps if step[1] >= _BUSY_SHARE * it.workers]
         if it.demands and sum(demand > it.workers for demand in it.demands) >= _QUEUED_SHARE * len(it.demands):
@@ -248,7 +255,7 @@ def _hot_instances(calls: Sequence[MetricSeries]) -> Iterator[Advice]:
         began[series.labels["service"]].append(series.at)
     for service, counts in rates.items():
         if max(began[service]) - min(began[service]) > PERIOD_S / 10:
-            continue  # a young instance has had less time
+            continue  # a new instance has had less time, so the counts are not comparable
         for node, odd in odd_siblings(counts, _UNEVEN_CALLS_MIN / _UNEVEN_SCORE):
             if odd.score >= _UNEVEN_SCORE:
                 yield Advice(
@@ -289,4 +296,5 @@ def _waiting_tasks(
 
 
 def _peaks(found: Iterable[MetricSeries], label: str) -> Mapping[str, float]:
+    """Return the highest value for each value of `label`."""
     return {it.labels[label]: it.max or 0 for it in sorted(found, key=lambda it: it.max or 0)}

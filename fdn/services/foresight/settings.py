@@ -14,5 +14,5 @@ class ForesightSettings:
 
     KEY: ClassVar[str] = "foresight"
 
-    # Series of one metric that this node forecasts or searches for anomalies, the largest first.
+    # Number of series of one metric that this node forecasts or searches for anomalies. The largest come first.
     series_max: int = within(50, 1, 10_000)

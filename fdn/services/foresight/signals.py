@@ -1,4 +1,7 @@
-"""The series that are forecast and searched for anomalies, and their translation from metrics. Pure."""
+"""The signals that are forecast and searched for anomalies, and their extraction from metrics. Pure.
+
+A *signal* is a named quantity, such as `load` or `memory`. It has one series for each service, node or queue.
+"""
 
 import collections
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -12,10 +15,10 @@ _MIB: Final = 2**20
 
 
 class SignalSource(NamedTuple):
-    """One kind of series.
+    """The definition of one signal: the metric that it comes from, and how its series are named.
 
     Attributes:
-        subject: The series' name, with labels in braces.
+        subject: The template of a series' name, with labels in braces.
         floor: A difference that is too small to matter.
         is_forecast: Whether `fdn forecast` shows the series.
         limit: The metric that holds the series' limit.
@@ -55,7 +58,7 @@ _LABELS: Final = ("direction", "service", "queue", "stream", "group", "task", "s
 
 
 class Track(NamedTuple):
-    """The history of one series: the end and the value of each step, oldest first."""
+    """The history of one series of a signal: the end time and the value of each step, oldest first."""
 
     signal: SignalSource
     subject: str
@@ -73,7 +76,7 @@ def query_of(signals: Iterable[SignalSource], last_s: float, step_s: float | Non
 
 
 def is_handled(series: MetricSeries) -> bool:
-    """Whether a series of messages counts at the handlers of one of the program's services."""
+    """Return whether a message series was measured at the handlers of one of the user's services."""
     return series.labels.get("direction") == "in" and not series.labels.get("service", "(").startswith(("fdn.", "("))
 
 

@@ -1,4 +1,7 @@
-"""Watches one node for the rules of `fdn advise`, from the control plane's loop. It costs nothing between requests."""
+"""A sampling profiler of one node, for the rules of `fdn advise`.
+
+It runs on the control plane's loop, and only during a request.
+"""
 
 import asyncio
 import collections
@@ -26,7 +29,7 @@ __all__ = ("WATCH_METRICS", "NodeWatch")
 
 WATCH_METRICS: Final = ("fdn_message_duration_seconds", "fdn_process_cpu_seconds_total")
 
-_LOOK_S: Final = 0.02  # between two looks; a look that waits for as long has met a blocked loop
+_LOOK_S: Final = 0.02  # time between two samples; a sample that is delayed this long has found the loop blocked
 _LAST_LOOK_S: Final = 0.5
 _KEYS_MAX: Final = 5
 _OWN_LIBRARY: Final = f"{os.sep}zmq{os.sep}"
@@ -34,17 +37,25 @@ _LOOP_FILES: Final = tuple(os.path.join("asyncio", name) for name in ("events.py
 
 
 class NodeWatch:
-    """One watch. It looks at the queues on the user's loop, and reads that loop's stack whenever a look is late."""
+    """One profiling run.
+
+    It samples the queues on the user's loop, and reads that loop's stack when a sample is late.
+    """
 
     def __init__(self, kernel: "Kernel", watch_s: float) -> None:
         self._kernel = kernel
         self._measures = NodeMeasures(node=kernel.identity.name, watch_s=watch_s)
         self._thread: int | None = None
         self._workers: dict[str, WorkerLoad] = {}
-        self._actors: dict[tuple[str, str], tuple[int, int]] = {}  # calls and unanswered calls at the first look
+        # each actor's total calls and calls in flight at the first sample
+        self._actors: dict[tuple[str, str], tuple[int, int]] = {}
 
     async def run(self, history: Iterable[MetricSeries]) -> NodeMeasures:
-        """Watch, and add the steps of `WATCH_METRICS` by service and direction."""
+        """Profile the node, and return the measurements.
+
+        Args:
+            history: The steps of `WATCH_METRICS` by service and direction, from which the workers' past load is added.
+        """
         kernel, measures, loop = self._kernel, self._measures, asyncio.get_running_loop()
         end, began_cpu_s, blocked_s = loop.time() + measures.watch_s, time.process_time(), measures.blocked_s
         while (seen_at := loop.time()) < end:
@@ -65,10 +76,12 @@ class NodeWatch:
         return measures
 
     async def _visit(self, look: Any, timeout_s: float) -> None:
+        """Run a coroutine function on the user's loop. Give up silently after `timeout_s`."""
         with contextlib.suppress(TimeoutError, RuntimeError):  # the loop is blocked, or has ended
             await run_on(self._kernel.loop, look, timeout_s)
 
     async def _look(self) -> None:
+        """Sample each service's demand for workers. The first sample also records the actors and inline handlers."""
         dispatcher = self._kernel.dispatcher
         if self._thread is None:
             self._thread = threading.get_ident()
@@ -87,6 +100,7 @@ class NodeWatch:
             self._workers[name].demands.append(round(load * service.concurrency))
 
     async def _last_look(self) -> None:
+        """Record the busiest actors, by comparison with the first sample."""
         keys, totals = [], collections.Counter[str]()
         for (name, key), it in self._activations().items():
             calls, unanswered = self._actors.get((name, key), (0, 0))
@@ -113,10 +127,11 @@ class NodeWatch:
                 found[durations.count, meter.target] = InlineHandler(
                     meter.target, method.service.name, place, durations.count, median_s
                 )
-        return list({it.target: it for _, it in sorted(found.items())}.values())  # calls or casts, whichever are more
+        # for each target, its calls or its casts, whichever are more
+        return list({it.target: it for _, it in sorted(found.items())}.values())
 
     def _place(self) -> str:
-        """Return the innermost line of the program that the user's loop runs now. A library's line counts less."""
+        """Return the innermost line of user code that the user's loop is running; failing that, a library's line."""
         is_other_thread = self._thread not in {None, threading.get_ident()}
         frame, of_library = current_frames().get(self._thread or 0) if is_other_thread else None, ""
         while frame is not None and not (file := frame.f_code.co_filename).endswith(_LOOP_FILES):

@@ -1,4 +1,4 @@
-"""`node.healing` and `client.healing`, which show and steer the remedies of the healer."""
+"""`node.healing` and `client.healing`: read the healer's plan and history, and enable or disable remedies."""
 
 from typing import Final
 
@@ -17,7 +17,7 @@ from fdn.values.durations import Duration
 
 __all__ = ("Healing",)
 
-_PLAN_S: Final = 20.0  # without a majority, the plan waits for the store and for silent members
+_PLAN_S: Final = 20.0  # without a majority, the plan waits for the store and for unresponsive members
 
 
 class Healing(Handle):

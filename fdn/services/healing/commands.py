@@ -47,7 +47,7 @@ def command() -> None:
 def plan(invocation: Invocation, /) -> None:
     """Show what would be done now, why, what is ruled out, and what should change by when.
 
-    The first look starts the dry run, which `fdn heal history` reports. It changes nothing else.
+    The first use starts the dry run, which `fdn heal history` reports. It changes nothing else.
     """
     with connected(invocation) as client:
         found = ask(client, ReadHealingPlan(watch=True), timeout=max(_PLAN_S, invocation.timeout_s))

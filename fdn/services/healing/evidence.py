@@ -1,4 +1,8 @@
-"""The harmless explanations that each remedy must rule out before it acts. Pure."""
+"""Harmless explanations of a symptom, which a remedy must rule out before it acts. Pure.
+
+For example, growing memory may be a cache that warms up, and a hang may move to the next node along with the work that
+causes it. A restart would help in neither case.
+"""
 
 from collections.abc import Sequence
 from typing import Final, NamedTuple
@@ -19,16 +23,16 @@ __all__ = (
 )
 
 _WARM_UP_MEMORY_S: Final = 86_400.0
-_FREEZE_FOLLOWS_S: Final = 20.0  # a frozen process cannot name its work, so only the time connects two freezes
+_FREEZE_FOLLOWS_S: Final = 20.0  # a frozen process cannot report its work, so only timing links two freezes
 
 
 class Explanation(NamedTuple):
-    """A cause that would make a remedy wrong.
+    """A possible cause that would make a remedy wrong.
 
     Attributes:
         cause: The harmless cause, such as `a cache that warms up`.
-        fact: The measurement that decides.
-        is_final: Whether waiting cannot rule the cause out, so that an operator must look.
+        fact: The measurement that rules the cause out, or fails to.
+        is_final: Whether waiting cannot rule the cause out, so that an operator must decide.
     """
 
     cause: str
@@ -38,13 +42,13 @@ class Explanation(NamedTuple):
 
 
 class BlockedNode(NamedTuple):
-    """A node that hangs.
+    """A node that hangs: its event loop is wedged, or its whole process is frozen.
 
     Attributes:
         since: When it became wedged or frozen, in seconds since 1970.
-        work: The user's code that holds its loop; empty if that is unknown.
+        work: The user code that blocks its loop; empty if that is unknown.
         may_be_long: Whether no caller waits for that work, as for a task.
-        frozen_s: For how long its process has stood still; 0 for a wedged node.
+        frozen_s: How long its process has been frozen; 0 for a wedged node.
     """
 
     name: str
@@ -55,13 +59,13 @@ class BlockedNode(NamedTuple):
 
 
 def lasted(cause: str, age_s: float, needed_s: float) -> Explanation:
-    """Return a cause that only time rules out."""
+    """Return an explanation that is ruled out once the symptom has lasted for `needed_s`."""
     fact = f"it has lasted for {rough_duration(age_s)}, and must last for {rough_duration(needed_s)}"
     return Explanation(cause, fact, age_s >= needed_s)
 
 
 def moved_hang(hang: BlockedNode, restart: HealingAction, settings: HealingSettings) -> bool:
-    """Return whether a hang continues the hang that an earlier restart has ended."""
+    """Return whether `hang` is the hang that `restart` ended, come back with the same work or right afterwards."""
     if restart.remedy != "restart" or not restart.enabled or hang.since <= restart.at:
         return False
     after_s = hang.since - (restart.ended_at or hang.since)
@@ -73,7 +77,10 @@ def moved_hang(hang: BlockedNode, restart: HealingAction, settings: HealingSetti
 def hang_explanations(
     hang: BlockedNode, hangs: Sequence[BlockedNode], situation: Situation, settings: HealingSettings, stall_max_s: float
 ) -> list[Explanation]:
-    """Explain a hang by its work, or by a pause. `hangs` are all present hangs."""
+    """Return the harmless explanations of a hang: it follows its work, the machine paused, or the work is long.
+
+    `hangs` are all current hangs.
+    """
     earlier = [it.node for it in situation.actions if moved_hang(hang, it, settings)]
     beside = [it.name for it in hangs if it is not hang and it.work and it.work == hang.work]
     work = hang.work or "the same work"
@@ -90,14 +97,17 @@ def hang_explanations(
 
 
 def leak_explanations(problem: Problem, situation: Situation, settings: HealingSettings) -> list[Explanation]:
-    """Explain a `resource_full` by a cache or a pool. After a restart, usage must pass the level of that restart."""
+    """Return the harmless explanations of a `resource_full` problem: a full cache or pool, and a warm-up.
+
+    After a restart, usage must pass the level at which that restart happened.
+    """
     share = problem.numbers.get("used_share", 1.0)
     restarts = (it for it in situation.taken(_WARM_UP_MEMORY_S, "restart", problem.node) if problem.id in it.problems)
     reached = max((it.numbers.get("used_share", 0.0) for it in restarts), default=0.0)
     needed = max(settings.leak_share, (1 + reached) / 2 if reached else 0.0)
     is_full = not problem.numbers.get("left_s")
     is_growing = bool(problem.numbers.get("growing", 1))
-    # Descriptors that have run out cannot grow. Memory that rests at its limit after a restart is a full cache.
+    # Exhausted descriptors cannot grow further. Memory that stays at its limit again after a restart is a full cache.
     is_exhausted = is_full and (problem.subject.startswith("descriptors") or not reached)
     growth = "usage still grows" if is_growing else "the limit is reached" if is_exhausted else "usage has stopped"
     level = f"{share:.0%} are in use, and a restart needs {needed:.0%} or the limit"

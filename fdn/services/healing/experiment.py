@@ -1,7 +1,11 @@
-"""The experiment behind each verdict of `rollback` and `eject`.
+"""The controlled experiment that decides whether `rollback` or `eject` helps.
 
-It switches the remedy on, off and on again, at random moments. The bad calls must follow every switch, which no outside
-trouble does. Where several nodes fail, only some get the remedy, and the others must go on failing meanwhile.
+The experiment switches the remedy on, off and on again at random moments. The bad calls must stop and return with every
+switch, which an unrelated fault would not do. Where several nodes fail, only some are *treated* with the remedy. The
+others are the control group, and must keep failing meanwhile.
+
+A *suspect* is a number: a release for `rollback`, or 0 for the one instance of `eject`. A *span* is the calls between
+two readings. Evidence is counted in *rounds*: one round is one clean recovery without a control group.
 """
 
 import asyncio
@@ -16,38 +20,38 @@ from fdn.services.healing.settings import HealingSettings
 
 __all__ = ("CallGauge", "Readings", "RemedyExperiment", "Unproven", "slow_limit_s")
 
-Readings: TypeAlias = Mapping[tuple[str, str], Samples]  # by a member's name and process
+Readings: TypeAlias = Mapping[tuple[str, str], Samples]  # cumulative call counters, by a member's name and process
 _Span: TypeAlias = Mapping[str, Samples]  # the calls of each member between two readings
 _LOOK_S: Final = 0.5
-_HOLD_S: Final = (2.0, 4.0)  # the bounds of a span with the remedy
+_HOLD_S: Final = (2.0, 4.0)  # range of the random minimum length of a span with the remedy
 _LAST_HOLD_S: Final = 10.0
 _PATIENCE_S: Final = 10.0
 _BASELINE_BAD: Final = 8
 _ENDED_CHANCE: Final = 0.01
 _CALLS_MIN: Final = 3
 _MORE_ERRORS: Final = 0.05
-_CONTROL_WORTH: Final = 3  # in rounds without a control group
+_CONTROL_WORTH: Final = 3  # rounds that one recovery is worth if a control group kept failing
 
 
 class Unproven(Exception):
-    """The bad calls have not followed the remedy."""
+    """The experiment has not shown that the remedy ends the bad calls."""
 
 
 class CallGauge(NamedTuple):
-    """The calls of a service that `nodes` have handled (`in`) or made (`out`).
+    """Selects the calls to measure: those of a service that `nodes` have handled (`in`) or made (`out`).
 
-    A call is bad if it exceeds `slow_s`. A quick failure then does not count. Without that limit, a call is bad if it
-    fails.
+    With `slow_s`, a call is bad if it takes longer than that, and a quick failure is not counted at all. Without it, a
+    call is bad if it fails.
     """
 
     service: str
     directions: tuple[str, ...]
     nodes: tuple[str, ...]
     slow_s: float = 0.0
-    known: ComparedCalls = ComparedCalls()  # from before the experiment
+    known: ComparedCalls = ComparedCalls()  # counts from before the experiment
 
     def tally(self, spans: Iterable[_Span], nodes: Collection[str]) -> ComparedCalls:
-        """Count on those of the gauge's nodes that are in `nodes`. The direction with the higher count wins."""
+        """Count the calls and bad calls on the gauge's nodes that are in `nodes`, taking the busier direction."""
         found = [(name, span[name]) for span in spans for name in self.nodes if name in nodes and name in span]
         totals = pooled(samples for _, samples in found)
         sides = [totals[key] for it in self.directions if (key := f"{it} {self.service}") in totals]
@@ -57,10 +61,16 @@ class CallGauge(NamedTuple):
 
 
 class RemedyExperiment:
-    """One experiment. `switch` applies the remedy for some suspects on some nodes, or on all nodes if it names none.
+    """One on/off experiment with a remedy. Call `finds_fault` first, and then `prove`.
+
+    Args:
+        gauges: The calls to measure. The gauge with the best evidence is kept.
+        read: Returns the members' cumulative call counters.
+        switch: Applies the remedy for the given suspects on the given nodes. No nodes means all nodes, and no suspects
+            switches the remedy off.
 
     Attributes:
-        suspects: The suspects that are left: first the one that was tried alone, then the others from the newest on.
+        suspects: The suspects that are left: first the one that was tried alone, then the others, newest first.
         recoveries: The number of switches after which the calls were good.
     """
 
@@ -79,9 +89,9 @@ class RemedyExperiment:
         self._rng = rng
         self._now = asyncio.get_running_loop().time
         self._treated: set[str] = set()
-        self._spans: list[tuple[Sequence[int], _Span]] = []  # each with the suspects that its nodes ran without
-        self._limit_s = settings.check_s / 2  # of a span
-        self._usual: dict[CallGauge, float] = {}  # the share of bad calls without the remedy
+        self._spans: list[tuple[Sequence[int], _Span]] = []  # each with the suspects for which its nodes had the remedy
+        self._limit_s = settings.check_s / 2  # the longest span
+        self._usual: dict[CallGauge, float] = {}  # the baseline: the share of bad calls without the remedy
         self._lag_s = 0.0
         self.suspects: list[int] = []
         self.recoveries = 0
@@ -94,11 +104,11 @@ class RemedyExperiment:
         return gauge.tally(remedied, gauge.nodes), gauge.tally(others, gauge.nodes)
 
     async def finds_fault(self) -> bool:
-        """Measure without the remedy, and return whether calls are bad. Choose the control group."""
-        ages_s: dict[int, float] = {}  # of the span, when it first had each number of bad calls
+        """Measure the baseline without the remedy, choose the treated nodes, and return whether calls are bad."""
+        ages_s: dict[int, float] = {}  # for each count of bad calls, the span's age when it was first seen
 
         def has_ended(bad: int, age_s: float) -> bool:
-            """Whether a lasting fault would hardly have put all its bad calls so early."""
+            """Return whether the bad calls all came so early that a lasting fault is improbable."""
             return bad < _BASELINE_BAD and (ages_s.setdefault(bad, age_s) / age_s) ** bad < _ENDED_CHANCE
 
         def is_enough(span: _Span, age_s: float) -> bool:
@@ -106,14 +116,14 @@ class RemedyExperiment:
             is_clear = bad >= _CALLS_MIN or (not bad and calls >= _BASELINE_BAD)
             return has_ended(bad, age_s) or bad >= _BASELINE_BAD or (age_s >= _PATIENCE_S and is_clear)
 
-        if self._gauges[0].known.bad:  # the callers may avoid a bad instance, so that new bad calls come rarely
+        if self._gauges[0].known.bad:  # callers may avoid a bad instance, so new bad calls can be rare
             self._treated.update(self._gauges[0].nodes)
             return True
         began = self._now()
         span = await self._watch((), _HOLD_S[0], self._settings.check_s, is_enough)
         if has_ended(bad := max(it.bad for it in self._counts(span)), self._now() - began):
             return False
-        gap_s = (self._now() - began) / max(1, bad)  # between two bad calls
+        gap_s = (self._now() - began) / max(1, bad)  # mean time between two bad calls
         self._limit_s = min(self._settings.check_s, max(_PATIENCE_S, 2 * _BASELINE_BAD * gap_s))
         failing = [gauge for gauge, it in zip(self._gauges, self._counts(span), strict=True) if it.bad >= _CALLS_MIN]
         self._gauges = [_on_failing_nodes(it, span) for it in failing] or self._gauges
@@ -123,19 +133,21 @@ class RemedyExperiment:
         return bool(failing)
 
     async def prove(self, rounds: Mapping[int, int]) -> None:
-        """Leave the remedy on all nodes for the guilty suspects.
+        """Find the suspects that cause the bad calls, and leave the remedy for them applied on all nodes.
 
-        `rounds` has the proof that each suspect needs. Its first suspect is tried alone, and then all together.
+        Args:
+            rounds: The rounds of evidence that each suspect needs. The first suspect is tried alone, and if that does
+                not help, all are tried together.
 
         Raises:
-            Unproven: No suspect is guilty. The caller must switch the remedy off.
+            Unproven: No suspect is confirmed as a cause. The caller must switch the remedy off.
         """
         self.suspects = list(rounds)[:1]
         if len(rounds) == 1 or not (worth := await self._recovers()):
             self.suspects += sorted(list(rounds)[1:], reverse=True)
             if not (worth := await self._recovers(may_lag=True)):
                 raise Unproven(self._failure())
-        if self._lag_s:  # either the program takes changes late, or an outage has just ended
+        if self._lag_s:  # either the program applies changes late, or an outage has just ended
             self._lag_s = 0.0
             self._lag_s = 0.0 if await self._fails_again(()) else self._settings.effect_s
             if not (worth := await self._recovers(may_lag=not self._lag_s)):
@@ -152,7 +164,8 @@ class RemedyExperiment:
             before, worth = worth, await self._recovers()
             if not worth:
                 raise Unproven(self._failure())
-            proof[tried] += min(before, worth, 1.0 if rest else math.inf)  # another suspect may fail the control group
+            # with other suspects left, the control group may be failing because of them
+            proof[tried] += min(before, worth, 1.0 if rest else math.inf)
         self._treated.update(self._gauges[0].nodes)
         if await self._recovers(is_last=True) < (1.0 if worth in (1.0, _CONTROL_WORTH) else 0.5):
             raise Unproven("the bad calls did not end with the remedy on all nodes")
@@ -168,7 +181,14 @@ class RemedyExperiment:
             await self._watch((), _HOLD_S[1], _PATIENCE_S, lambda span, age_s: self._counts(span)[0].calls)
 
     async def _recovers(self, *, may_lag: bool = False, is_last: bool = False) -> float:
-        """Apply the remedy, and return the worth of the evidence in rounds. The best gauge remains the only one."""
+        """Apply the remedy, and return the weight of the recovery in rounds; 0 if the calls did not recover.
+
+        After a recovery, only the gauge with the best evidence is kept.
+
+        Args:
+            may_lag: Whether to measure again after `effect_s` if the first span shows no recovery.
+            is_last: Whether this is the final check, on all nodes and with a longer span.
+        """
 
         def is_decided(span: _Span, age_s: float) -> bool:
             states = [self._state(it, span, self._treated, "good") for it in self._gauges]
@@ -191,7 +211,7 @@ class RemedyExperiment:
         return 0.0
 
     async def _fails_again(self, rest: Sequence[int]) -> bool:
-        """Apply the remedy only for `rest`, and return whether two spans in a row are bad. One may hold a burst."""
+        """Apply the remedy only for `rest`, and return whether two spans in a row are bad. One might be a burst."""
 
         def state(span: _Span, age_s: float = 0.0) -> str:
             return self._state(self._gauges[0], span, self._treated, "bad")
@@ -206,6 +226,10 @@ class RemedyExperiment:
     async def _watch(
         self, taken: Sequence[int], min_s: float, max_s: float, is_enough: Callable[[_Span, float], object]
     ) -> _Span:
+        """Measure and record one span. It lasts at least `min_s`, and ends at `max_s` or when `is_enough` holds.
+
+        `taken` are the suspects for which the treated nodes have the remedy meanwhile.
+        """
         before, began = await self._read(), self._now()
         await asyncio.sleep(min_s)
         while True:
@@ -221,7 +245,7 @@ class RemedyExperiment:
         return [it.tally([span], it.nodes) for it in self._gauges]
 
     def _state(self, gauge: CallGauge, span: _Span, nodes: Collection[str], expected: str) -> str:
-        """Return `good`, `bad`, or nothing. The state that is not `expected` needs more calls."""
+        """Classify a span as `good` or `bad`, or return "" if undecided. The unexpected result needs more calls."""
         seen, usual = gauge.tally([span], nodes), self._usual[gauge]
         if seen.bad >= max(2 if expected == "bad" else 4, seen.calls * usual / 2):
             return "bad"
@@ -229,6 +253,7 @@ class RemedyExperiment:
         return "good" if is_rare and _chance(seen, usual) < (0.02 if expected == "good" else 0.002) else ""
 
     def _worth(self, gauge: CallGauge, span: _Span) -> float:
+        """Return a span's weight in rounds: 0 unless the treated nodes recovered and the control group did not."""
         control = self._state(gauge, span, set(gauge.nodes) - self._treated, "bad")
         if control == "good" or self._state(gauge, span, self._treated, "good") != "good":
             return 0.0
@@ -237,18 +262,20 @@ class RemedyExperiment:
         return (_CONTROL_WORTH if control else 1) * (1.0 if is_clean else 0.5)
 
     async def _apply(self, suspects: Sequence[int], nodes: Collection[str]) -> None:
+        """Update each gauge's baseline, and switch the remedy."""
         for gauge in self._gauges:
             usual = gauge.tally((span for taken, span in self._spans if not taken), gauge.nodes)
             self._usual[gauge] = (usual.bad + gauge.known.bad) / (usual.calls + gauge.known.calls)
         await self._switch(suspects, nodes)
 
     def _settle_s(self) -> float:
-        """Return the time for a switch to spread, and for the calls under way to end."""
+        """Return the time for a switch to propagate, and for the calls in flight to end."""
         totals = pooled(samples for _, span in self._spans for samples in span.values())
         longest_s = max(it.seconds.quantile(0.99) or 0.0 for it in totals.values()) if totals else 0.0
         return self._lag_s + _LOOK_S / 2 + min(longest_s, self._settings.check_s / 2)
 
     def _failure(self) -> str:
+        """Return the reason why the last span did not count as a recovery."""
         gauge, span = self._gauges[0], self._spans[-1][1]
         if gauge.tally([span], self._treated).calls < _CALLS_MIN:
             return "too few calls were measured"
@@ -258,13 +285,13 @@ class RemedyExperiment:
 
 
 def slow_limit_s(numbers: Mapping[str, float]) -> float:
-    """Return the duration that separates the slow calls of a problem from the usual ones; 0 for a problem of errors."""
+    """Return the latency that separates a problem's slow calls from normal ones; 0 for a problem about errors."""
     usual_s = numbers.get("usual_s", numbers.get("siblings_median_s"))
     return 0.0 if usual_s is None else max(math.sqrt(usual_s * numbers["median_s"]), numbers["median_s"] / 4)
 
 
 def _on_failing_nodes(gauge: CallGauge, span: _Span) -> CallGauge:
-    """Leave out the nodes that are idle or healthy, because they cannot recover."""
+    """Return the gauge without its idle or healthy nodes, because they cannot show a recovery."""
     total = gauge.tally([span], gauge.nodes)
     counts = {name: gauge.tally([span], [name]) for name in gauge.nodes}
     failing = (name for name, it in counts.items() if it.bad and 3 * it.bad * total.calls >= it.calls * total.bad)
@@ -272,7 +299,7 @@ def _on_failing_nodes(gauge: CallGauge, span: _Span) -> CallGauge:
 
 
 def _chance(seen: ComparedCalls, share: float) -> float:
-    """Return Chernoff's bound on the chance of so few bad calls, if `share` of all calls are bad."""
+    """Return the Chernoff bound on the probability of so few bad calls, if `share` of all calls are bad."""
     share, found = min(0.9, share), seen.bad / seen.calls
     surprise = (seen.calls - seen.bad) * math.log((1 - found) / (1 - share))
     return math.exp(-surprise - (seen.bad * math.log(found / share) if seen.bad else 0.0))

@@ -1,6 +1,7 @@
-"""The healer's loop: look at the problems, judge the open actions, and begin the next one.
+"""The healer's control loop: read the problems, update the open actions, and begin the next action.
 
-Every decision is written to the ledger before it takes effect, so a successor continues where this node stopped.
+Every decision is written to the ledger before it takes effect, so that a successor can continue where this node
+stopped. At most one action of an enabled remedy runs at a time.
 """
 
 import asyncio
@@ -28,19 +29,20 @@ from fdn.services.healing.store import HealingRows, HealingStore
 __all__ = ("HealingLoop",)
 
 _log = logging.getLogger(__name__)
-_STATUSES: Final = ("dead", "left", "suspect", "alive")  # of members with one name, the last status counts
+_STATUSES: Final = ("dead", "left", "suspect", "alive")  # among members with one name, the later status wins
 _LIST_S: Final = 3.0
 _ORDER_S: Final = 10.0
-_EVIDENCE_S: Final = 10.0  # after which a healer that was held up looks again
+_EVIDENCE_S: Final = 10.0  # a round that took longer than this decides nothing, because its evidence is stale
 _STEPS_MAX: Final = 50
 _WATCHED_MAX: Final = 10
 _ATTEMPTS: Final = 3
 _TURNED_OFF: Final = "the remedy was turned off"
-_HALT_LASTS_S: Final = 15.0  # after its end, so that the notifier sees a short stop
+# `healing_stopped` is reported for this much longer, so that the notifier sees a short stop
+_HALT_LASTS_S: Final = 15.0
 
 
 class HealingLoop:
-    """Plans on any node, and acts on the node that `decides`."""
+    """The healer's logic. Any node can plan, but only the node for which `decides` returns true acts."""
 
     def __init__(
         self,
@@ -56,14 +58,14 @@ class HealingLoop:
         self._store = store
         self._remedies = remedies
         self._decides = decides
-        self._ordered = (0, "")  # the number and the outcome of the last order that this node sent
-        self._experiment: asyncio.Task[HealingAction] | None = None  # of that order
-        self._halt: tuple[Problem | None, float] = None, 0.0  # with the time at which it was last seen
-        self._actions: Sequence[HealingAction] = ()  # as this node has last read or written them
+        self._ordered = (0, "")  # number and outcome of the last action that this node dispatched
+        self._experiment: asyncio.Task[HealingAction] | None = None  # the experiment of that action
+        self._halt: tuple[Problem | None, float] = None, 0.0  # the `healing_stopped` problem, and when it was last seen
+        self._actions: Sequence[HealingAction] = ()  # the ledger as this node last read or wrote it
         self.drift = DriftSensor(part.kernel)
 
     def problems(self) -> Iterator[Problem]:
-        """Yield `healing_stopped`, and the news for the outputs of the alerts."""
+        """Yield `healing_stopped`, and the actions' recent state changes for the alert outputs."""
         (halt, seen_at), now = self._halt, self._kernel.wall()
         if halt is not None and self._decides() and now - seen_at < _HALT_LASTS_S + self._settings.interval_s:
             yield halt
@@ -72,7 +74,7 @@ class HealingLoop:
         yield from news_of(self._actions, now, has_trial=trial is not None and trial.is_healers)
 
     async def observe(self, rows: HealingRows, *, has_majority: bool = True) -> Situation:
-        """Read the list of problems."""
+        """Read the list of problems, and combine it with the view and the stored state into a `Situation`."""
         asked, control = ListProblems(_LIST_S, by_spell=True), self._kernel.control
         found = asked.read_answer(await control.requests.answer_here(asked.NAME, asked.to_payload()))
         tree = config_tree(self._kernel)
@@ -92,12 +94,12 @@ class HealingLoop:
         )
 
     async def plan(self, situation: Situation) -> HealingPlan:
-        """Ask each remedy for its steps, and apply the limits."""
+        """Collect each remedy's steps, and apply the shared limits."""
         steps = [step for remedy in self._remedies.values() for step in await remedy.precondition(situation)]
         return plan_of(steps[:_STEPS_MAX], situation, self._settings)
 
     async def round(self) -> None:
-        """Decide once.
+        """Run one round: update the open actions, begin new ones, store the ledger, and dispatch the running action.
 
         Raises:
             Error: There is no majority.
@@ -131,7 +133,9 @@ class HealingLoop:
                 await self._order(running, situation, is_repeat=running in rows.actions)
 
     async def stop_disabled(self) -> None:
-        """End the open actions of the remedies that are turned off. No round follows the switch that ends all.
+        """End the open actions of the remedies that are disabled.
+
+        A round would end them too, but no round follows once healing is turned off altogether.
 
         Raises:
             Error: There is no majority.
@@ -159,7 +163,7 @@ class HealingLoop:
         await stop_task(task)
 
     def _begun(self, plan: HealingPlan, situation: Situation) -> list[HealingAction]:
-        """Return the first real step that may run, and the steps of disabled remedies that are not recorded yet."""
+        """Return the new actions: the first enabled step that may run, and the dry-run steps not yet recorded."""
 
         def is_recorded(step: HealingStep) -> bool:
             same = (it for it in situation.actions if (it.remedy, it.target) == (step.remedy, step.target))
@@ -179,6 +183,7 @@ class HealingLoop:
         ]
 
     def _judged(self, action: HealingAction, situation: Situation) -> HealingAction:
+        """Return an open action with the outcome that the situation shows, or unchanged if it shows none yet."""
         age_s, remedy = situation.now - action.at, self._remedies.get(action.remedy)
 
         def ended(outcome: Any, result: str) -> HealingAction:
@@ -214,7 +219,7 @@ class HealingLoop:
         return replace(action, outcome="undoing", result=result) if action.undo else ended("failed", result)
 
     async def _revised(self, action: HealingAction, situation: Situation) -> HealingAction:
-        """Cancel "helped" if the fault is back, and "right" if the problem has ended without the action."""
+        """Revise a finished action: `helped` if its fault is back, and `right` if the problem ended by itself."""
         now, remedy = situation.now, self._remedies.get(action.remedy)
         if remedy is None:
             return action
@@ -234,7 +239,14 @@ class HealingLoop:
         return replace(action, outcome="failed", result=result, revised_at=now)
 
     async def _order(self, action: HealingAction, situation: Situation, *, is_repeat: bool) -> None:
-        """Send the order. A refusal of the first order fails the action; after a silence, the check decides."""
+        """Start the action's experiment, or send `CarryOut` to the nodes that execute the action.
+
+        A refusal of the first request, or of an undo, fails the action. If a node does not reply, the remedy's `check`
+        decides later.
+
+        Args:
+            is_repeat: Whether the ledger already had the action in this state, so that it may have been sent before.
+        """
         self._ordered, remedy = (action.number, action.outcome), self._remedies[action.remedy]
         if isinstance(remedy, ComparingRemedy) and action.outcome == "running":
             self._experiment = start_task(remedy.compare(action, situation), name="fdn-healing")
@@ -262,6 +274,7 @@ class HealingLoop:
                 self._note(failed)
 
     def _note(self, action: HealingAction) -> None:
+        """Write an action's new state to the log and the journal."""
         text = f"action {action.number} {VERBS[action.outcome]}: {action.action}"
         cause = action.result or action.why
         is_grave = action.enabled and action.outcome not in ("helped", "stopped")
@@ -271,7 +284,7 @@ class HealingLoop:
 
 
 def _has_ended(action: HealingAction, situation: Situation) -> bool:
-    """A replaced node stays dead, so only what it has left missing counts for `replace`."""
+    """Return whether an action's problems are gone. `replace` ignores its first one: the node stays dead."""
     return situation.problems.keys().isdisjoint(action.problems[action.remedy == "replace" :] or action.problems)
 
 

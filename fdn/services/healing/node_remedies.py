@@ -30,14 +30,19 @@ __all__ = ("RepairRemedy", "ReplaceRemedy", "RestartRemedy", "note_restart")
 
 _CONFIRM_S: Final = 2.0
 _LEAKS: Final = ("memory", "descriptors")
-_STORES: Final = {"streams": "streaming", "partitions": "partitions"}  # the stem of a store's files, and its part
-_SHORTFALLS: Final = {"stream_copies": "streaming", "partition_copies": "partitions"}  # a problem, and its part
+# the stem of a store's file names, and the part that owns the store
+_STORES: Final = {"streams": "streaming", "partitions": "partitions"}
+# each kind of under-replication problem, and its part
+_SHORTFALLS: Final = {"stream_copies": "streaming", "partition_copies": "partitions"}
 _OUTAGES: Final = ("stream_majority", "partition_majority")
-_ASKED_MAX: Final = 3  # nodes whose safety one plan checks
+_ASKED_MAX: Final = 3  # nodes per plan that are asked whether they are safe to stop
 
 
 class RestartRemedy(Remedy):
-    """Restarts a node that is wedged, frozen or leaking. A frozen node's supervisor fetches the order."""
+    """Restarts a node that is wedged, frozen or leaking.
+
+    A frozen node cannot receive a request. Its supervisor learns of the action in the reply to `ReportFrozen`.
+    """
 
     KIND = "restart"
 
@@ -97,7 +102,7 @@ class RestartRemedy(Remedy):
         return process_of(situation.members.get(action.node)) != action.basis
 
     def _candidates(self, situation: Situation) -> dict[str, list[Problem]]:
-        """Return the problems that a restart would end, by node. Hangs come first, and then the fullest resources."""
+        """Return the problems that a restart would end, by node. Hangs come first, then the fullest resources."""
         found: dict[str, list[Problem]] = {}
         problems = situation.of_kind("node_frozen", "node_gone", "resource_full")
         for problem in sorted(problems, key=lambda it: -it.numbers.get("used_share", math.inf)):
@@ -106,6 +111,7 @@ class RestartRemedy(Remedy):
         return found
 
     async def _hangs(self, found: Mapping[str, list[Problem]], situation: Situation) -> dict[str, BlockedNode]:
+        """Describe each candidate that hangs, by name. A wedged node is asked which work blocks it."""
         async def describe(problem: Problem) -> BlockedNode:
             if problem.kind == "node_frozen":
                 return BlockedNode(problem.node, problem.since, frozen_s=problem.numbers["silent_s"])
@@ -120,15 +126,16 @@ class RestartRemedy(Remedy):
         if problem.kind == "resource_full":
             is_near = problem.numbers.get("left_s", 0.0) <= self.settings.leak_lead_s
             return is_near and member.status == "alive" and problem.subject.partition("@")[0] in _LEAKS
-        if member.status == "dead":  # the members and the supervisor must agree
+        if member.status == "dead":  # the members and the supervisor must agree that the node hangs
             return problem.kind == "node_frozen"
         return problem.kind == "node_gone"
 
     def _is_own_process(self, action: HealingAction) -> bool:
+        """Return whether the action targets this very process, and not an earlier run of this node."""
         return process_of(self.kernel.control.view().members[self.kernel.identity.node]) == action.basis
 
     async def _obstacle(self, name: str, situation: Situation) -> str:
-        """Return why a node may not be stopped, or cannot be started again."""
+        """Return why a node must not be stopped or could not be started again; empty if it can be restarted."""
         if outages := situation.of_kind(*_OUTAGES):
             return f"{name} is not safe to stop: {outages[0].sentence}"
         if (member := situation.members[name]).status == "dead":
@@ -145,7 +152,7 @@ class RestartRemedy(Remedy):
 
 
 class ReplaceRemedy(Remedy):
-    """Ends the wait for a dead node, so that the usual repairs give its vote and copies to other members."""
+    """Stops waiting for a dead node, so that the normal repairs move its vote and replicas to other members."""
 
     KIND = "replace"
 
@@ -198,14 +205,14 @@ class ReplaceRemedy(Remedy):
         return not is_vote_lost and situation.problems.keys().isdisjoint(action.problems[1:])
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
-        return ""  # the node stays dead, and another shortfall has another cause
+        return ""  # the node stays dead, and later under-replication has another cause
 
     def _explanations(self, gone: Problem, situation: Situation) -> list[Explanation]:
         age_s, after_s = situation.now - gone.since, self.settings.replace_after_s
         found = [lasted("a reboot or a short cut", age_s, after_s)]
         if any(it.node == gone.node and "starting" in it.numbers for it in situation.of_kind("node_unwell")):
             found.append(Explanation("a process that is starting", "its supervisor reports the start", False))
-        elif "refused" in situation.members[gone.node].reason:  # its host runs
+        elif "refused" in situation.members[gone.node].reason:  # a refused connection shows that its host is up
             found.append(lasted("a process that is starting", age_s, 2 * after_s))
         is_restarted = "restart" in situation.policy.enabled and age_s < self.settings.check_s
         if is_restarted and f"node_frozen:{gone.node}" in situation.problems:
@@ -213,13 +220,13 @@ class ReplaceRemedy(Remedy):
         return found
 
     def _has_spare_store(self, shortfall: Problem) -> bool:
-        """Return whether placement would find a store for each wanted copy."""
+        """Return whether there are enough healthy stores for the wanted number of replicas."""
         logs = self.kernel.started(_SHORTFALLS[shortfall.kind])
         return logs is not None and len(logs.health.fit) >= shortfall.numbers.get("wanted_copies", 3)
 
 
 class RepairRemedy(RestartRemedy):
-    """Sets a damaged store aside during a restart, so that the intact copies refill it."""
+    """Moves a damaged store aside during a restart, so that the intact replicas refill it."""
 
     KIND = "repair"
 
@@ -263,7 +270,10 @@ class RepairRemedy(RestartRemedy):
         return None
 
     def _lacks_copy(self, action: HealingAction) -> bool:
-        """The list of problems excuses missing copies after an orderly stop, so look at the catalog."""
+        """Return whether the catalog still places a replica on an unhealthy store of the action's node.
+
+        The list of problems cannot show this, because it hides missing replicas after a graceful stop.
+        """
         logs = self.kernel.started(_STORES[action.target.partition("@")[0]])
         rows = [] if logs is None else list(logs.catalog.rows.values())
         mine = (copy for row in rows for copy in row.copies if logs.name_of(copy) == action.node)
@@ -271,7 +281,10 @@ class RepairRemedy(RestartRemedy):
 
 
 def note_restart(journal: Journal, action: HealingAction, age_s: float = 0.0) -> None:
-    """Record the order on this member. A hung node cannot leave, so its restart would otherwise count as a crash."""
+    """Record the healer's restart in a member's journal.
+
+    A hung node cannot leave gracefully, so its restart would otherwise count as a crash.
+    """
     text, key = f"{action.node} is ordered to restart", f"action {action.number}"
     journal.write(
         "member", action.node, text, cause=action.why, actor=AUTHOR, key=key, age_s=age_s, event="restart_ordered"
@@ -279,6 +292,7 @@ def note_restart(journal: Journal, action: HealingAction, age_s: float = 0.0) ->
 
 
 def _unreadable_store(damage: Problem, situation: Situation) -> Explanation:
+    """Return the harmless explanation of damage: the store is intact, but its disk hangs or descriptors ran out."""
     troubles = f"store_hanging:{damage.subject}", f"resource_full:descriptors@{damage.node}"
     found = next((situation.problems[key].sentence for key in troubles if key in situation.problems), "")
     return Explanation("a sound store that cannot be read", found or "its disk answers, and files open", not found)
@@ -289,17 +303,22 @@ def _living(situation: Situation) -> list[str]:
 
 
 def _voters(situation: Situation) -> tuple[str, ...]:
+    """Return the voters that the reachable member with the highest Raft term reports."""
     leaders = [it.standing for it in situation.members.values() if it.reachable and it.standing and it.standing.voters]
     return max(leaders, key=lambda it: it.term).voters if leaders else ()
 
 
 def _give_up_copies(remedy: Remedy, node: str) -> None:
+    """Make the local stream and partition parts stop waiting for the replicas of a node."""
     for logs in filter(None, map(remedy.kernel.started, _STORES.values())):
         remedy.kernel.loop.call_soon_threadsafe(logs.give_up, node)
 
 
 def _set_aside(folder: Path, stem: str) -> None:
-    """Move a store's files, the database first. Only the last damaged store is kept, and incident files stay."""
+    """Move a store's files to `damaged-STEM/`, the database first.
+
+    An earlier damaged store there is deleted. The incident files (`.jsonl`) stay in place.
+    """
     aside = folder / f"damaged-{stem}"
     shutil.rmtree(aside, ignore_errors=True)
     aside.mkdir(mode=0o700)

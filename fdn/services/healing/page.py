@@ -1,4 +1,4 @@
-"""The dashboard's feed of the healer, and the switches of its remedies. `static/healing.js` draws it."""
+"""The dashboard's data feed for healing, and its actions to toggle remedies. `static/healing.js` draws it."""
 
 import asyncio
 from collections.abc import Mapping
@@ -13,7 +13,7 @@ __all__ = ("ACTIONS", "FEEDS")
 
 
 async def healing(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The remedies with their records, the plan in its order, and the history."""
+    """Return each remedy's state and track record, the plan's steps in order, and the history."""
     answers = await asyncio.gather(ask_typed(ask, ReadHealingPlan()), ask_typed(ask, ReadHealingHistory()))
     plan, past = plain(answers)
     remedies = {

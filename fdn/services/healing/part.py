@@ -1,7 +1,8 @@
-"""Healing as a part of a node. It runs on the control plane, so it works while user code blocks the user's loop.
+"""The node part for healing. It runs on the control plane, so it works while user code blocks the user's loop.
 
-While the healer watches, every member follows the policy and gossips one byte, which makes new members load the part.
-The leader of consensus is the healer. A file in the data directory brings the part back after a restart of all nodes.
+The Raft leader is the healer. While healing is on, even as a dry run, every member follows the policy and gossips a
+one-byte record, which makes new members load the part. A marker file in the data directory loads the part again after a
+restart of all nodes.
 """
 
 import asyncio
@@ -52,7 +53,7 @@ _BY_MAX: Final = 100
 
 
 class HealingPart(Part):
-    """Answers `fdn.heal.*`, carries orders out, and runs the healer while this node decides."""
+    """Handles the `fdn.heal.*` requests, executes actions, and runs the healer's rounds if this node is the healer."""
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
@@ -65,7 +66,7 @@ class HealingPart(Part):
         self._readers = PathReaders(kernel)
         self._policy: HealingPolicy | None = None
         self._is_watching = asyncio.Event()
-        self._announced: bool | None = None  # what the members have been told; a policy may come before `on_ready`
+        self._announced: bool | None = None  # the state last gossiped; a policy may arrive before `on_ready`
         self._is_ready = False
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._marking = asyncio.Lock()
@@ -117,6 +118,7 @@ class HealingPart(Part):
 
     @answers(requests.EnableHealing, requests.DisableHealing)
     async def _switch(self, asked: requests.EnableHealing | requests.DisableHealing) -> HealingPolicy:
+        """Enable or disable remedies in the stored policy, and return the new policy."""
         kinds, by = remedy_kinds(asked.kinds), (self.signed(asked.by) or self.kernel.identity.name)[:_BY_MAX]
         is_on = isinstance(asked, requests.EnableHealing)
         is_off = not is_on and kinds in ((), REMEDY_KINDS)
@@ -132,13 +134,17 @@ class HealingPart(Part):
         self.kernel.journal.write("healing", "policy", text, cause=asked.why, actor=by)
         self._take_policy(policy)
         if not is_on:
-            with contextlib.suppress(Error):  # the switch is in force, and the next round would end them too
+            # the policy is already stored, and the next round would also end the actions
+            with contextlib.suppress(Error):
                 await self._healer.stop_disabled()
         return policy
 
     async def _read(self, *, watch: bool) -> tuple[HealingRows, bool]:
-        """Return the rows, and whether a majority has confirmed them."""
-        if not watch and not self.kernel.identity.cluster_id:  # a page must not be the reason why consensus begins
+        """Return the policy and the ledger, and whether a majority has confirmed them.
+
+        With `watch`, start the dry run if no policy is stored yet.
+        """
+        if not watch and not self.kernel.identity.cluster_id:  # opening a dashboard page must not bootstrap consensus
             return HealingRows(), True
         try:
             rows = await self._store.read()
@@ -153,10 +159,11 @@ class HealingPart(Part):
             return HealingRows(self._policy), False
         return rows, True
 
-    # -- the acting node
+    # -- the executing node
 
     @answers(requests.CarryOut)
     async def _carry_out(self, order: requests.CarryOut) -> None:
+        """Execute or undo an action, after checking in the store that it is current and its sender has the lease."""
         action, holder = await self._store.standing_order()
         wanted = (order.number, "undoing" if order.undo else "running", order.healer)
         if action is None or (action.number, action.outcome, holder) != wanted:
@@ -179,6 +186,7 @@ class HealingPart(Part):
 
     @answers(requests.ReportFrozen)
     async def _take_report(self, report: requests.ReportFrozen) -> bool:
+        """Record a supervisor's report, and return whether it should kill its child for a running `restart` action."""
         self._frozen.take(report)
         if report.is_starting or self._policy is None or "restart" not in self._policy.enabled:
             return False
@@ -191,18 +199,19 @@ class HealingPart(Part):
         return HealingPolicy(remedy_kinds(self._settings.enable), watching=True)
 
     def _follow(self) -> None:
+        """Start the background tasks once the node is ready, and consensus exists or the settings enable healing."""
         if self._is_ready and not self._tasks and (self.kernel.identity.cluster_id or self._settings.enable):
             self._spawn("policy", self._follow_policy)
             self._spawn("healer", self._heal)
             if (restarter := RESTARTERS.get(self.kernel.node)) is not None:
-                # A process without descriptors could not import the part that restarts it.
+                # Load the restart part now: a process that has run out of descriptors could not import it.
                 self._spawn("restart", lambda: self.kernel.load("restart"))
             if restarter is not None and restarter.has_watchdog:
                 self._spawn("beats", self._beat)
                 self._spawn("order", self._recall_order)
 
     async def _recall_order(self) -> None:
-        """Record the order that has ended this node's former process, which was frozen and could not record it."""
+        """Record in the journal the restart that ended this node's previous process, which was frozen and could not."""
         with contextlib.suppress(Error):
             action, _holder = await repeat(self._store.standing_order, _BEAT_S, when=any_error, tries_max=_RECALLS)
             if action is not None and f"node_frozen:{self.kernel.identity.name}" in action.problems:
@@ -215,6 +224,7 @@ class HealingPart(Part):
         await self._store.follow_policy(self._take_policy)
 
     def _take_policy(self, policy: HealingPolicy | None) -> None:
+        """Apply a policy locally: stop the disabled remedies, and announce whether healing is on."""
         self._policy = policy
         is_watching = policy is not None and policy.watching
         for kind, remedy in self._remedies.items():
@@ -228,6 +238,7 @@ class HealingPart(Part):
             self._spawn(f"mark {is_watching}", self._mark)
 
     async def _mark(self) -> None:
+        """Create the marker file while healing is on, and delete it otherwise."""
         if (folder := self.kernel.identity.folder) is None:
             return
         path = folder / _MARK
@@ -250,7 +261,7 @@ class HealingPart(Part):
                     self.kernel.host.loop.call_exception_handler({"message": "the healer failed", "exception": error})
 
     async def _beat(self) -> None:
-        """Tell the supervisor that this process runs, and which members it can ask if the heartbeats end."""
+        """Send heartbeats to the supervisor, each with the members to contact if the heartbeats stop."""
         kernel, restarter = self.kernel, RESTARTERS[self.kernel.node]
         while True:
             await self._is_watching.wait()
@@ -265,7 +276,7 @@ class HealingPart(Part):
                 restarter.beat({})
 
     def _healer_member(self) -> Member | None:
-        """Return the leader of consensus, or another member if the leader cannot heal."""
+        """Return the healer: the Raft leader or, if the leader cannot heal, the first able member by name."""
         view, allows = self.kernel.control.last_view, self.kernel.allows
         able = [it for node in self.records(view) if (it := view.members[node]).status == "alive"]
         able = [it for it in able if allows is None or allows(it.node, "admin", "heal.act")]
@@ -279,6 +290,7 @@ class HealingPart(Part):
         return await self.kernel.consensus.ask_store(request, payload)
 
     def _spawn(self, name: str, work: Callable[[], Awaitable[object]]) -> None:
+        """Start a background task, unless one with this name is running or the part is not ready."""
         async def run() -> None:
             await work()
 

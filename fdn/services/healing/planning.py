@@ -1,4 +1,10 @@
-"""The limits that all remedies share, and the summary of the history. Pure."""
+"""The healer's plan: the safety limits that all remedies share, and reports on its actions. Pure.
+
+The healer runs one action at a time, each remedy has a budget, and a remedy backs off before it repeats on one target.
+The healer stops altogether without a majority, or when too many members are unhealthy.
+
+A *real* action is one of an enabled remedy, as opposed to a dry run.
+"""
 
 import math
 import shlex
@@ -30,19 +36,19 @@ VERBS: Final = {
     "needless": "would have been needless",
 }
 _OUTAGES: Final = ("node_gone", "node_frozen", "store_damaged", "store_hanging", "store_full")
-_NEWS_S: Final = 300.0  # for which a notifier can fetch a change of an action
+_NEWS_S: Final = 300.0  # how long an action's state change is reported, so that the notifier can fetch it
 _NEWS_MAX: Final = 40
 _NAMES_MAX: Final = 5
-_LEDGER_MAX: Final = 200  # actions of all remedies within the window, which one row of the store must hold
+_LEDGER_MAX: Final = 200  # actions of all remedies within the window; the ledger must fit into one stored value
 _EXPERIMENTS: Final = ("rollback", "eject")
-_TRIES_MAX: Final = 3  # of an experiment that something has disturbed
-_NEARLY_ALL: Final = 0.9  # of the calls
-_EASED: Final = 0.75  # of the earlier error share or median
-_DEVIATIONS: Final = 2.0  # by which two shares of bad calls must differ
+_TRIES_MAX: Final = 3  # attempts at an experiment that something has disturbed
+_NEARLY_ALL: Final = 0.9  # share of bad calls that suggests an outage
+_EASED: Final = 0.75  # a fault has eased once it is below this fraction of its earlier error share or median
+_DEVIATIONS: Final = 2.0  # standard deviations by which two shares of bad calls must differ
 
 
 class Situation(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that one decision rests on.
+    """All inputs of one decision of the healer.
 
     Attributes:
         now: Seconds since 1970.
@@ -51,7 +57,7 @@ class Situation(msgspec.Struct, frozen=True, kw_only=True):
         members: The members that have not left, by name.
         actions: The ledger, oldest first.
         has_majority: Whether a majority has confirmed the policy and the ledger.
-        collected_at: When the members answered, in seconds since 1970.
+        collected_at: When the members replied, in seconds since 1970.
         release: The number of the stable release of the configuration.
     """
 
@@ -66,7 +72,7 @@ class Situation(msgspec.Struct, frozen=True, kw_only=True):
     release: int = 0
 
     def of_kind(self, *kinds: str) -> list[Problem]:
-        """Return the problems of these kinds."""
+        """Return the built-in problems of these kinds."""
         return [it for it in self.problems.values() if it.kind in kinds and not it.of_rule]
 
     def taken(self, window_s: float, remedy: str = "", target: str = "") -> list[HealingAction]:
@@ -76,17 +82,17 @@ class Situation(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def settled_at(self) -> float:
-        """The end of the last real action. Older evidence may show the fault that this action has mended."""
+        """When the last real action ended. Older evidence may show the fault that this action has fixed."""
         return max((it.ended_at for it in self.actions if it.enabled), default=0.0)
 
     @property
     def running(self) -> HealingAction | None:
-        """The real action without an outcome."""
+        """The real action that has not ended, if there is one."""
         return next((it for it in self.actions if it.enabled and not it.ended_at), None)
 
 
 def process_of(member: Member | None) -> str:
-    """Return a name for a member's present process, which each restart changes."""
+    """Return an id of a member's current process, which changes with each restart; empty for None."""
     return "" if member is None else f"{member.node}/{member.incarnation[0]}"
 
 
@@ -114,7 +120,7 @@ def plan_of(steps: Iterable[HealingStep], situation: Situation, settings: Healin
         obstacle = (own if step.is_stopped else halt or own) or ((busy or own_spent) if enabled else "")
         is_stopped = step.is_stopped or obstacle.startswith(spent) or bool(halt and not own)
         if step.command and _silence(step, situation):
-            is_stopped = False  # the operator knows of the problem, and needs no alert for the proposal
+            is_stopped = False  # the operator has silenced the problem, and needs no alert about the proposal
         planned.append(replace(step, enabled=enabled, obstacle=obstacle, is_stopped=is_stopped))
     has_budget = any(budgets.get(kind) for kind in situation.policy.enabled or REMEDY_KINDS)
     return HealingPlan(
@@ -128,12 +134,13 @@ def plan_of(steps: Iterable[HealingStep], situation: Situation, settings: Healin
 
 
 def halt_problem(plan: HealingPlan) -> Problem | None:
-    """Return a problem if the healer has stopped while an enabled remedy has work."""
+    """Return the problem `healing_stopped` if an enabled remedy's step is blocked by a limit or needs an operator."""
     held = sorted((it for it in plan if it.enabled and it.is_stopped), key=lambda it: bool(it.command))
     if not held:
         return None
     obstacle, command = held[0].obstacle, held[0].command
-    if redacted(command) != command:  # the list would mask `token=-`, and an operator would release that mask
+    # redaction would mask `token=-`, and an operator might release the mask as the value
+    if redacted(command) != command:
         obstacle = obstacle.replace(command, "fdn heal plan")
     return Problem(
         kind="healing_stopped",
@@ -145,10 +152,13 @@ def halt_problem(plan: HealingPlan) -> Problem | None:
 
 
 def news_of(actions: Sequence[HealingAction], now: float, *, has_trial: bool = False) -> list[Problem]:
-    """Return the recent starts and outcomes of the real actions, for the outputs of the alerts.
+    """Return the recent starts and outcomes of the real actions, as problems for the alert outputs.
 
-    The trial of `rollback` makes instances differ. Its news has the problems under test as `causes`, so that the list
-    of problems blames no instance of the control group. `has_trial` says whether that trial runs.
+    A `rollback` experiment makes instances differ on purpose. Its reports therefore have the problems under test as
+    `causes`, so that the list of problems blames no instance of the control group.
+
+    Args:
+        has_trial: Whether the healer's configuration trial is running.
     """
     found = []
     for action in (it for it in actions if it.enabled):
@@ -192,6 +202,7 @@ def summary_of(actions: Sequence[HealingAction]) -> str:
 
 
 def _halt(situation: Situation, settings: HealingSettings) -> str:
+    """Return why the healer must begin no action at all, or an empty string."""
     if not situation.has_majority or "consensus:majority" in situation.problems:
         return "consensus has no majority"
     ill = sorted({it.node for it in situation.of_kind(*_OUTAGES) if not it.silenced}.intersection(situation.members))
@@ -202,14 +213,15 @@ def _halt(situation: Situation, settings: HealingSettings) -> str:
 
 
 def _silence(step: HealingStep, situation: Situation) -> str:
+    """Return an obstacle if an operator has silenced one of the step's problems."""
     silenced = (key for key in step.problems if key in situation.problems and situation.problems[key].silenced)
     return next((f"an operator has silenced {key}" for key in silenced), "")
 
 
 def _futility(step: HealingStep, situation: Situation) -> str:
-    """Return an obstacle if the step's experiment has failed in this incident, and another try would show no more.
+    """Return an obstacle if the step's experiment has failed in this incident, and a retry would show no more.
 
-    An incident lasts while its service has errors, slowness or a worse instance.
+    An incident lasts while its service has errors, slowness or an instance that is worse than its siblings.
     """
     troubles = situation.of_kind("error_budget", "service_slow", "instance_worse")
     troubles = [it for it in troubles if it.service == step.service or it.id in step.problems]
@@ -227,7 +239,7 @@ def _futility(step: HealingStep, situation: Situation) -> str:
 
 
 def _tries_max(step: HealingStep, last: HealingAction, worse_instances: int) -> int:
-    """Return how many tries an experiment deserves in one incident, by the figures of its last try."""
+    """Return how many attempts an experiment gets in one incident, based on the figures of its last attempt."""
     one, other = last.with_remedy, last.without_remedy
     if not (one and other and one.calls and other.calls):  # it was interrupted
         return _TRIES_MAX
@@ -236,23 +248,25 @@ def _tries_max(step: HealingStep, last: HealingAction, worse_instances: int) -> 
     share = (one.bad + other.bad) / (one.calls + other.calls)
     noise = math.sqrt(share * (1 - share) * (1 / one.calls + 1 / other.calls))
     if last.recoveries or abs(one.bad / one.calls - other.bad / other.calls) > _DEVIATIONS * noise:
-        return _TRIES_MAX  # the remedy has had an effect, or another trouble has come between
-    if share >= _NEARLY_ALL:  # an outage may have hidden the effect, and its end need not show
+        return _TRIES_MAX  # the remedy had an effect, or another fault interfered
+    if share >= _NEARLY_ALL:  # an outage may have hidden the effect, and the outage's end may not be visible
         figure = "median_s" if "median_s" in last.numbers else "error_share"
         has_eased = step.numbers.get(figure, math.inf) < _EASED * last.numbers.get(figure, 0.0)
         return _TRIES_MAX if has_eased else 2
-    return 2 if worse_instances else 1  # its siblings are evidence against the only worse instance
+    return 2 if worse_instances else 1  # healthy siblings are evidence against the only worse instance
 
 
 def _pause(step: HealingStep, situation: Situation, settings: HealingSettings) -> str:
+    """Return an obstacle while the remedy is in exponential backoff after earlier actions on the same target."""
     earlier = situation.taken(settings.window_s, step.remedy, step.target)
     if step.remedy == "rollback" and earlier and earlier[0].outcome == "stopped" and earlier[0].basis != step.basis:
-        earlier = earlier[1:]  # an operator's release has cut the first experiment short
+        earlier = earlier[1:]  # an operator's release cut the first experiment short, so it does not count
     if not earlier:
         return ""
     repeats = min(len(earlier) - 1, 20)
     is_unproven = step.remedy in _EXPERIMENTS and earlier[-1].outcome != "helped"
-    factor = 3**repeats / 6 if is_unproven else 2**repeats  # an outage may have spoilt the experiment
+    # an outage may have spoilt the experiment, so the first retry comes sooner
+    factor = 3**repeats / 6 if is_unproven else 2**repeats
     left_s = earlier[-1].ended_at + settings.pause_s * factor - situation.now
     return f"action {earlier[-1].number} did the same; the pause ends in {rough_duration(left_s)}" if left_s > 0 else ""
 

@@ -30,11 +30,12 @@ _FACT_MAX: Final = 250
 
 
 class Remedy(abc.ABC):
-    """One way to end a kind of problem. All methods run on the control plane's loop.
+    """One way to fix a kind of problem. All methods run on the control plane's loop.
 
-    The healer calls `precondition`, `actors`, `obsolete`, `check`, `relapse` and `was_done`.
-    Each acting node checks the fence, and calls `act` or `undo`.
-    A new healer repeats its predecessor's order, so `act` and `undo` must be harmless the second time.
+    The healer calls `precondition`, `actors`, `obsolete`, `check`, `relapse` and `was_done`. Each executing node first
+    checks that the action is current and that its sender has the lease, and then calls `act` or `undo`.
+
+    A new healer sends its predecessor's request again, so `act` and `undo` must be idempotent.
     """
 
     KIND: ClassVar[str]
@@ -48,7 +49,7 @@ class Remedy(abc.ABC):
         """Return a step for each target whose problems call for this remedy. A step that must wait has an obstacle."""
 
     def actors(self, action: HealingAction, situation: Situation) -> list[str]:
-        """Return the names of the members that get the order."""
+        """Return the names of the members that execute the action."""
         return [action.node]
 
     @abc.abstractmethod
@@ -56,7 +57,10 @@ class Remedy(abc.ABC):
         """Carry the action out on this node."""
 
     def obsolete(self, action: HealingAction, situation: Situation) -> str:
-        """Return the event that has ended the action's cause, if any. The action gets no credit for its effect."""
+        """Return a description of the event that has removed the action's cause, or an empty string.
+
+        An action that became obsolete is stopped, and does not count as having helped.
+        """
         return ""
 
     def check(self, action: HealingAction, situation: Situation) -> bool:
@@ -64,19 +68,19 @@ class Remedy(abc.ABC):
         return action.node not in situation.missing and situation.problems.keys().isdisjoint(action.problems)
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
-        """Return the problem that shows that the fault is back, after an action that seemed to help."""
+        """Return a sentence that shows that the fault is back after the action seemed to help, or an empty string."""
         return next((situation.problems[key].sentence for key in action.problems if key in situation.problems), "")
 
     def was_done(self, action: HealingAction, situation: Situation) -> bool | None:
-        """Return whether an operator or a crash has done what the dry run only noted. None if that cannot be known."""
+        """Return whether an operator or a crash has done what the dry run only recorded; None if unknowable."""
         return None
 
     async def undo(self, action: HealingAction) -> None:
-        """Take the action back on this node. Only a step with the text `undo` gets this call."""
+        """Undo the action on this node. It is called only for a step whose `undo` text is set."""
         raise NotImplementedError
 
     def on_disabled(self) -> None:  # noqa: B027
-        """End what this node still does for the remedy. The node also calls this when it stops."""
+        """End this remedy's lasting effects on this node. Called when it is disabled, and when the node stops."""
 
     # -- for subclasses
 
@@ -88,9 +92,9 @@ class Remedy(abc.ABC):
         explanations: Sequence[Explanation],
         **fields: Any,
     ) -> HealingStep:
-        """Return a step with the evidence of `problems`.
+        """Return a step whose evidence is `problems`.
 
-        It waits until the first problem has lasted for `after_s`, and all `explanations` are ruled out.
+        The step has an obstacle until the first problem has lasted for `after_s` and all `explanations` are ruled out.
         """
         first = problems[0]
         why = "; ".join(it.sentence + f" ({it.reason})" * bool(it.reason) for it in problems[:_EVIDENCE_MAX])
@@ -110,7 +114,7 @@ class Remedy(abc.ABC):
         )
 
     async def examine(self, node: str, paths: Sequence[str] = (), services: Sequence[str] = ()) -> NodeFindings:
-        """Return the findings of the member with the id `node`. A member that cannot answer has none."""
+        """Return the findings of the member with the id `node`; empty findings if it does not reply."""
         with contextlib.suppress(Error):
             return await self.ask(GatherEvidence(tuple(paths), tuple(services)), node, _READ_S if services else _ASK_S)
         return NodeFindings()

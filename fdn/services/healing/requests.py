@@ -33,7 +33,7 @@ _Text = Annotated[str, msgspec.Meta(max_length=300)]
 
 
 class ComparedCalls(msgspec.Struct, frozen=True):
-    """One side of an experiment.
+    """The calls that an experiment measured on one side: with the remedy, or without it.
 
     Attributes:
         nodes: The names of the nodes that measured the calls.
@@ -202,15 +202,16 @@ class HealingHistory(msgspec.Struct, frozen=True):
 
 
 class NodeFindings(msgspec.Struct, frozen=True):
-    """A member's answer to `fdn.heal.examine`.
+    """A member's reply to `fdn.heal.examine`.
 
     Attributes:
-        work: The user's code that holds the event loop of a wedged node.
+        work: The user code that blocks the event loop of a wedged node.
         may_be_long: Whether no caller waits for that work.
-        reads: For each service, the asked paths that it has read.
-        marked: The asked paths whose field has `never_take_back`. Only a healer of 0.3.0 reads them.
-        callers: For each asked service, the member's services that have called it.
-        calls: The totals of the asked services since the start of `process`, by `in SERVICE` and `out SERVICE`.
+        reads: For each service, the requested configuration paths that it has read.
+        marked: The requested paths whose field has `never_take_back`. Only a healer of 0.3.0 reads them.
+        callers: For each requested service, the member's services that have called it.
+        calls: The requested services' call counters since `process` started, by `in SERVICE` and `out SERVICE`.
+        process: The id of the member's current process.
     """
 
     work: str = ""
@@ -224,7 +225,10 @@ class NodeFindings(msgspec.Struct, frozen=True):
 
 @request("fdn.heal.examine", _READ, "read")
 class GatherEvidence(Request[NodeFindings]):
-    """Asks a member what blocks its loop, who calls `services`, and who reads `paths`. It watches reads for 10 s."""
+    """Requests a member's `NodeFindings`: what blocks its loop, and which services call `services` or read `paths`.
+
+    The member then keeps tracking reads of `paths` for 10 s.
+    """
 
     paths: Annotated[tuple[_Text, ...], msgspec.Meta(max_length=200)] = ()
     services: Annotated[tuple[_Text, ...], msgspec.Meta(max_length=200)] = ()
@@ -232,14 +236,17 @@ class GatherEvidence(Request[NodeFindings]):
 
 @request("fdn.heal.plan", _READ, "idempotent")
 class ReadHealingPlan(Request[HealingPlan]):
-    """Asks for the plan. With `watch`, a cluster whose operators have decided nothing begins its dry run."""
+    """Requests the plan. With `watch`, the dry run starts if no policy is stored yet."""
 
     watch: bool = False
 
 
 @request("fdn.heal.history", _READ, "idempotent")
 class ReadHealingHistory(Request[HealingHistory]):
-    """Asks for the newest actions of `kinds`, or of all remedies. `watch` begins the dry run, as the plan's does."""
+    """Requests the newest actions of `kinds`, or of all remedies.
+
+    With `watch`, the dry run starts if no policy is stored yet.
+    """
 
     kinds: tuple[_Text, ...] = ()
     limit: Annotated[int, msgspec.Meta(ge=1)] = 50
@@ -248,7 +255,7 @@ class ReadHealingHistory(Request[HealingHistory]):
 
 @request("fdn.heal.enable", _SET, "never", audited=True)
 class EnableHealing(Request[HealingPolicy]):
-    """Enables remedies, and starts the healer. Without `kinds`, the healer only watches."""
+    """Enables remedies, and starts the healer. Without `kinds`, it starts only the dry run."""
 
     kinds: tuple[_Text, ...] = ()
     by: _Text = ""
@@ -266,9 +273,13 @@ class DisableHealing(Request[HealingPolicy]):
 
 @request("fdn.heal.act", _ACT, "never", audited=True)
 class CarryOut(Request[None]):
-    """The healer's order. The acting node reads the action from the store, and checks that `healer` has the lease.
+    """The healer's request to execute an action. The receiver reads the action from the store.
 
-    `pause` switches the remedy off for a span of its experiment.
+    Attributes:
+        number: The action's number.
+        healer: The sender's node id. The receiver refuses unless this node holds the lease.
+        undo: Whether to undo the action.
+        pause: Whether to switch the remedy off for one span of its experiment.
     """
 
     number: int = 0
@@ -279,7 +290,7 @@ class CarryOut(Request[None]):
 
 @request("fdn.heal.frozen", _ACT, "never")
 class ReportFrozen(Request[bool]):
-    """A supervisor's report that its child has sent no heartbeat. The answer says whether to kill the child.
+    """A supervisor's report that its child has sent no heartbeat. The reply says whether to kill the child.
 
     Attributes:
         is_starting: Whether the child has ended, and the supervisor is starting it again.

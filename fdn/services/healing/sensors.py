@@ -1,4 +1,4 @@
-"""The healer's own measurements: calls, drift, frozen processes, and the readers of a path."""
+"""The healer's own measurements: calls, configuration drift, frozen processes, and readers of config paths."""
 
 import asyncio
 import contextlib
@@ -48,7 +48,7 @@ def callers_of(kernel: "Kernel", service: str) -> list[str]:
 
 
 def calls_of(kernel: "Kernel", services: Sequence[str]) -> Samples:
-    """Return this node's totals of the calls and casts of `services`."""
+    """Return this node's cumulative counters of the calls and casts of `services`."""
     found = []
     for meter, service in itertools.product(kernel.recorder.meters() if services else (), services):
         kind, _, direction = meter.activity.partition(".")
@@ -59,18 +59,22 @@ def calls_of(kernel: "Kernel", services: Sequence[str]) -> Samples:
 
 
 def _names(target: str, service: str) -> bool:
+    """Return whether a call's target is `service` or one of its methods."""
     return service in (name := target.partition("@")[0], name.rpartition(".")[0])
 
 
 class PathReaders:
-    """Finds the services of this node that read some paths of the configuration. Reads cost more only meanwhile."""
+    """Finds the services of this node that read given configuration paths.
+
+    Tracking makes reads more expensive, so it ends `_WATCH_READS_S` after the last request.
+    """
 
     def __init__(self, kernel: "Kernel") -> None:
         self._kernel = kernel
         self._timer: asyncio.TimerHandle | None = None
 
     async def find(self, paths: Sequence[str]) -> dict[str, list[str]]:
-        """Return the paths that each service has read so far, and watch the further reads for a while."""
+        """Return the `paths` that each service has read so far, and keep tracking reads for a while."""
         kernel = self._kernel
         if not paths or (tree := config_tree(kernel)) is None:
             return {}
@@ -88,7 +92,7 @@ class PathReaders:
         return {name: read for name, read in found.items() if read}
 
     def stop(self) -> None:
-        """End the watch."""
+        """Stop tracking reads."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -96,7 +100,7 @@ class PathReaders:
 
 
 class DriftSensor:
-    """Compares the members' configuration from time to time, in a cluster that uses live configuration."""
+    """Periodically compares the members' configuration, in a cluster that uses live configuration."""
 
     def __init__(self, kernel: "Kernel") -> None:
         self._kernel = kernel
@@ -104,7 +108,7 @@ class DriftSensor:
         self._due_at = -math.inf
 
     async def measure(self, *, at_once: bool = False) -> None:
-        """Ask the members, if the last comparison is old."""
+        """Compare the members' configuration, if the last comparison is old or `at_once` is set."""
         kernel, now = self._kernel, self._kernel.host.loop.time()
         if kernel.started("config") is None or (now < self._due_at and not at_once):
             return
@@ -121,7 +125,7 @@ class DriftSensor:
 
 
 def _drift_problem(row: Mapping[str, Any]) -> Problem:
-    # A default that differs belongs to new code, and a setting waits for a restart.
+    # The healer cannot fix a differing default, which comes from new code, or a setting, which needs a restart.
     is_mendable = row.get("majority", True) and row.get("layer") != "default" and not row["path"].startswith("fdn.")
     sentence = f"{row['node']} runs {row['path']} = {row['running']!r:.60}, and {row['expected']!r:.60} is expected"
     if row["running"] is None and row["expected"] is None:
@@ -141,14 +145,14 @@ def _drift_problem(row: Mapping[str, Any]) -> Problem:
 
 
 class FrozenReports:
-    """The recent reports of supervisors whose child sends no heartbeat, or is being started again."""
+    """The recent reports of supervisors whose child sends no heartbeat, or is being restarted."""
 
     def __init__(self, kernel: "Kernel") -> None:
         self._kernel = kernel
         self._reports: dict[str, tuple[float, ReportFrozen]] = {}
 
     def take(self, report: ReportFrozen) -> None:
-        """Note a report about the present process of a member."""
+        """Record a report, unless it is about an earlier process of the member."""
         if self._is_present(report):
             lasts_s = _START_LASTS_S if report.is_starting else _REPORT_LASTS_S
             self._reports[report.name] = self._kernel.host.loop.time() + lasts_s, report
@@ -174,6 +178,7 @@ class FrozenReports:
             )
 
     def _is_present(self, report: ReportFrozen) -> bool:
+        """Return whether a report is about the member's current process, or about the restart of a dead member."""
         member = self._kernel.control.last_view.named(report.name)
         if member is None or member.status == "left":
             return False

@@ -31,20 +31,21 @@ __all__ = ("ComparingRemedy", "DriftRemedy", "EjectRemedy", "RollbackRemedy")
 
 _CONFIRM_S: Final = 5.0
 _DOUBLINGS_MAX: Final = 4
-_SPREAD_S: Final = 0.5  # until the callers know of an ejection
-_ROUNDS: Final = 2  # in which the bad calls must return and end again
-_DATING_S: Final = 3.0  # by which the start of a problem is uncertain
-_SLOW_SHARE: Final = 2 / 3  # of its window, when `service_slow` appears
-_MARGIN: Final = 1.4  # on the calls of a service, because load balancing learns to avoid a bad instance
-_ASKED_MAX: Final = 200  # paths or services
+_SPREAD_S: Final = 0.5  # time until the callers know of an ejection
+_ROUNDS: Final = 2  # times that the bad calls must return and end again
+_DATING_S: Final = 3.0  # uncertainty of a problem's start time
+_SLOW_SHARE: Final = 2 / 3  # share of its window that is slow by the time `service_slow` appears
+# safety factor on a service's estimated calls, because load balancing learns to avoid a bad instance
+_MARGIN: Final = 1.4
+_ASKED_MAX: Final = 200  # paths or services in one request
 _REGRESSIONS: Final = ("error_budget", "service_slow")
 
 
 class ComparingRemedy(Remedy):
-    """A remedy whose verdict comes from an experiment. A new healer begins the open experiment again."""
+    """A remedy whose outcome is decided by a `RemedyExperiment`. A new healer restarts an unfinished experiment."""
 
     async def compare(self, action: HealingAction, situation: Situation) -> HealingAction:
-        """Return the action with its outcome."""
+        """Run the experiment, and return the action with its outcome. After any error, the outcome is `undoing`."""
         try:
             return await self._compare(action, situation)
         except Exception as error:
@@ -62,6 +63,7 @@ class ComparingRemedy(Remedy):
         switch: Callable[[Sequence[int], Collection[str]], Awaitable[None]],
         rounds: Mapping[int, int],
     ) -> HealingAction:
+        """Run a `RemedyExperiment`, and return the action with its outcome and the measured calls."""
         async def read() -> Readings:
             found = await self._examine_all([it.service for it in gauges])
             return {(name, it.process): it.calls for name, it in found.items()}
@@ -81,6 +83,7 @@ class ComparingRemedy(Remedy):
         return replace(action, with_remedy=with_remedy, without_remedy=without_remedy, recoveries=experiment.recoveries)
 
     async def _examine_all(self, services: Sequence[str], paths: Sequence[str] = ()) -> dict[str, NodeFindings]:
+        """Return the findings of all reachable members, by name."""
         members = [it for it in self.kernel.control.last_view.members.values() if it.reachable]
         found = await asyncio.gather(*(self.examine(it.node, paths[:_ASKED_MAX], services) for it in members))
         return dict(sorted(zip((it.name for it in members), found, strict=True), key=lambda it: it[0]))
@@ -90,13 +93,13 @@ class ComparingRemedy(Remedy):
 
 
 class EjectRemedy(ComparingRemedy):
-    """Takes an instance out of service for all callers. Its own node brings it back when the time is over."""
+    """Takes an instance out of service for all callers. The instance's own node puts it back after a set time."""
 
     KIND = "eject"
 
     def __init__(self, kernel: "Kernel", settings: HealingSettings) -> None:
         super().__init__(kernel, settings)
-        self._returns: dict[str, asyncio.TimerHandle] = {}  # by service
+        self._returns: dict[str, asyncio.TimerHandle] = {}  # timers that end the ejections, by service
 
     async def precondition(self, situation: Situation) -> list[HealingStep]:
         steps = []
@@ -161,7 +164,10 @@ class EjectRemedy(ComparingRemedy):
             self._back(service)
 
     def _hidden(self, situation: Situation) -> Iterator[Problem]:
-        """Yield the problem of an undone ejection again while its service suffers. An outage hides a bad instance."""
+        """Yield `instance_worse` again for an undone ejection, while its whole service still has a regression.
+
+        An outage of the whole service can hide a bad instance from the comparison with its siblings.
+        """
         suffering = {it.service: it for it in situation.of_kind(*_REGRESSIONS) if _goes_on(it, situation)}
         for action in situation.taken(self.settings.blame_s):
             tries = situation.taken(self.settings.window_s, self.KIND, action.target)
@@ -177,6 +183,7 @@ class EjectRemedy(ComparingRemedy):
                 )
 
     def _back(self, service: str) -> None:
+        """Put an ejected instance back into service. Idempotent."""
         if (timer := self._returns.pop(service, None)) is not None:
             timer.cancel()
             self._set_ejected(service, False)
@@ -198,7 +205,7 @@ class EjectRemedy(ComparingRemedy):
 
 
 class _ConfigRemedy(Remedy):
-    """A remedy that the healer's own node carries out. `basis` is the stable release before it."""
+    """A configuration remedy, which the healer's own node executes. `basis` is the stable release before it."""
 
     def actors(self, action: HealingAction, situation: Situation) -> list[str]:
         return [self.kernel.identity.name]
@@ -219,7 +226,10 @@ class _ConfigRemedy(Remedy):
 
 
 class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
-    """Takes back the recent releases that a regression follows. All changes are one trial until the verdict."""
+    """Reverts the recent configuration releases that caused a regression.
+
+    Until the experiment has a result, all its changes are one configuration trial, which can be ended at any time.
+    """
 
     KIND = "rollback"
 
@@ -236,7 +246,7 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
         return steps + sorted(proposals, key=lambda it: abs(_onset(it) - released_at[it.releases[0]]))
 
     def _proposal(self, found: ReleaseSuspects, history: ReleaseHistory, situation: Situation) -> HealingStep:
-        """Return a step that never runs. It asks for an operator when an experiment would have begun."""
+        """Return a step that never runs. It calls for an operator at the point where an experiment would begin."""
         (release,) = found.releases
         step = self._step(found, situation)
         command = history.command_without(release)
@@ -277,10 +287,10 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
         )
 
     async def act(self, action: HealingAction) -> None:
-        """Only confirm that the order is in force. The experiment makes the changes."""
+        """Do nothing: the request only confirms that the action is current. The experiment makes the changes."""
 
     async def undo(self, action: HealingAction) -> None:
-        # An earlier version of fdn has made a stable release, and has named no suspects.
+        # An action without suspects is from an older version of fdn, which made a stable release instead of a trial.
         await (self.end_trial(action.result) if action.releases else super().undo(action))
 
     async def end_trial(self, reason: str) -> None:
@@ -320,11 +330,13 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
             why, lease_s = f"action {action.number}: {action.why}"[:400], 2 * self.settings.check_s
             await config.run(history, numbers, nodes, base=base, why=why, lease_s=lease_s)
 
-        # Good calls under a release count for it, and so do errors that began before it.
+        # A suspect needs one more round unless it was released when the bad calls began: good calls under it, or errors
+        # before it, speak against it as the cause.
         tries = [it for it in situation.taken(self.settings.blame_s) if it.service == action.service]
         began_at = next(_onset(it) for it in (*tries, action) if it.remedy == self.KIND and it.outcome != "helped")
         gaps_s = sorted((abs(began_at - it.by.at), it.number) for it in suspects)
-        gaps_s.sort(key=lambda it: not history.values_without([it[1]]))  # a later release has replaced it
+        # a release that a later one has overwritten goes last
+        gaps_s.sort(key=lambda it: not history.values_without([it[1]]))
         rounds = {number: _ROUNDS + (gap_s > _DATING_S) for gap_s, number in gaps_s}
         action = await self._run(action, gauges, switch, rounds)
         if action.outcome != "helped":
@@ -334,7 +346,7 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
         return replace(action, **_naming([it for it in suspects if it.number in action.releases]))
 
     async def _recent(self, regressions: Sequence[Problem]) -> RecentReleases | None:
-        """Return the releases near the start of a regression or near the present, if one of them could go."""
+        """Return the releases near a regression's start or near the present; None if none of them can be reverted."""
         blame_s = self.settings.blame_s
         moments = [self.kernel.wall(), *(it.since for it in regressions)]
         if not regressions or self._config.head.stable.by.at < min(moments) - blame_s:
@@ -381,19 +393,20 @@ class DriftRemedy(_ConfigRemedy):
         ]
 
     async def act(self, action: HealingAction) -> None:
-        if (await self._config.history()).has_revoked_usual_value(action.path):  # a new healer repeats the order
+        # checked again, because a new healer resends the request
+        if (await self._config.history()).has_revoked_usual_value(action.path):
             raise Conflict(f"an operator has revoked the value that most nodes have for {action.path}")
         await self.ask(FixConfig(path=action.path, author=AUTHOR, why=f"action {action.number}: {action.why}"[:400]))
 
 
 def _goes_on(problem: Problem, situation: Situation) -> bool:
-    """Return whether a problem is serious, and has had a bad call lately, after the last action."""
+    """Return whether a problem is serious, and had a bad call recently and after the last action ended."""
     is_serious = problem.kind != "error_budget" or problem.level == "critical"
     return is_serious and problem.evidence_age_s <= min(_CONFIRM_S, situation.now - situation.settled_at)
 
 
 def _ejection_first(situation: Situation) -> str:
-    """Return an obstacle until `eject` has had its turn on an instance that is worse than its siblings."""
+    """Return an obstacle to `rollback` until `eject` has had its turn on an instance that is worse than others."""
     for it in situation.of_kind("instance_worse") if "eject" in situation.policy.enabled else ():
         is_tried = situation.taken(situation.now - it.since, "eject", it.subject)
         if not is_tried and situation.now - max(it.since, situation.settled_at) < 2 * _CONFIRM_S:

@@ -11,7 +11,7 @@ from fdn.settings.fields import Seconds, duration, within
 
 __all__ = ("REMEDY_KINDS", "HealingSettings", "remedy_kinds")
 
-# In the order of their urgency.
+# Most urgent first.
 REMEDY_KINDS: Final = ("restart", "rollback", "repair", "replace", "eject", "drift")
 
 
@@ -37,21 +37,21 @@ class HealingSettings:
 
     # Remedies that a new cluster begins with, or "all". `fdn heal enable` and `fdn heal disable` overrule this list.
     enable: tuple[str, ...] = ()
-    # Seconds between two looks at the list of problems.
+    # Seconds between two checks of the list of problems.
     interval_s: Seconds = duration(2.0, 0.1, 60.0)
     # Number of actions that each remedy may begin within `window_s`.
     actions_max: int = within(10, 0, 200)
     # Seconds for which an action counts against the budget, and as a repeat.
     window_s: Seconds = duration(3600.0, 1.0, 7 * 86_400.0)
-    # Number of past actions that the history keeps, and half as many of disabled remedies. Those of `window_s` stay.
+    # Number of past actions that the history keeps, plus half as many dry runs. Actions within `window_s` always stay.
     history_max: int = within(200, 2, 200)
     # Seconds before a remedy is repeated on the same target. Each repeat within `window_s` multiplies the pause.
     pause_s: Seconds = duration(30.0, 0.0, 86_400.0)
-    # Share of the members that may be dead or hung before the healer stops. One ill member never stops it.
+    # Share of the members that may be dead or hung before the healer stops. One such member never stops it.
     ill_share_max: float = within(0.34, 0.0, 1.0)
     # Seconds within which an action must show its effect. In an experiment, the longest span between two switches.
     check_s: Seconds = duration(60.0, 1.0, 86_400.0)
-    # Seconds after `rollback` or `eject` from which calls must be good, beside the time of the calls under way.
+    # Seconds after `rollback` or `eject` from which calls must be good, not counting the time of calls in flight.
     effect_s: Seconds = duration(5.0, 1.0, 86_400.0)
     # Seconds after an action within which a return of its fault cancels "helped". It does not apply to `rollback`.
     relapse_s: Seconds = duration(300.0, 0.0, 86_400.0)
@@ -59,7 +59,7 @@ class HealingSettings:
     right_after_s: Seconds = duration(15.0, 1.0, 86_400.0)
     # Seconds for which `eject` first takes an instance out of service. Each repeat doubles it, up to 16 times.
     eject_s: Seconds = duration(60.0, 15.0, 86_400.0)
-    # Seconds for which a node must be dead before `replace` gives its votes and copies to other members.
+    # Seconds for which a node must be dead before `replace` gives its votes and replicas to other members.
     replace_after_s: Seconds = duration(10.0, 1.0, 86_400.0)
     # Seconds after a release within which `rollback` suspects it of a regression.
     blame_s: Seconds = duration(120.0, 1.0, 86_400.0)

@@ -1,4 +1,8 @@
-"""The healer's three rows: the operators' policy, the ledger of actions, and the lease that fences the healer."""
+"""The healer's three metadata records: the operators' policy, the ledger of actions, and the healer's lease.
+
+The lease fences a replaced healer. A write of the ledger also compares the policy's revision, so no action begins under
+an outdated policy.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
@@ -21,7 +25,12 @@ _T = TypeVar("_T")
 
 
 class HealingRows(msgspec.Struct, frozen=True):
-    """The policy and the ledger as one read found them. `policy` is None before any decision."""
+    """The policy and the ledger, as one read found them.
+
+    Attributes:
+        policy: None if no policy has been stored yet.
+        stored: The raw entries, whose revisions a later write compares.
+    """
 
     policy: HealingPolicy | None = None
     actions: Sequence[HealingAction] = ()
@@ -29,7 +38,7 @@ class HealingRows(msgspec.Struct, frozen=True):
 
 
 class HealingStore:
-    """Reads and writes the rows. Its methods raise `fdn.Error` without a majority."""
+    """Reads and writes the healer's records. Its methods raise `fdn.Error` without a majority."""
 
     def __init__(self, rows: DesiredRows, me: str, settings: HealingSettings) -> None:
         self._settings = settings
@@ -65,7 +74,7 @@ class HealingStore:
         raise Conflict("other operators are changing the remedies", hint="try again")
 
     async def follow_policy(self, take: Callable[[HealingPolicy | None], None]) -> None:
-        """Pass the present policy and each later one to `take`. Never returns."""
+        """Call `take` with the current policy and with each later one. Never returns."""
         await self._rows.follow(_POLICY, lambda row: take(_readable_policy(row)))
 
 
@@ -79,7 +88,7 @@ def kept_actions(actions: Sequence[HealingAction], settings: HealingSettings) ->
 
 
 def _readable_policy(row: StoredRow) -> HealingPolicy | None:
-    """A policy that cannot be read enables nothing."""
+    """Decode the policy. An unreadable policy counts as one that enables nothing."""
     try:
         return _decode(row, HealingPolicy)
     except Corrupt:

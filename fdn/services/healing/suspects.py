@@ -1,8 +1,11 @@
-"""Chooses the releases that `rollback` may try, and those that it leaves to an operator. Pure.
+"""Selection of the releases that `rollback` may try to revert, and of those it leaves to an operator. Pure.
 
-An experiment has lasting effects: orders go to the earlier database, or pass the earlier block list. Text, lists and
-maps often name such a place or policy, so only failed calls justify an experiment on them. A replaced secret may have
-leaked, so nothing does. Such a release stays whole, because a port belongs to its host, and a user to its password.
+An experiment has lasting effects: while it runs, an application may write to its earlier database, or apply its earlier
+block list. Text, lists and maps often name such a place or policy, so only failed calls justify an experiment on them.
+A replaced secret may have leaked, so nothing justifies an experiment on it.
+
+A release is never reverted in part, because its values belong together, like a host and its port or a user and its
+password.
 """
 
 import itertools
@@ -22,8 +25,8 @@ class ReleaseSuspects(NamedTuple):
     """The releases that may have caused some regressions, newest first.
 
     Attributes:
-        problems: The regressions whose service or callers read a release; without any, all regressions.
-        gauges: The calls of those services.
+        problems: The regressions whose service or callers read a changed path. If there is none, all regressions.
+        gauges: The calls of those services, to be measured.
     """
 
     releases: list[StoredRelease]
@@ -32,20 +35,23 @@ class ReleaseSuspects(NamedTuple):
 
 
 class RecentReleases(NamedTuple):
-    """The releases near some regressions, newest first, and each member's findings on their paths."""
+    """The releases near some regressions, newest first, and each member's findings on who reads their paths."""
 
     history: ReleaseHistory
     releases: Sequence[StoredRelease]
     findings: Mapping[str, NodeFindings]
 
     def to_try(self, regressions: Sequence[Problem]) -> ReleaseSuspects:
-        """Return the suspects of one experiment, in which any of `regressions` may convict a release."""
+        """Return the suspects for one experiment that covers all of `regressions`.
+
+        If any regression is slowness, only releases that change nothing but numbers, durations and flags qualify.
+        """
         if any(it.kind == "service_slow" for it in regressions):
             return self._suspects([it for it in self.releases if self.history.changes_only_numbers(it)], regressions)
         return self._suspects([it for it in self.releases if not self.history.changes_secret(it)], regressions)
 
     def experiments(self, regressions: Sequence[Problem]) -> list[ReleaseSuspects]:
-        """Return the suspects of each experiment. Errors get one of their own if slowness would spare a suspect."""
+        """Return the suspects of each experiment. Errors get their own if slowness would exclude a suspect."""
         errors = [it for it in regressions if it.kind != "service_slow"]
         of_all = self.to_try(regressions)
         of_errors = self.to_try(errors)
@@ -56,13 +62,13 @@ class RecentReleases(NamedTuple):
         return [of_all] if of_all.releases else []
 
     def proposals(self, regressions: Sequence[Problem]) -> list[ReleaseSuspects]:
-        """Return each release that a suffering service reads, and that no experiment may take back."""
+        """Return each release that an affected service reads, but that no experiment may revert."""
         tried = {release.number for it in self.experiments(regressions) if it.gauges for release in it.releases}
         held = (it for it in self.releases if it.number not in tried and not self.history.changes_only_numbers(it))
         return [found for it in held if (found := self._suspects([it], regressions)).gauges]
 
     def _suspects(self, releases: Sequence[StoredRelease], regressions: Sequence[Problem]) -> ReleaseSuspects:
-        """Return the `releases` that the suffering services or their callers read, or else all that can go."""
+        """Return the `releases` that the affected services or their callers read; if none, all that can be reverted."""
         numbers = {it.number for it in releases}
         changes = self.history.values_without(numbers)
         paths = {path_of(key) for key in changes}

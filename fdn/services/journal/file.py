@@ -1,4 +1,4 @@
-"""The journal on disk: one JSON object a line, so that damage costs only the damaged lines. All methods block."""
+"""The journal on disk, as JSON Lines, so that damage loses only the damaged lines. All methods block."""
 
 import logging
 import re
@@ -18,7 +18,7 @@ _STORED_STOPS: Final = {"left": "left", "restarts": "restarts", "is ordered to r
 
 
 class JournalFile:
-    """Appends new entries, and rewrites the file when it has twice as many lines as the journal has entries."""
+    """Appends new entries, and compacts the file when it has twice as many lines as the journal has entries."""
 
     def __init__(self, path: Path, journal: Journal) -> None:
         self._path = path.absolute()
@@ -75,9 +75,10 @@ class JournalFile:
 
 
 def _upgraded(entry: JournalEntry) -> JournalEntry:
-    """Give its event to a start or a stop that an earlier release has stored, in words that cannot change any more.
+    """Fill in the `event` of a start or stop that an older release stored, by parsing its text.
 
-    Otherwise, the stop for an upgrade would count as a crash of the tasks that it has interrupted.
+    The texts of older releases cannot change, so parsing them is safe. Without the event, the stop for an upgrade would
+    count as a crash of the tasks that it interrupted.
     """
     words = entry.text.removeprefix(f"{entry.subject} ")
     if entry.kind == "deployment" and words.startswith("started: "):

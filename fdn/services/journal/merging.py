@@ -13,7 +13,11 @@ _SAME_CHANGE_S: Final = 600.0  # covers slow gossip and wall clocks that disagre
 
 
 def merge_journals(journals: Mapping[str, Iterable[JournalEntry]]) -> list[dict[str, Any]]:
-    """Return the changes in hybrid logical order. A key that one node has recorded twice stands for two changes."""
+    """Return the changes in hybrid logical clock order, each with the nodes that recorded it in `seen_by`.
+
+    Entries of different nodes are one change if their kind, subject and key are equal and their times are close. A key
+    that one node has recorded twice stands for two changes.
+    """
     merged: list[dict[str, Any]] = []
     latest: dict[tuple[str, str, str], dict[str, Any]] = {}
     pairs = [(node, entry) for node, entries in journals.items() for entry in entries]
@@ -25,7 +29,7 @@ def merge_journals(journals: Mapping[str, Iterable[JournalEntry]]) -> list[dict[
             merged.append(change)
         change["seen_by"].add(node)
         change["cause"] = change["cause"] or entry.cause
-        if not change["event"]:  # the first witness may run an earlier release
+        if not change["event"]:  # the first node that recorded it may run an older release
             change.update(event=entry.event, paths=entry.paths, versions=entry.versions)
         if entry.actor and (not change["actor"] or (change["actor"] in journals and entry.actor not in journals)):
             change["actor"] = entry.actor  # a node that forwards a request knows its real caller

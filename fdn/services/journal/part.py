@@ -1,4 +1,7 @@
-"""Stores this node's journal, and answers `fdn.journal.read` for the cluster. An idle journal has no timer."""
+"""The node part that stores this node's journal, and handles `fdn.journal.read` for the whole cluster.
+
+An idle journal runs no timer.
+"""
 
 import asyncio
 import functools
@@ -24,6 +27,8 @@ _SAVE_PAUSE_S: Final = 0.5
 
 
 class _JournalQuery(ClusterQuery):
+    """The payload of `fdn.journal.read`. `hlc` carries the requesting node's hybrid logical clock to the members."""
+
     since: float | None = None
     until: float | None = None
     kinds: frozenset[str] = frozenset()
@@ -40,7 +45,7 @@ class _JournalQuery(ClusterQuery):
 
 
 class JournalPart(Part):
-    """Starts with a node that has a data directory, and otherwise at the first read."""
+    """Persists and serves the journal. It starts with a node that has a data directory, or at the first read."""
 
     _file: JournalFile | None = None
     _saving: asyncio.Task[None] | None = None
@@ -51,7 +56,8 @@ class JournalPart(Part):
         if self.declared.needed(kernel):
             file = JournalFile(Path(kernel.settings.data_dir, "journal.v1.jsonl"), kernel.journal)
             await offload(file.load)
-            kernel.journal.forget_key("member", kernel.identity.name)  # this run's departure is no repeat of the last
+            # this run's leave must not be taken for a duplicate of the last run's
+            kernel.journal.forget_key("member", kernel.identity.name)
             self._file = file
             kernel.journal.on_written = self._on_written
 

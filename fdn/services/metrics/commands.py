@@ -1,4 +1,4 @@
-"""`fdn metrics`: the cluster's metrics, merged over the nodes that answer."""
+"""`fdn metrics`: the cluster's metrics, merged over the nodes that reply."""
 
 import collections
 import difflib
@@ -127,7 +127,7 @@ def export(invocation: Invocation, /, names: Sequence[str], scale: int) -> int:
 
 
 def query_cluster(client: Any, **fields: Any) -> "MetricsResult":
-    """Have the client's node run a `MetricsQuery`. Members get half of the client's timeout."""
+    """Run a `MetricsQuery` through the client's node. The members get half of the client's timeout."""
     import msgspec
 
     from fdn.metrics.query import QUERY, MetricsResult
@@ -162,12 +162,13 @@ def figure_column(key: str, *, wide: bool = False) -> Column:
 
 
 def _report(result: "MetricsResult") -> int:
+    """Print which nodes the result covers, and return the exit status."""
     note(printable(result.coverage))
     return ExitCode.DEGRADED if set(result.missing.values()) - {"left"} or result.stale else ExitCode.OK
 
 
 def _existing(client: Any, result: "MetricsResult", names: Sequence[str]) -> "MetricsResult":
-    """Return `result`, unless it is empty because no metric has one of the names."""
+    """Return `result`, or raise `NotFound` if it is empty because no metric has any of the names."""
     from fdn.metrics.query import MetricsQuery
     from fdn.services.metrics.components import ON_OCCASION
 
@@ -182,7 +183,7 @@ def _existing(client: Any, result: "MetricsResult", names: Sequence[str]) -> "Me
 
 
 def _note_unmatched(result: "MetricsResult", wanted: dict[str, str]) -> None:
-    """Name each `--where` that selects none of the series."""
+    """Print a note for each `--where` that matches no series."""
     for label, value in wanted.items() if result.series else ():
         values = sorted({each.labels[label] for each in result.series if label in each.labels})
         if not values:

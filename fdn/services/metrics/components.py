@@ -39,7 +39,7 @@ ON_OCCASION: Final = (
     "fdn_breaker_open",
     "fdn_ejected_instances",
 )
-_LINES_MAX: Final = 100  # queues, and locks, with series of their own
+_LINES_MAX: Final = 100  # most queues, and most locks, that get series of their own
 
 # Each table maps a metric's name without `fdn_` to an attribute and a description. `_total` marks a counter.
 _Table = Mapping[str, tuple[str, str]]
@@ -109,14 +109,14 @@ _LINKS: Final[_Table] = {
 
 
 class ChannelTotals:
-    """Sums the counters of listeners and links by channel. A total keeps the last reading of a link that closed."""
+    """Sums the counters of listeners and links by channel. A total does not drop when a link closes."""
 
     def __init__(self) -> None:
         self._last: dict[tuple[str, str], int] = {}
         self._totals: collections.Counter[tuple[str, str]] = collections.Counter()
 
     def read(self, listeners: Mapping[str, Any], links: Mapping[str, Any]) -> Readings:
-        """Take the listeners' counters by channel, and the links' counters by "node channel [lane]"."""
+        """Return the metrics, given the listeners' counters by channel and the links' by "node channel [lane]"."""
         last, self._last = self._last, {}
         readings: Readings = {}
         for table, sources in ((_LISTENERS, listeners), (_LINKS, links)):
@@ -132,7 +132,7 @@ class ChannelTotals:
 
 
 def control_readings(kernel: "Kernel", stats: Any) -> Readings:
-    """Read membership and consensus, on the control plane's loop. `stats` are the control plane's."""
+    """Return the metrics of membership and consensus. Runs on the control plane's loop, whose `stats` it takes."""
     counts = collections.Counter(member.status for member in kernel.control.last_view.members.values())
     members: dict[Labels, Value] = {(("status", each),): counts[each] for each in ("alive", "suspect", "dead", "left")}
     readings = _from_table(_SWIM, stats.swim) | _metric("swim_members", "Members in this node's view.", members)
@@ -149,7 +149,7 @@ def control_readings(kernel: "Kernel", stats: Any) -> Readings:
 
 
 def data_readings(stats: Any, services: Mapping[str, Any]) -> Readings:
-    """Convert `node.stats()` and `node.registry.services()`."""
+    """Return the data plane's metrics, from `node.stats()` and `node.registry.services()`."""
     counts = collections.Counter(each.health.value for instances in services.values() for each in instances)
     instances: dict[Labels, Value] = {(("health", each),): counts[each] for each in ("passing", *counts)}
     return (
@@ -162,14 +162,14 @@ def data_readings(stats: Any, services: Mapping[str, Any]) -> Readings:
 
 
 def recorded_readings(kernel: "Kernel") -> Readings:
-    """Read the metrics of messages and of the interpreter, on any thread."""
+    """Return the metrics of messages and of the interpreter. Safe on any thread."""
     counts = MetricValues("counter", {}, "Calls, casts, events and stream items, failed ones included.")
     errors = MetricValues("counter", {}, "Calls, casts and events that failed.")
     faults = MetricValues("counter", {}, "Errors that a handler has caused, although their class blames the caller.")
     durations = MetricValues("histogram", {}, "Time that the sender waited (out), or that the handler took (in).")
     failures = MetricValues("counter", {}, "Calls, casts and events that failed, counted from 0 for Prometheus.")
     retries = MetricValues("counter", {}, "Further tries of outgoing calls.")
-    if kernel.recorder.is_on:  # `increase` needs a sample before the first failure
+    if kernel.recorder.is_on:  # Prometheus' `increase` needs a sample before the first failure
         subjects = [it for it in kernel.recorder.tables["event.in"].declared.copy() if not re.search(r"[*>\d]", it)]
         methods = kernel.dispatcher.targets()
         for kind, targets in (("call", methods), ("cast", methods), ("event", subjects)):
@@ -204,7 +204,10 @@ def recorded_readings(kernel: "Kernel") -> Readings:
 
 
 def refolded(earlier: Readings, now: Readings, kernel: "Kernel") -> Readings:
-    """Return earlier totals under today's targets. Subjects that turned out to hold ids have merged meanwhile."""
+    """Return earlier totals relabelled with the current targets, so that they can be subtracted from `now`.
+
+    Subjects that turned out to contain ids have been merged under one target since.
+    """
     result = dict(earlier)
     for name in (it for it in now.keys() & earlier.keys() if it.startswith("fdn_message")):
         series: dict[Labels, Value] = {}
@@ -220,7 +223,7 @@ def refolded(earlier: Readings, now: Readings, kernel: "Kernel") -> Readings:
 
 
 def _claim_readings(lines: Iterable["ClaimQueue"], ages: "ClaimAges", now: float) -> Readings:
-    """Describe the longest queues and the oldest locks. Names that differ only in ids share their series."""
+    """Return the metrics of the longest queues and oldest locks. Names that differ only in ids share a series."""
     queues: dict[Labels, list[float]] = {}
     locks: dict[Labels, list[float]] = {}
     for line in lines:
@@ -241,6 +244,7 @@ def _claim_readings(lines: Iterable["ClaimQueue"], ages: "ClaimAges", now: float
 
 
 def _safeguard_readings(services: Mapping[str, Any]) -> Readings:
+    """Return the metrics of circuit breakers and ejected instances."""
     breakers: dict[Labels, Value] = {}
     ejected: dict[Labels, Value] = {}
     for name, service in services.items():

@@ -1,6 +1,7 @@
-"""The recent counts of members that have stopped in order. Pure.
+"""The recent metrics of members that have stopped gracefully. Pure.
 
-A stopping node hands its last hour to one member, which answers for it. Rates therefore do not dip after a stop.
+A stopping node hands its last hour over to one member, which then includes it in its replies. Cluster-wide rates
+therefore do not dip after a stop.
 """
 
 import contextlib
@@ -22,7 +23,7 @@ KEPT_S: Final = 3600.0
 
 
 class DepartedHistory(msgspec.Struct, frozen=True):
-    """The last intervals of one member."""
+    """The last intervals of one stopped member."""
 
     node: str
     name: str
@@ -30,12 +31,12 @@ class DepartedHistory(msgspec.Struct, frozen=True):
 
 
 class DepartedHistories:
-    """The histories that this node answers for, within `bytes_max` together and for at most `keep_s`."""
+    """The histories that this node has adopted, limited to `bytes_max` in total and to an age of `keep_s`."""
 
     def __init__(self, bytes_max: int, keep_s: float) -> None:
         self._keep_s = min(keep_s, KEPT_S)
         self._bytes_max = bytes_max
-        self.held: list[DepartedHistory] = []  # replaced whole, for readers on other threads
+        self.held: list[DepartedHistory] = []  # replaced, never changed in place, because other threads read it
 
     def adopt(self, more: Iterable[DepartedHistory], now: float) -> None:
         """Take histories over, and drop what is too old. A member's later history replaces its earlier one."""
@@ -45,7 +46,10 @@ class DepartedHistories:
     def read(
         self, since: float, until: float, wants: Callable[[str], bool], running: Collection[str]
     ) -> Iterator[MetricsInterval]:
-        """Yield counters and histograms, labelled with their member. A member that runs again answers itself."""
+        """Yield the adopted counters and histograms of a period, labelled with their member.
+
+        Members in `running` are skipped, because a member that runs again reports its own history.
+        """
         for history in (each for each in self.held if each.node not in running):
             origin = (("node", history.name), (DEPARTED, history.node))
             for start, end, data in history.intervals:
@@ -60,7 +64,7 @@ class DepartedHistories:
 
 
 def newest_within(histories: Collection[DepartedHistory], bytes_max: int, since: float) -> list[DepartedHistory]:
-    """Keep the newest intervals after `since` that fit into `bytes_max`."""
+    """Return the histories with only the newest intervals after `since` that fit into `bytes_max` together."""
     for each in sorted((it for history in histories for it in history.intervals), key=lambda it: -it.end):
         bytes_max -= len(each.data) + 32
         if bytes_max < 0:

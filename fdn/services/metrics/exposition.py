@@ -18,12 +18,13 @@ PROTOBUF: Final = "application/vnd.google.protobuf; proto=io.prometheus.client.M
 _DENSE_MAX: Final = 128
 # Up to this scale, the bounds depend on the metric's name alone, so that `sum by (le)` over nodes is right.
 _FIXED_SCALE_MAX: Final = 1
-# As powers of two.
+# The ranges of the bucket bounds, as exponents of two.
 _BUILT_IN_RANGE: Final = (-20, 12)
 _SECONDS_RANGE: Final = (-20, 22)
 _OTHER_RANGE: Final = (-12, 44)
 _NEGATIVE_POWERS: Final = (-8, -4, -2, 0, 1, 2, 3, 4, 5, 6, 8, 12, 16, 24, 32)
-_TYPES: Final = {"counter": (0, 3), "gauge": (1, 2), "histogram": (4, 7)}  # MetricType, and the field of Metric
+# the protobuf `MetricType`, and the field number in `Metric`
+_TYPES: Final = {"counter": (0, 3), "gauge": (1, 2), "histogram": (4, 7)}
 
 
 def with_coverage(result: MetricsResult) -> list[MetricSeries]:
@@ -39,7 +40,7 @@ def with_coverage(result: MetricsResult) -> list[MetricSeries]:
 
 
 def as_text(series: Iterable[MetricSeries], scale: int = 0) -> str:
-    """Encode with `2 ** scale` buckets in each doubling. Scale 6 loses nothing."""
+    """Encode in the text format, with `2 ** scale` buckets per doubling. Scale 6 is lossless."""
     lines: list[str] = []
     for name, family in _families(series):
         lines += (f"# HELP {name} {_escaped(family[0].help.strip() or name)}", f"# TYPE {name} {family[0].kind}")
@@ -111,6 +112,7 @@ def _classic_buckets(family: Sequence[MetricSeries], scale: int) -> Iterator[lis
 
 
 def _native(samples: Distribution, classic: Iterable[tuple[float, int]]) -> bytes:
+    """Encode a protobuf `Histogram` message with both classic and native buckets."""
     fields = [_field(1, samples.count), _field(2, float(samples.sum))]
     fields += (_field(3, _field(1, count) + _field(2, edge)) for edge, count in classic)
     # A threshold above 0 marks a histogram as native even while it is empty.
@@ -119,7 +121,7 @@ def _native(samples: Distribution, classic: Iterable[tuple[float, int]]) -> byte
 
 
 def _spans(number: int, buckets: Mapping[int, int]) -> Iterator[bytes]:
-    """Yield the runs of neighbouring buckets as field `number`, and the differences of their counts as the next."""
+    """Yield the runs of adjacent buckets as field `number`, and the deltas of their counts as `number + 1`."""
     indexes, following = sorted(buckets), 0
     for _, group in itertools.groupby(enumerate(indexes), key=lambda pair: pair[1] - pair[0]):
         run = [index for _, index in group]

@@ -1,7 +1,8 @@
-"""The history of one node's metrics: an hour in intervals of 10 s, and on disk `history_s` in intervals of 30 min.
+"""One node's metrics history: an hour in 10 s intervals and, on disk, `history_s` in 30 min intervals.
 
-Each interval is one compressed file, so a crash or a bad sector costs one interval. Every interval gets an equal share
-of the byte limit. Sequence numbers give the order, because the wall clock may jump. All methods block.
+These are the tiers `detail` and `coarse`. Each interval is one compressed file, so a crash or a bad sector loses one
+interval. Every interval gets an equal share of the byte limit. Sequence numbers give the order, because the wall clock
+may jump. All methods block.
 """
 
 import contextlib
@@ -30,7 +31,7 @@ _COARSE_S: Final = 1800.0
 _DETAILED_S: Final = 3600.0
 _FILE: Final = re.compile(r"(detail|coarse)-([0-9]+)-(-?[0-9]+)-(-?[0-9]+)\.v1")
 _UNPACKED_BYTES_MAX: Final = 2**28
-_WIDTHS: Final = (1, 4, 16, 64)  # buckets joined into one, tried in this order until an interval fits
+_WIDTHS: Final = (1, 4, 16, 64)  # histogram buckets merged into one, tried in this order until an interval fits
 
 
 class PackedInterval(NamedTuple):
@@ -42,8 +43,10 @@ class PackedInterval(NamedTuple):
 
 
 class _Entry(NamedTuple):
+    """The index entry of one stored interval. Its fields make up the file's name."""
+
     tier: str
-    number: int  # of a coarse interval: the number of its last detailed interval
+    number: int  # sequence number; a coarse interval has that of its last detailed interval
     start_ms: int
     end_ms: int
 
@@ -57,7 +60,7 @@ class MetricsHistory:
 
     def __init__(self, folder: Path | None, bytes_max: int, keep_s: float) -> None:
         self._folder = folder and folder.absolute()
-        self._kept = {  # the number of intervals; the spare ones cover a period that begins inside an interval
+        self._kept = {  # intervals per tier; the extra ones cover a period that begins inside an interval
             "detail": math.ceil(min(keep_s, _DETAILED_S) / DETAIL_S) + 6,
             "coarse": math.ceil(keep_s / _COARSE_S) + 1,
         }
@@ -67,18 +70,18 @@ class MetricsHistory:
         self._warned: set[str] = set()
         self._width = 1
         self._writing = threading.Lock()
-        with contextlib.suppress(OSError):  # the first write reports it
+        with contextlib.suppress(OSError):  # the first write logs the error
             found = filter(None, (_FILE.fullmatch(path.name) for path in (folder.iterdir() if folder else ())))
             for entry in sorted(_Entry(match[1], *map(int, match.groups()[1:])) for match in found):
                 self._tiers[entry.tier].append(entry)
 
     @property
     def newest(self) -> int:
-        """The number of the last interval."""
+        """The sequence number of the last interval."""
         return max((entries[-1].number for entries in self._tiers.values() if entries), default=0)
 
     def append(self, interval: MetricsInterval) -> None:
-        """Store the next interval, and drop the oldest."""
+        """Store the next interval, and drop the oldest. Each half hour is rolled up into one coarse interval."""
         with self._writing:
             coarse = self._tiers["coarse"]
             loose = [each for each in self._tiers["detail"] if not coarse or each.number > coarse[-1].number]
@@ -92,7 +95,7 @@ class MetricsHistory:
             self._store(entry, interval.readings)
 
     def read(self, since: float, until: float, wants: Callable[[str], bool], newest: int) -> Iterator[MetricsInterval]:
-        """Yield the intervals up to number `newest` that overlap the period, oldest first and in the best detail."""
+        """Yield the intervals up to number `newest` that overlap the period, oldest first, as detailed as possible."""
         detail, wants = self._tiers["detail"], functools.cache(wants)
         entries: list[_Entry] = []
         for entry in self._tiers["coarse"] if not detail or since * 1000 < detail[0].start_ms else ():
@@ -123,7 +126,7 @@ class MetricsHistory:
     def _store(self, entry: _Entry, readings: Readings) -> None:
         data = self._in_memory[entry] = self._fit(readings)
         entries, kept = [*self._tiers[entry.tier], entry], self._kept[entry.tier]
-        self._tiers[entry.tier] = entries[-kept:]  # replaced whole, for readers on other threads
+        self._tiers[entry.tier] = entries[-kept:]  # replaced, never changed in place, because other threads read it
         on_disk = [old for old in entries[:-kept] if self._in_memory.pop(old, None) is None]
         if self._folder is None:
             return
@@ -148,8 +151,8 @@ class MetricsHistory:
             return None
 
     def _fit(self, readings: Readings) -> bytes:
-        """Encode an interval within its share: first with wider buckets, then without its largest metrics."""
-        for width in [each for each in _WIDTHS if 4 * each >= self._width]:  # at most one step finer than the last time
+        """Encode an interval within its byte limit: first widen the buckets, then drop the largest metrics."""
+        for width in [each for each in _WIDTHS if 4 * each >= self._width]:  # at most one step finer than last time
             self._width = width
             encoded = {name: _encode(metric, width) for name, metric in readings.items()}
             if len(data := zlib.compress(msgspec.msgpack.encode(encoded))) <= self._interval_bytes_max:
@@ -193,6 +196,7 @@ def _encode(metric: MetricValues, width: int) -> msgspec.Raw:
 
 
 def _widened(value: Value, width: int) -> Value:
+    """Return a histogram with every `width` adjacent buckets merged into one. Other values are unchanged."""
     if width == 1 or not isinstance(value, Distribution):
         return value
     wide = Distribution(value.count, value.sum, value.zeros)

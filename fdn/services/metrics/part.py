@@ -1,6 +1,7 @@
-"""Metrics as a part of a node. It starts with a node that has a data directory, and otherwise at the first query.
+"""The node part for metrics. It starts with a node that has a data directory, and otherwise at the first query.
 
-It runs on the control plane, so it answers while user code blocks the user's loop. Threads do the arithmetic.
+It runs on the control plane, so it replies even while user code blocks the user's loop. The computation runs on
+threads.
 """
 
 import asyncio
@@ -42,7 +43,7 @@ __all__ = ("MetricsPart",)
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _Packed: TypeAlias = dict[str, MetricValues | bytes]
-_PATIENCE_S: Final = 1.0  # for the user's loop; afterwards its components report their last known values
+_PATIENCE_S: Final = 1.0  # wait for the user's loop; after it, the data plane's last known values are reported
 _MEASURE_S: Final = 0.125
 _STALE_S: Final = 3.0
 _TICK_LATE_S: Final = 2.0
@@ -55,7 +56,7 @@ _BOOTS: Final = "fdn_node_boots"
 
 
 class MetricsPart(Part):
-    """Collects this node's metrics, keeps their history, and answers queries for the cluster."""
+    """Collects this node's metrics, keeps their history, and runs queries over the cluster."""
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
@@ -68,8 +69,8 @@ class MetricsPart(Part):
         self._services: Collection[str] = ()
         self._history: MetricsHistory | None = None
         self._departed = DepartedHistories(self._settings.history_bytes_max // 8, self._settings.history_s)
-        self._predecessors: set[str] = set()  # earlier members with this node's name
-        self._counted_boots = 0  # as of the history's last interval before this start
+        self._predecessors: set[str] = set()  # ids of earlier members with this node's name
+        self._counted_boots = 0  # the boot count in the history's last interval before this start
         self._stored: _Packed = {}  # the totals at the end of the history's last interval
         self._stored_at = kernel.started_at
         self._stored_number = 0
@@ -114,16 +115,16 @@ class MetricsPart(Part):
         return await self.query(query)
 
     async def answer_http(self, route: str, request: Any) -> Any:
-        from fdn.services.metrics.scrape import scrape  # here, because it imports aiohttp
+        from fdn.services.metrics.scrape import scrape  # imported late, because it imports aiohttp
 
         run = self.kernel.host.run
         return await scrape(request, self.kernel, lambda query: run(self.query(query)))
 
     async def query(self, query: MetricsQuery) -> MetricsResult:
-        """Ask the members and merge their answers, on the control plane's loop.
+        """Send a query to the members and merge their replies. Runs on the control plane's loop.
 
         Raises:
-            BadRequest: `step` or `until` is given without `last`, or no member can answer the query.
+            BadRequest: `step` or `until` is given without `last`, or no member can execute the query.
         """
         if query.last_s is None and (query.step_s or query.until):
             raise BadRequest("step and until need a period", hint="give last as well, such as 1h")
@@ -150,10 +151,10 @@ class MetricsPart(Part):
             return await self._compute(merge)
 
     async def read(self, query: MetricsQuery) -> list[MetricSeries]:
-        """Answer a query from this node alone, on the control plane's loop.
+        """Execute a query on this node alone. Runs on the control plane's loop.
 
         Raises:
-            Overloaded: Too many reads are under way.
+            Overloaded: Too many reads are in flight.
         """
         if self._reads >= _READS_MAX:
             raise Overloaded(f"{_READS_MAX} reads of metrics are under way", hint="try again")
@@ -170,6 +171,7 @@ class MetricsPart(Part):
             self._reads -= 1
 
     async def _select(self, query: MetricsQuery) -> list[MetricSeries]:
+        """Evaluate a query over the current totals, or over the history and the unfinished interval."""
         history = self._history
         async with self._collecting:
             totals = await self._collect(query)
@@ -195,6 +197,7 @@ class MetricsPart(Part):
         return await self._compute(lambda: select(query, intervals(), self._labels_of, first))
 
     def _labels_of(self, name: str, stored: Labels) -> dict[str, str]:
+        """Return a stored series' labels, with `node` and `service` added. Labels of users' metrics are redacted."""
         labels = dict(stored) if name.startswith("fdn_") else {label: redacted(text) for label, text in stored}
         labels.setdefault("node", self.kernel.identity.name)
         if name.startswith("fdn_message") and labels.get("kind", "event") != "event":
@@ -203,8 +206,9 @@ class MetricsPart(Part):
         return labels
 
     def _change(self, totals: Readings, packed: _Packed, *, keep_idle: bool) -> Readings:
+        """Return the change of `totals` since the earlier totals `packed`."""
         stored = {name: _unpack(packed[name]) for name in totals.keys() & packed.keys()}
-        if _RESTARTS not in packed:  # the count outlives the process, and the history has the earlier restarts
+        if _RESTARTS not in packed:  # the count outlives the process, and the history already has the earlier restarts
             counted = self._counted_boots - 1 if self._counted_boots else self._restarts() - 1
             stored = stored | {_RESTARTS: MetricValues("counter", {(): max(0, counted)})}
         return change(totals, refolded(stored, totals, self.kernel), keep_idle=keep_idle)
@@ -218,7 +222,10 @@ class MetricsPart(Part):
         return int(last.range_of(())[1]) if last else 0
 
     async def _hand_over(self, history: MetricsHistory) -> None:
-        """Give the recent history to the serving member before this one by name, which a rollout has passed."""
+        """Hand the recent history over to a serving member before this node stops.
+
+        The member that precedes this one by name is preferred, because a rolling restart has already passed it.
+        """
         me, since = self.kernel.identity, self.kernel.wall() - KEPT_S
         others = [it for it in self.kernel.control.last_view.members.values() if it.reachable and not it.me]
         if serving := [it for it in others if it.state is NodeState.SERVING]:
@@ -228,6 +235,7 @@ class MetricsPart(Part):
             await self.ask_all(ADOPT, handed, members=[heir.node], timeout_s=_HAND_OVER_S)
 
     async def _read_data_plane(self) -> None:
+        """Refresh the data plane's metrics. Runs on the user's loop."""
         stats = await self.kernel.node.stats()
         parts = [await self.kernel.load(it.name) for it in PARTS if it.readings and it.name in stats.parts]
         if measuring := [part.measure() for part in parts if hasattr(part, "measure")]:
@@ -241,6 +249,7 @@ class MetricsPart(Part):
         self._services = {*services, *(self._services if len(self._services) < _SERVICES_REMEMBERED_MAX else ())}
 
     async def _collect(self, query: MetricsQuery, *, ends_interval: bool = False) -> Readings:
+        """Return the current totals of the metrics that `query` selects."""
         kernel = self.kernel
         control = kernel.control.stats()
         data = self._data_plane or control
@@ -258,8 +267,10 @@ class MetricsPart(Part):
         return await self._compute(rest)
 
     async def _keep_history(self) -> None:
+        """Store an interval at each multiple of `DETAIL_S` on the wall clock, until cancelled."""
         age_s = self.kernel.loop.time() - self._stored_at
-        is_overdue = age_s > 1 + self.kernel.wall() % DETAIL_S  # the part has started at a query, in a later interval
+        # a query started the part after the node's first interval had ended
+        is_overdue = age_s > 1 + self.kernel.wall() % DETAIL_S
         while True:
             if not is_overdue:
                 await pause(self.kernel.host.loop, DETAIL_S + 1 - (self.kernel.wall() + 1) % DETAIL_S)
@@ -270,12 +281,14 @@ class MetricsPart(Part):
                 _log.exception("an interval of metrics was not stored; the next one includes it")
 
     async def _store(self, patience_s: float = _PATIENCE_S) -> None:
+        """End the current interval, and append it to the history."""
         history = self._history
         assert history is not None
         self._samples_problems = True
         await self._reading.refresh(min(_PATIENCE_S, patience_s))
-        await self.kernel.problems("control")  # parts sample their backlogs here, so a first look finds a trend
-        async with self._storing:  # queries do not wait for the disk
+        # parts sample their backlogs here, so that the first request for problems finds a trend
+        await self.kernel.problems("control")
+        async with self._storing:  # a lock of its own, so that queries do not wait for the disk
             async with self._collecting:
                 totals = await self._collect(MetricsQuery(), ends_interval=True)
             end, now = self.kernel.wall(), self.kernel.loop.time()
@@ -293,7 +306,7 @@ class MetricsPart(Part):
 
 
 def _pack(metric: MetricValues) -> MetricValues | bytes:
-    """Encode a histogram. Its buckets fill for hours, and a dictionary needs objects for each."""
+    """Encode a histogram to save memory: its buckets fill up over hours, and a dict needs objects for each."""
     return msgspec.msgpack.encode(metric) if metric.kind == "histogram" else metric
 
 

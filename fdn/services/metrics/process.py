@@ -34,7 +34,10 @@ PROCESS_METRICS: Final = {
 
 
 class _Pss:
-    """The kernel walks every page to compute PSS, so a large process reuses a reading for 1,000 times its cost."""
+    """A cached reading of the process's proportional set size (PSS).
+
+    The operating system walks every page to compute it, so a reading is reused for 1,000 times as long as it took.
+    """
 
     _bytes, _expires_at = 0, 0.0
 
@@ -68,7 +71,7 @@ def process_readings(data_dir: str) -> Readings:
 
 
 def _linux_values() -> Iterator[tuple[str, float]]:
-    """Read /proc directly: psutil would cost every node 1 MB."""
+    """Yield the values from /proc. Importing psutil would cost every node 1 MB."""
     status = read_words("/proc/self/status")
     yield "process_threads", number_after("Threads:", status)
     yield "process_open_fds", len(os.listdir("/proc/self/fd"))

@@ -29,11 +29,14 @@ _TIMEOUT_S: Final = 4.0
 async def scrape(
     request: web.BaseRequest, kernel: "Kernel", run: Callable[[MetricsQuery], Awaitable[MetricsResult]]
 ) -> web.Response:
-    """Answer in the format that the request asks for.
+    """Handle `GET /metrics`, in the format that the request asks for.
+
+    Args:
+        run: Executes a metrics query.
 
     Raises:
         BadRequest: A parameter is invalid.
-        Denied: The node has a key, listens beyond loopback, and `metrics.public` is off.
+        Denied: The node has credentials, listens beyond loopback, and `metrics.public` is off.
     """
     settings = kernel.settings
     if settings.key_file and not (settings.section("metrics").public or parse_listen(settings.http).base.is_loopback):
@@ -73,7 +76,7 @@ def _choice(query: Mapping[str, str], name: str, *choices: str) -> str:
 
 
 def _timeout_s(headers: Mapping[str, str]) -> float:
-    """Wait for half of the scraper's timeout, so that one silent member does not fail the scrape."""
+    """Return half of the scraper's timeout, capped, so that one unresponsive member does not fail the scrape."""
     try:
         return max(0.05, min(_TIMEOUT_S, float(headers["X-Prometheus-Scrape-Timeout-Seconds"]) / 2))
     except (KeyError, ValueError):
@@ -81,7 +84,7 @@ def _timeout_s(headers: Mapping[str, str]) -> float:
 
 
 def _client_families(taken: Collection[str]) -> list[Any]:
-    """Collect the default registry of prometheus-client, if the program has imported it."""
+    """Collect prometheus-client's default registry, if the program has imported it. Skip the names in `taken`."""
     registry = getattr(sys.modules.get("prometheus_client"), "REGISTRY", None)
     try:
         families = [] if registry is None else list(registry.collect())

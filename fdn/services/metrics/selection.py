@@ -1,4 +1,4 @@
-"""Answers a query from one node's intervals, and merges the answers of several nodes. Pure."""
+"""Evaluation of a metrics query over one node's intervals, and merging of several nodes' results. Pure."""
 
 import fnmatch
 import functools
@@ -20,7 +20,7 @@ _Key = tuple[str, Labels, str]
 
 
 class MetricsInterval(NamedTuple):
-    """What changed between two times, in seconds since 1970."""
+    """The change of all metrics between two times, which are in seconds since 1970."""
 
     start: float
     end: float
@@ -52,7 +52,7 @@ class SeriesMerger:
         return self
 
     def sorted(self) -> list[MetricSeries]:
-        """Return the series by name and labels."""
+        """Return the series sorted by name and labels, with all rates of a step computed over the same duration."""
         seconds: dict[float | None, float] = {}  # by the start of the step; None for the whole period
         points = [pair for it in self.series.values() for pair in ((None, it), *((one.at, one) for one in it.points))]
         for at, point in points:
@@ -63,7 +63,10 @@ class SeriesMerger:
 
 
 class _Period:
-    """The intervals of the time from `since` to `until`. A coarse interval reaches beyond it, and gives a mean rate."""
+    """Accumulates the intervals from `since` to `until`.
+
+    A coarse interval may reach beyond these bounds, and then contributes its mean rate.
+    """
 
     def __init__(self, since: float, until: float) -> None:
         self._since, self._until = since, until
@@ -105,12 +108,13 @@ def select(
         since: The start of the period, widened to a whole interval.
 
     Raises:
-        BadRequest: The answer would have too many points.
+        BadRequest: The result would have too many points.
     """
     by = ["*"] if query.by is None else query.by
 
     @functools.cache
     def kept(name: str, stored: Labels) -> dict[str, str] | None:
+        """Return the labels by which a stored series is grouped, or None if `where` excludes it."""
         labels = labels_of(name, stored)
         if not all(label in labels and _matches(labels[label], value) for label, value in query.where.items()):
             return None
@@ -144,7 +148,10 @@ def _matches(value: str, pattern: str) -> bool:
 
 
 def _spread(point: MetricPoint, seconds: float) -> None:
-    """Divide the point's count by a longer time. A point from an older version has no `seconds`, and keeps its rate."""
+    """Rescale a point's rate to a longer duration.
+
+    A point from an older version has no `seconds`, and is not rescaled.
+    """
     if point.rate and 0 < point.seconds < seconds:
         point.rate *= point.seconds / seconds
     point.seconds = max(point.seconds, seconds)

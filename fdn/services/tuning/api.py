@@ -1,4 +1,4 @@
-"""`node.tuning` and `client.tuning`, which show and steer self-tuning."""
+"""`node.tuning` and `client.tuning`: read the state of self-tuning, and stop, resume or reset it."""
 
 from fdn.handle import Handle
 from fdn.port import Port

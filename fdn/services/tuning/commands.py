@@ -68,6 +68,7 @@ def history(invocation: Invocation, /) -> None:
 
 
 def _switch(to: Literal["on", "off", "reset"], text: str) -> None:
+    """Register the subcommand `fdn tune on`, `off` or `reset`, with `text` as its help."""
     @examples(f"fdn tune {to}")
     @command.command(to, help=text)
     @cluster_options

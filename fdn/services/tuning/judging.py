@@ -1,7 +1,7 @@
-"""Compares two measurements, recognizes kinds of load, and chooses the next value. Pure.
+"""The tuner's decisions: compare two measurements, recognise the load, and choose the next value. Pure.
 
-Self-tuning cannot oscillate at one load: a setting only ever moves away from its default, and a rejected value is not
-tried again for `tuning.retry_s`. Between loads, each change of the values doubles the wait before the next.
+Self-tuning cannot oscillate under one load: a setting only ever moves away from its default, and a rejected value is
+not tried again for `tuning.retry_s`. When loads alternate, each switch of the values doubles the wait before the next.
 """
 
 import collections
@@ -16,11 +16,12 @@ from fdn.values.units import format_duration
 
 __all__ = ("ClusterActivity", "TuningVerdict", "judge", "load_for", "may_switch_in_s", "merged", "next_move")
 
-_COUNT_MIN: Final = 100  # in a measurement, for a load and for a gain
+_COUNT_MIN: Final = 100  # operations that a measurement needs to identify a load or to show a gain
 _LOSS_COUNT_MIN: Final = 20
-_SURE: Final = 0.95  # of all pairs of samples must show a gain
-_LIKELY: Final = 0.8  # of all pairs of samples suffice for a loss
-_BLURRED: Final = 2.0  # times `tuning.gain_min`, between the medians, for a second measurement
+_SURE: Final = 0.95  # share of all pairs of samples that must show a gain
+_LIKELY: Final = 0.8  # share of all pairs of samples that is enough to show a loss
+# measure again if the medians differ by this many times `tuning.gain_min`, but the samples disagree
+_BLURRED: Final = 2.0
 _FAILURES_MORE: Final = 0.01
 _SIMILAR: Final = 0.5
 _MIX_MAX: Final = 16
@@ -28,7 +29,13 @@ _DWELL_S: Final = 30.0
 
 
 class WorkRate(NamedTuple):
-    """One kind of work in one sample, over all nodes."""
+    """One kind of work in one sample, summed over all nodes.
+
+    Attributes:
+        per_s: Successful operations per second.
+        ended: The operations that ended, failed ones included.
+        waited_s: The total time that callers waited.
+    """
 
     per_s: float = 0.0
     ended: int = 0
@@ -37,16 +44,18 @@ class WorkRate(NamedTuple):
 
 
 class ClusterActivity(NamedTuple):
-    """One sample of all nodes."""
+    """One sample of all nodes: the rate of each kind of work, and the settings that may be limiting a node."""
 
     work: Mapping[str, WorkRate]
     pressed: frozenset[str] = frozenset()
 
 
 class TuningVerdict(NamedTuple):
-    """The gain of a value, or 0 if it is to be rejected, with the figures as a sentence.
+    """The result of comparing two measurements.
 
     Attributes:
+        gain: The relative gain of the tried value, or 0 if it is to be rejected.
+        evidence: The figures, as a sentence.
         is_blurred: Whether the medians show a large gain that single samples contradict, as after a stall.
     """
 
@@ -56,7 +65,7 @@ class TuningVerdict(NamedTuple):
 
 
 def merged(nodes: Iterable[NodeActivity]) -> ClusterActivity:
-    """Add the members' samples. The rate counts only work that succeeded."""
+    """Sum the members' samples. The rate counts only work that succeeded."""
     work, pressed = collections.defaultdict[str, WorkRate](WorkRate), set[str]()
     for node in (it for it in nodes if it.seconds > 0):
         pressed.update(node.pressed)
@@ -68,7 +77,11 @@ def merged(nodes: Iterable[NodeActivity]) -> ClusterActivity:
 
 
 def judge(before: Sequence[ClusterActivity], after: Sequence[ClusterActivity], gain_min: float) -> TuningVerdict:
-    """Return the gain of the most frequent kind of work that has clearly gained, unless any kind has lost."""
+    """Compare throughput, latency and failures before and after a change.
+
+    The gain is that of the most frequent kind of work that has clearly gained. It is 0 if any kind of work has got
+    worse.
+    """
     best = TuningVerdict(0.0, "no clear gain")
     for name, total in _counts(before).most_common():
         if total < _LOSS_COUNT_MIN:
@@ -125,7 +138,7 @@ def next_move(
 
 
 def may_switch_in_s(state: TuningState, now: float) -> float:
-    """Return the seconds until the values may change to those of another load."""
+    """Return the seconds until the values may switch to those of another load."""
     return max(0.0, state.switched_at + _DWELL_S * 2.0**state.switches - now) if state.switches else 0.0
 
 
@@ -137,7 +150,10 @@ def _counts(samples: Iterable[ClusterActivity]) -> collections.Counter[str]:
 
 
 def _lead(lower: Sequence[float], higher: Sequence[float], share: float) -> float:
-    """Return by how much the median of `higher` leads, or 0 unless it leads in this share of all pairs."""
+    """Return by what fraction the median of `higher` exceeds that of `lower`.
+
+    Return 0 unless `higher` is larger in at least `share` of all pairs of samples.
+    """
     if sum(one < other for one, other in itertools.product(lower, higher)) < share * len(lower) * len(higher):
         return 0.0
     high = statistics.median(higher)

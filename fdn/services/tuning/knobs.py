@@ -14,10 +14,11 @@ STEP: Final = 4  # the factor between two values
 
 
 class Knob(NamedTuple):
-    """One setting.
+    """One tunable setting, with its default and bounds.
 
     Attributes:
-        is_pool: Whether work demonstrably waits for this limit when it is pressed.
+        is_pool: Whether work demonstrably waits for this limit while it is saturated. A gain then needs no second check
+            against the old value.
     """
 
     setting: str
@@ -28,7 +29,7 @@ class Knob(NamedTuple):
 
     @property
     def field(self) -> str:
-        """The name in the section of the live configuration."""
+        """The setting's field name in the live configuration."""
         return self.setting.replace(".", "_")
 
 

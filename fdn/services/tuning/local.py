@@ -1,4 +1,4 @@
-"""One node's side of self-tuning: it samples the node's work, and gives the tuned values to its components."""
+"""One node's side of self-tuning: samples the node's work, and applies the tuned values to its components."""
 
 import collections
 import heapq
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 __all__ = ("TunedNode",)
 
 _WORK: Final = {"call.out": "calls of", "cast.in": "casts to", "event.in": "events on", "item.in": "items of"}
-# The messages a second from which a window or a batch may matter.
+# For each window or batch setting: the activities, and the messages per second from which it may be a limit.
 _BUSY: Final = {
     "calls.stream_window_bytes": (("item.in",), 20),
     "calls.stream_window_items": (("item.in",), 2000),
@@ -25,7 +25,10 @@ _KINDS_MAX: Final = 64
 
 
 class TunedNode:
-    """Belongs to the user's loop. A setting that the operator has changed from its default stays as it is."""
+    """The tunable limits of one node. It runs on the user's loop.
+
+    A setting that the operator has changed from its default is never tuned.
+    """
 
     def __init__(self, kernel: "Kernel", *, is_enabled: bool) -> None:
         self._kernel = kernel
@@ -35,7 +38,7 @@ class TunedNode:
         self._totals = self._read()
 
     def apply(self, tuned: Mapping[str, int]) -> None:
-        """Run the tuned values. Services and tasks that are added later need another call."""
+        """Apply the tuned values. Services and tasks that are added later need another call."""
         kernel, values = self._kernel, self._given | {key: tuned[key] for key in self._free}
         kernel.dispatcher.set_default_concurrency(values["calls.concurrency"])
         kernel.streams.window = values["calls.stream_window_items"], values["calls.stream_window_bytes"]
@@ -63,7 +66,8 @@ class TunedNode:
         return NodeActivity(seconds, {name: work[name] for name in busiest}, sorted(pressed & self._free))
 
     def _read(self) -> dict[tuple[str, str], tuple[int, int, float]]:
-        self._kernel.caller.stats()  # counts the casts of the open run
+        """Return the cumulative count, failures and callers' waiting time, by activity and target."""
+        self._kernel.caller.stats()  # called for its side effect: it counts the casts that are not yet recorded
         totals: dict[tuple[str, str], tuple[int, int, float]] = {}
         for meter in self._kernel.recorder.meters():
             if not meter.target.startswith("fdn."):

@@ -1,4 +1,4 @@
-"""Self-tuning as a part. A node without `tuning.enabled` loads it only to report its work, and changes nothing."""
+"""The node part for self-tuning. A node without `tuning.enabled` loads it only to report its work."""
 
 import asyncio
 import contextlib
@@ -32,7 +32,7 @@ _WRITES_MAX: Final = 5
 
 
 class TuningPart(Part):
-    """Follows the tuned values, samples this node, and runs a `LimitTuner`."""
+    """Applies the tuned values as they change, samples this node, and runs a `LimitTuner`."""
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
@@ -44,7 +44,8 @@ class TuningPart(Part):
     async def start(self) -> None:
         self._node = TunedNode(self.kernel, is_enabled=self._settings.enabled)
         if self._settings.enabled:
-            from fdn.services.tuning.section import TunedValues  # here, because a node may adopt each imported section
+            # imported late, because a node may adopt every imported section
+            from fdn.services.tuning.section import TunedValues
 
             self._config = self.kernel.node.config(TunedValues)
 
@@ -96,7 +97,7 @@ class TuningPart(Part):
 
     async def _read(self) -> TuningStore:
         store = self._store()
-        if self.kernel.identity.cluster_id or self._settings.enabled:  # a question must not begin consensus
+        if self.kernel.identity.cluster_id or self._settings.enabled:  # a status request must not bootstrap consensus
             await store.read()
         return store
 

@@ -61,15 +61,16 @@ class KnownLoad(msgspec.Struct):
 
 
 class TuningState(msgspec.Struct):
-    """The row `fdn.tuning/state`.
+    """The tuner's stored state: the metadata record `fdn.tuning/state`.
 
     Attributes:
         loads: The known loads. The first is the one whose values are in force.
         values: The values that the cluster runs between attempts.
-        is_changing: Whether the live configuration may differ from `values` by the tuner's own doing.
-        stopped: The reason why the tuner does nothing, or empty.
+        is_changing: Whether the tuner itself may have made the live configuration differ from `values`.
+        stopped: The reason why the tuner is stopped, or empty.
         summary: What the tuner does now, as a sentence.
-        switches: The recent changes of `values` from one load's to another's. The last was at `switched_at`.
+        switches: The number of recent switches of `values` from one load's to another's.
+        switched_at: The time of the last such switch.
     """
 
     loads: list[KnownLoad] = []
@@ -132,7 +133,7 @@ class NodeActivity(msgspec.Struct, frozen=True):
 
 @request("fdn.tuning.status", _READ, "read")
 class GetTuning(Request[TuningStatus]):
-    """Asks for the state of self-tuning."""
+    """Requests the state of self-tuning."""
 
 
 @request("fdn.tuning.switch", Permission("admin", "tuning.switch"), "never", audited=True)
@@ -145,4 +146,4 @@ class SwitchTuning(Request[TuningStatus]):
 
 @request("fdn.tuning.sample", _READ, "never")
 class SampleActivity(Request[NodeActivity]):
-    """Asks a member for its work since the last such request."""
+    """Requests a member's work since the last such request."""

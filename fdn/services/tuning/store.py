@@ -1,4 +1,4 @@
-"""The tuner's state as one row of the key-value store. The decider's lease fences the decider's writes."""
+"""Storage of the tuner's state as one metadata record. A lease fences the writes of the deciding node."""
 
 import msgspec
 
@@ -14,10 +14,10 @@ _STATE = "fdn.tuning/state"
 
 
 class TuningStore:
-    """One reader's copy of the state. Its methods raise `fdn.Error` without a majority.
+    """One reader's snapshot of the stored state. Its methods raise `fdn.Error` without a majority.
 
     Attributes:
-        state: The state as read. Change it, and call `write`.
+        state: The state as it was read. Change it, and call `write`.
     """
 
     def __init__(self, rows: DesiredRows, me: str) -> None:

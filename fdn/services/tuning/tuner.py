@@ -1,4 +1,4 @@
-"""The decider's loop: measure, stage one value, measure again, and keep the value or take it back."""
+"""The tuner's loop: measure, roll out one new value, measure again, and keep or revert the value."""
 
 import asyncio
 import logging
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 __all__ = ("LimitTuner", "tuned_values")
 
 _log = logging.getLogger(__name__)
-_SAMPLES: Final = 5  # in one measurement
-_FIRST: Final = 0.25  # the share of the nodes that get a value first
+_SAMPLES: Final = 5  # samples in one measurement
+_FIRST: Final = 0.25  # share of the nodes that get a new value first, as canaries
 _TRIAL_SAMPLES: Final = 3
 _LOADS_MAX: Final = 16
 _ATTEMPTS_MAX: Final = 24
@@ -28,17 +28,17 @@ _SWITCHES_MAX: Final = 12
 
 
 def tuned_values(snapshot: Any) -> dict[str, int]:
-    """Return a snapshot of the section `fdn_tuning` by setting."""
+    """Return the values of a snapshot of the section `fdn_tuning`, by setting."""
     return {setting: getattr(snapshot, knob.field) for setting, knob in KNOBS.items()}
 
 
 class LimitTuner:
-    """Runs on every enabled node, and acts on the node that holds the lease.
+    """The tuner. It runs on every enabled node, and acts only on the node that holds the lease.
 
-    The state is marked before each change of the configuration, so a successor takes an unfinished attempt back.
+    `is_changing` is stored before each change of the configuration, so that a successor reverts an unfinished attempt.
 
     Args:
-        sample: Asks all members for their work since the last sample.
+        sample: Returns all members' work since the last sample.
     """
 
     def __init__(
@@ -52,7 +52,7 @@ class LimitTuner:
         self._settings: TuningSettings = kernel.settings.section("tuning")
 
     async def run(self) -> None:
-        """Never returns."""
+        """Run rounds until cancelled."""
         while True:
             try:
                 if await self._round():
@@ -68,7 +68,7 @@ class LimitTuner:
             await asyncio.sleep(_SAMPLES * self._settings.sample_s)
 
     async def _round(self) -> bool:
-        """Take one step. Returns whether the next should follow at once."""
+        """Run one round. Return whether the next should follow at once."""
         store = self._store
         await store.read()
         state = store.state
@@ -102,7 +102,7 @@ class LimitTuner:
         return await self._say(f"Nothing can be gained for the load ({load.name}): {why}.")
 
     async def _recall(self, load: KnownLoad) -> bool:
-        """Change to the values of another load. A new load starts from the defaults."""
+        """Switch to the values of another load, unless the last switch is too recent. A new load has the defaults."""
         state, now = self._store.state, self._kernel.wall()
         if may_switch_in_s(state, now):
             return await self._say(f"The load ({load.name}) waits for its values, because the load changes often.")
@@ -116,6 +116,7 @@ class LimitTuner:
         return True
 
     async def _attempt(self, load: KnownLoad, before: Sequence[ClusterActivity], setting: str, tried: int) -> None:
+        """Try one value, compare it with the measurement `before`, and keep or revert it."""
         state, gain_min = self._store.state, self._settings.gain_min
         old = load.values.get(setting, KNOBS[setting].default)
         state.is_changing, state.summary = True, f"Trying {setting} = {tried} for the load ({load.name})."
@@ -124,9 +125,11 @@ class LimitTuner:
             verdict = TuningVerdict(0.0, refusal)
         else:
             after = await self._measure()
-            if (verdict := judge(before, after, gain_min)).is_blurred:  # a rejection would last for a day
+            # measure again, because a rejection lasts for `retry_s`
+            if (verdict := judge(before, after, gain_min)).is_blurred:
                 verdict = judge(before, after := await self._measure(), gain_min)
-            if verdict.gain and not KNOBS[setting].is_pool:  # the offered load may have risen meanwhile
+            # the offered load may have risen meanwhile, so measure the old value again
+            if verdict.gain and not KNOBS[setting].is_pool:
                 await self._release(state.values, f"self-tuning checks the gain of {setting}")
                 verdict = min(verdict, judge(await self._measure(), after, gain_min))
         attempt = TuningAttempt(self._kernel.wall(), setting, old, tried, bool(verdict.gain), verdict.evidence)
@@ -140,7 +143,7 @@ class LimitTuner:
         self._journal(setting, text, cause=verdict.evidence)
 
     async def _stage(self, setting: str, value: int, why: str) -> str:
-        """Give a value to some nodes, and then to all. Returns the evidence if the trial was reverted."""
+        """Roll a value out to some nodes, and then to all. Return the evidence if the trial was reverted."""
         values, watch_s = {KNOBS[setting].field: value}, _TRIAL_SAMPLES * self._settings.sample_s
         try:
             release = await self._config.set(values, why=why, first=_FIRST, watch=watch_s)
@@ -153,7 +156,7 @@ class LimitTuner:
         return release.evidence if release.state == "reverted" else ""
 
     async def _settle(self, why: str) -> None:
-        """Store the state, and make the configuration follow it."""
+        """Store the state, and make the live configuration match its `values`."""
         state = self._store.state
         state.is_changing = True
         await self._store.write()
@@ -162,6 +165,11 @@ class LimitTuner:
         await self._store.write()
 
     async def _release(self, values: Mapping[str, int], why: str) -> None:
+        """Release `values` as the live configuration, unless it already has them.
+
+        Raises:
+            Conflict: A release is on trial.
+        """
         if any(it.state == "trial" for it in await self._config.history(1)):
             raise Conflict("a value is on trial")
         if not self._runs(values):
@@ -170,6 +178,7 @@ class LimitTuner:
             await self._config.set(fields, unset=unset, why=why)
 
     def _runs(self, values: Mapping[str, int]) -> bool:
+        """Return whether the live configuration has exactly `values`, and the defaults for the other settings."""
         running = tuned_values(self._config.now)
         return all(running[setting] == values.get(setting, knob.default) for setting, knob in KNOBS.items())
 
@@ -179,13 +188,15 @@ class LimitTuner:
             await asyncio.sleep(self._settings.sample_s)
             await self._store.check()
             samples.append(await self._sample())
-        return samples[1:]  # the first lets the last change settle
+        return samples[1:]  # the first sample only lets the last change settle
 
     def _make_present(self, load: KnownLoad) -> None:
+        """Move a load to the front of the known loads, which marks it as the current one."""
         state = self._store.state
         state.loads = [load, *(it for it in state.loads if it is not load)][:_LOADS_MAX]
 
     async def _say(self, summary: str) -> bool:
+        """Store a new summary. Always return False, so that `_round` can return the result."""
         if summary != self._store.state.summary:
             self._store.state.summary = summary
             await self._store.write()

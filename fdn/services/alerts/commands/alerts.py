@@ -179,6 +179,7 @@ def checked_outputs(settings: "Settings") -> "AlertOutputs":
 
 
 def _ask(invocation: Invocation, query: OperatorQuery) -> dict[str, Any]:
+    """Send a request to the notifier, and print a note if alerting or storage is degraded."""
     with connected(invocation) as client:
         timeout_s = invocation.timeout_s + (_TEST_S if isinstance(query, TryOutputs) else 0)
         answer = ask(client, query, timeout=timeout_s)
@@ -194,6 +195,7 @@ def _ask(invocation: Invocation, query: OperatorQuery) -> dict[str, Any]:
 
 
 def _standing(alert: Mapping[str, Any]) -> str:
+    """Return an alert's status as one line: its start, notification, acknowledgement, silence and recovery."""
     facts = (
         f"since {_time(alert['since'])}",
         alert["told_by"] and f"told by {alert['told_by']}",

@@ -1,4 +1,4 @@
-"""`fdn anomalies`: the series that moved, ranked."""
+"""`fdn anomalies`: the series with unusual values, ranked by score."""
 
 from typing import Final
 

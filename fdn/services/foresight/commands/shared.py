@@ -1,4 +1,4 @@
-"""What the three commands share: their arguments, their request, and the text of figures."""
+"""Options, the request and number formatting for `fdn forecast`, `fdn anomalies` and `fdn advise`."""
 
 import difflib
 from collections.abc import Callable, Iterable, Sequence
@@ -25,7 +25,7 @@ _BARS: Final = "▁▂▃▄▅▆▇█"
 
 
 def selection_options(command: _Command) -> _Command:
-    """Add the words that select rows, and `--limit`."""
+    """Add the MATCH arguments and `--limit` to a command."""
     limit = click.option("--limit", type=click.IntRange(1, 10_000), default=100, help="Show at most this many rows.")
     return click.argument("match", nargs=-1)(limit(command))
 
@@ -44,7 +44,14 @@ def duration_within(low_s: float, high_s: float) -> Callable[[str], float]:
 def findings(
     client: "Client", query: ForesightQuery[Findings[_Row]], told: set[str] | None = None, extra_s: float = 0.0
 ) -> Findings[_Row]:
-    """Ask the cluster, and note what the answer lacks. A member gets twice the timeout, to read its history."""
+    """Send a query, and print notes about missing members and omitted rows.
+
+    Each member gets twice the client's timeout, because it must read its history.
+
+    Args:
+        told: The names of the members already reported as missing, which are not reported again.
+        extra_s: Further time for the whole request.
+    """
     timeout_s = min(2 * float(client.timeout), 3600.0)
     payload = query.to_payload() | {"timeout_s": timeout_s}
     found = query.read_answer(client.call(query.NAME, payload, channel="coordination", timeout=4 * timeout_s + extra_s))
@@ -55,12 +62,12 @@ def findings(
 
 
 def note_unknown(client: "Client", match: Sequence[str], kind: str, kinds: Iterable[str]) -> None:
-    """Note each word that names no `kind`, service or node, so that a misspelling does not read as "all is well"."""
+    """Print a note for each word that names no `kind`, service or node, so a typo does not read as "all is well"."""
     if not (words := [it for it in match if not set(it) & set("*?[@:/")]):
         return
     try:
         services, members = ask(client, "fdn.node.services"), ask(client, "fdn.node.members")
-    except Error:  # a key may lack these permissions
+    except Error:  # the credentials may lack these permissions
         return
     names = {it.lower(): it for it in (*kinds, *(it["service"] for it in services), *(it["name"] for it in members))}
     for word in words:
